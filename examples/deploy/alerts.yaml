@@ -165,6 +165,16 @@ groups:
         annotations:
           summary: "Work has waited over an hour for {{ $labels.limit }}. See `quorate app limits {{ $labels.app }}`."
 
+      # Without workers, these series come from `quorate app queues APP --metrics HOST:PORT`.
+      - alert: QuorateQueueBehind
+        expr: |
+          max by (app, queue) (quorate_app_queue_oldest_wait_seconds)
+            > max by (app, queue) (quorate_app_queue_behind_seconds)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The queue {{ $labels.queue }} is behind. See `quorate app queues {{ $labels.app }}`."
+
       - alert: QuorateStoreFilling
         expr: max by (app) (quorate_app_health_reason{reason="store_filling"})
         for: 5m

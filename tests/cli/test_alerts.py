@@ -25,6 +25,7 @@ from quorate import CallFailed, Indeterminate, Overloaded, RequestTimeout
 from quorate.app.health import monitor
 from quorate.app.health import status as health_status
 from quorate.app.runtime import mailbox
+from quorate.app.sync import SyncRunning
 from quorate.node.metrics import metrics_text
 from quorate.store import commands
 
@@ -239,6 +240,52 @@ async def test_deployment_that_would_leave_a_run_stuck_raises_an_alert(patient):
         async with second.run(client):
             after = await scrape_with(patient, "runs_would_be_stuck", component="Referral")
     check_alerts(WORKERS, before, after, "QuorateRunWouldBeStuck")
+
+
+def shop_with_a_backlog():
+    app = q.App("shop")
+    pdf = app.queue("pdf", behind=0)
+
+    @app.task(queue=pdf, slots=1)
+    async def render(order: int) -> None: ...
+
+    return app, pdf, render
+
+
+@needs_promtool
+@in_event_loop
+async def test_queue_that_is_behind_raises_an_alert(patient):
+    app, pdf, render = shop_with_a_backlog()
+    app.enable_metrics(patient.registry)
+    async with quorate.aio.local() as client, app.run(client):
+        await pdf.pause()
+        before = await scrape_with(patient, "queue_paused", queue="pdf")
+        await render.start(1)
+        after = await scrape_with(patient, "health_reason", reason="queue_behind", component="queue:pdf")
+    assert value(after[0], "quorate_app_queue_backlog", queue="pdf", stage="waiting") == 1
+    assert value(after[0], "quorate_app_task_backlog", task="render", stage="waiting") == 1
+    check_alerts(WORKERS, before, after, "QuorateQueueBehind")
+
+
+@needs_promtool
+def test_queue_without_workers_is_exported_and_raises_an_alert(url, tmp_path):
+    def scrape_when(incoming):
+        def has_it(text):
+            return value(text, "quorate_app_queue_backlog", queue="pdf", stage="incoming") == incoming
+
+        return [until(lambda: is_listening(path) and has_it(text := fetch(path, "/metrics")[1]) and text)]
+
+    (app, _, render), path = shop_with_a_backlog(), str(tmp_path / "http")
+    with SyncRunning(lambda: app.run(url)):
+        pass
+    with Command("app", "queues", "shop", "--metrics=unix:http", cwd=tmp_path, QUORATE_URL=url) as command:
+        before = scrape_when(0)
+        with SyncRunning(lambda: app.connect(url)):
+            render.enqueue_many([(1,), (2,)])
+        after = scrape_when(2)
+        command.end()
+    assert value(after[0], "quorate_app_queue_workers") == 0
+    check_alerts("quorate-queues", before, after, "QuorateQueueBehind")
 
 
 @needs_promtool

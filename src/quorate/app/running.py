@@ -370,6 +370,8 @@ class Running:
             measure_outbox = None if self.databases is None else self.databases.measure_outbox
             counts = WorkerCounts(self.engine, self.client, cast(SearchableStore, self.store), measure_outbox)
             stack.callback(counts.close)
+            monitor.read_queues = counts.read_loads
+        monitor.task_queues = {one.name: one.task_step.queue.name for one in programs if one.queued}
         handler = RequestHandler(host, dispatcher, monitor, indexes, self.engine, self.queues, counts)
         stack.callback(handler.close)
         for subscription in self.app.subscriptions:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 import weakref
 from typing import Final
 
@@ -21,51 +22,56 @@ from quorate.app.tasks.offline import count_without_workers
 from quorate.app.tasks.queue import check_finalized, check_queue_name, store_pause
 from quorate.app.tasks.roster import counters_of, pause_name
 from quorate.app.values.json import timestamp
-from quorate.errors import ConfigError, Indeterminate, InvalidArgument, Unreachable
+from quorate.errors import ConfigError, Indeterminate, InvalidArgument, Moved, Unreachable
 
 __all__ = ["pause_queue", "read_overview", "read_queues", "resume_queue"]
 
-_counters: Final[weakref.WeakKeyDictionary[Admin, dict[str, QueueCounter]]] = weakref.WeakKeyDictionary()
-"""The counts that this process has made while no worker answered, by the URL of the store."""
+WORKERS_ASKED: Final = 2
+
+_counters: Final[weakref.WeakKeyDictionary[Admin, dict[tuple[str, str], QueueCounter]]] = weakref.WeakKeyDictionary()
+"""The counts that this process has made while no worker answered, by the URLs that it has used."""
 
 
-async def read_overview(admin: Admin, store: str, request: CountQueues) -> Overview:
-    """Return the figures of the worker that counts. If none answers, count in ``store``, the URL of ``--store``."""
-    for worker in counters_of(admin.table)[:2]:
-        with contextlib.suppress(Unreachable, Indeterminate):
+async def read_overview(admin: Admin, request: CountQueues, store: str, database: str = "") -> Overview:
+    """Return the figures of the worker that counts. If none answers, count in this process.
+
+    That needs the URLs of ``--store`` and ``--database``. An app without tasks has no queues, and neither has one that
+    is not finalized. Raises Unreachable if neither a worker nor the store answers.
+    """
+    table = admin.table
+    if not (counters_of(table) or table.has_incoming or (await known_programs(admin)).tasks_by_queue()):
+        return Overview(time.time(), 0.0, [], [])
+    if table.declarations and table.format < QUEUES_FORMAT:
+        note = f"tasks have no queues until all workers are upgraded, and you run `quorate app finalize {admin.name}`"
+        return Overview(time.time(), 0.0, [], [note])
+    for worker in counters_of(table)[:WORKERS_ASKED]:
+        with contextlib.suppress(Unreachable, Indeterminate, Moved):
             return await admin.ask(worker, request, Overview, admin.timeout)
     counters = _counters.setdefault(admin, {})
-    if store not in counters:
-        count = functools.partial(count_without_workers, admin.client, admin.name, admin.table, store)
-        counters[store] = QueueCounter(admin.table, count)
-    return await counters[store].answer(request)
+    if (store, database) not in counters:
+        count = functools.partial(count_without_workers, admin.client, admin.name, table, store, database_url=database)
+        counters[store, database] = QueueCounter(table, count)
+    return await counters[store, database].answer(request)
 
 
 async def read_queues(
-    admin: Admin, store: str = CLUSTER, *, queue: str | None = None, wants_fresh: bool = False
+    admin: Admin, store: str = CLUSTER, *, database: str = "", queue: str | None = None, wants_fresh: bool = False
 ) -> Document:
     """Return the ``queues`` with their ``tasks``, and the longest ``attempts`` of each. Durations are in seconds.
 
     The figures were counted ``age`` seconds ago, and ``notes`` says what they lack. This is cheap enough to call every
-    second. With ``wants_fresh``, a small app is counted again. An app without tasks has no queues, and neither has one
-    that is not finalized. Raises Unreachable if neither a worker nor the store answers, and for a ``queue`` the
-    errors of :func:`pause_queue`.
+    second. With ``wants_fresh``, a small app is counted again. Raises the errors of :func:`read_overview`, and for a
+    ``queue`` those of :func:`pause_queue`.
     """
     if queue is not None:
         await _check_names(admin, queue, None)
-    if not (await known_programs(admin)).tasks_by_queue() and not admin.table.has_incoming:
-        return {"counted_at": None, "age": None, "notes": [], "queues": [], "attempts": []}
-    if admin.table.declarations and admin.table.format < QUEUES_FORMAT:
-        note = f"tasks have no queues until all workers are upgraded, and you run `quorate app finalize {admin.name}`"
-        return {"counted_at": None, "age": None, "notes": [note], "queues": [], "attempts": []}
-    overview = await read_overview(admin, store, CountQueues(queue, wants_fresh))
+    overview = await read_overview(admin, CountQueues(queue, wants_fresh), store, database)
+    queues = [with_pauses(status, admin.table) for status in overview.queues]
     return {
         "counted_at": timestamp(overview.at),
         "age": overview.age,
         "notes": overview.gaps,
-        "queues": [
-            _describe_queue(with_pauses(one, admin.table), overview.trends[one.name]) for one in overview.queues
-        ],
+        "queues": [_describe_queue(status, overview.trends[status.name]) for status in queues],
         "attempts": [
             {"task": one.task, "id": one.id, "queue": one.queue, "worker": one.worker,
              "started": timestamp(one.started), "seconds": max(overview.at + overview.age - one.started, 0.0)}

@@ -32,7 +32,7 @@ DJANGO_PREFIX: Final = "queue-"
 ARGUMENTS_CHARACTERS_MAX: Final = 80
 
 _GAVE_UP: Final = re.compile(r"^\S+ failed after \d+ attempts?: ")
-_PLACE: Final = re.compile(r"^(?P<step>\S+): a place in (?P<where>its queue|its worker|the limit .*)$")
+_PLACE: Final = re.compile(r"^(?P<step>\S+): (?:a place in )?(?P<where>a free worker|its worker|the limit .*)$")
 _VARYING: Final = re.compile(r"(?P<code>\b(?:HTTP|[Ss]tatus|[Cc]ode|Errno|Error)[ :=]+\d{1,3}\b)|(?P<word>[\w@.+-]*\w)")
 
 
@@ -230,5 +230,5 @@ def _describe_wait(wait: str, *, is_task: bool) -> str:
     """Reword a wait for a permit. Its stored text stays as it is, because programs may compare it."""
     if (match := _PLACE.match(wait)) is None:
         return wait
-    awaited = {"its queue": "a free worker", "its worker": "room in its worker"}.get(match["where"], match["where"])
+    awaited = "room in its worker" if match["where"] == "its worker" else match["where"]
     return awaited if is_task else f"{awaited} ({match['step']})"

@@ -10,15 +10,19 @@ from typing import Final
 import msgspec
 
 from quorate.app.admin.connection import Admin
+from quorate.app.admin.offline import known_programs
+from quorate.app.admin.queues import read_overview
 from quorate.app.admin.requests import Examine, Measure
 from quorate.app.admin.state import Document
 from quorate.app.health.monitor import RUNNING_MAX
-from quorate.app.health.status import Report, judge
+from quorate.app.health.status import QueueLoad, Report, judge
 from quorate.app.placement.history import History
 from quorate.app.placement.table import Table, Worker
 from quorate.app.stats.problems import read_problems
 from quorate.app.stats.traffic import Tally, Traffic
-from quorate.app.stores.binding import StoreRecord
+from quorate.app.stores.binding import CLUSTER, StoreRecord
+from quorate.app.tasks.counts import CountQueues, load_of
+from quorate.app.transport.waiting import wait_for
 from quorate.app.values.json import timestamp
 from quorate.errors import QuorateError, RequestTimeout, Unsupported
 
@@ -67,16 +71,18 @@ async def read_status(admin: Admin) -> Document:
     }  # fmt: skip
 
 
-async def read_health(admin: Admin, seconds: float, history: History | None = None) -> Document:
+async def read_health(admin: Admin, seconds: float, history: History | None = None, store: str = CLUSTER) -> Document:
     """Return the health status and the data behind it. Workers have ``seconds`` to answer; None means unknown.
 
-    The events are those that the oldest worker has seen. A ``history`` keeps them, and adds its own.
+    The events are those that the oldest worker has seen. A ``history`` keeps them, and adds its own. ``store`` is
+    the URL at which the queues are counted without workers.
     """
     shown = "unknown"
     with contextlib.suppress(Unsupported):
         shown = (await StoreRecord.read(admin.client)).shown
-    answers = await _examine(admin, seconds)
-    verdict = judge(admin.table, answers)
+    answers, queues = await asyncio.gather(_examine(admin, seconds), _read_queue_loads(admin, seconds, store))
+    is_django = not admin.table.workers and (await known_programs(admin)).is_django
+    verdict = judge(admin.table, answers, queues, is_django=is_django)
     reports = {name: report for name, report in answers.items() if isinstance(report, Report)}
     probes = {report.is_store_up for report in reports.values()}
     running: list[Document] = [
@@ -106,6 +112,17 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
             for event in reversed(events)
         ],
     }  # fmt: skip
+
+
+async def _read_queue_loads(admin: Admin, seconds: float, store: str) -> list[QueueLoad] | str:
+    """Return the queues, or why they are not known."""
+    try:
+        overview = await wait_for(read_overview(admin, CountQueues(wants_details=False), store), seconds)
+    except QuorateError as error:
+        return str(error)
+    except asyncio.TimeoutError:
+        return f"they were not counted within {seconds:g} s"
+    return [load_of(status) for status in overview.queues]
 
 
 async def _examine(admin: Admin, seconds: float) -> dict[str, Report | str]:

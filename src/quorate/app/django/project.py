@@ -40,6 +40,7 @@ def find_configured_app() -> App | None:
         raise ConfigError(f"invalid QUORATE_APP={target!r} ({error}): {advice}") from error
     if not isinstance(app, App):
         raise ConfigError(f"invalid QUORATE_APP={target!r}: {advice}")
+    app._is_django = True
     manage_connections(app)  # the app may use the ORM without declaring a database
     return app
 

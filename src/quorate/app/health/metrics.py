@@ -2,7 +2,7 @@
 
 The event loop counts in the fields of ``core/worker/observing.pxi``, because the counters of prometheus-client take a
 lock for each update. A scrape reads copies of them from its own thread. No key is ever a label, so the number of series
-depends on the program alone.
+depends on the program alone. In an app with very many tasks, those of each queue count as one component.
 """
 
 from __future__ import annotations
@@ -11,25 +11,29 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import operator
 import os
 import time
 import weakref
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final, NamedTuple, final
+from typing import Any, Final, NamedTuple, TypeVar, final
 
 from quorate.app.core._core import BUCKETS, BaseCallStatistics, Histogram
 from quorate.app.health.monitor import HealthMonitor
-from quorate.app.health.status import STATUSES, Report
+from quorate.app.health.queue_metrics import LABELED_TASKS_MAX, collect_queues
+from quorate.app.health.status import STATUSES, QueueLoad, Report
 from quorate.app.model.extensions import Observer, outcome_of
 from quorate.app.runtime.host import Host
 from quorate.errors import ConfigError
 from quorate.node.metrics import MISSING
 
 __all__ = ["BUCKETS", "CallStatistics", "Histogram", "MetricsFile", "Source", "add_to_registry", "merge_processes"]
+
+T = TypeVar("T")
 
 MULTIPROCESS: Final = "PROMETHEUS_MULTIPROC_DIR"
 SHARE_SECONDS: Final = 2.0
@@ -127,6 +131,42 @@ def _collect(sources: list[Source]) -> list[Any]:
     return [*_collect_statistics(sources), *_collect_health(sources)]
 
 
+@final
+class _Labels:
+    """Adds the series of one app whose first label is a component, and merges those of tasks if it has too many."""
+
+    def __init__(self, app: str, monitors: Sequence[HealthMonitor]) -> None:
+        queues = {task: queue for monitor in monitors for task, queue in monitor.task_queues.items()}
+        self._app = app
+        self._queues = queues if len(queues) > LABELED_TASKS_MAX else {}
+
+    def _merge(
+        self, series: Iterable[tuple[tuple[str, ...], T]], combine: Callable[[T, T], T]
+    ) -> dict[tuple[str, ...], T]:
+        merged: dict[tuple[str, ...], T] = {}
+        for (component, *others), value in series:
+            if (queue := self._queues.get(component)) is not None:  # the step of a task has the task's name
+                component, others = f"queue:{queue}", ["task" if label == component else label for label in others]
+            labels = (self._app, component, *others)
+            merged[labels] = combine(merged[labels], value) if labels in merged else value
+        return merged
+
+    def add(
+        self, family: Any, series: Iterable[tuple[tuple[str, ...], float]],
+        combine: Callable[[float, float], float] = operator.add,
+    ) -> None:  # fmt: skip
+        for labels, value in self._merge(series, combine).items():
+            family.add_metric(labels, value)
+
+    def add_histograms(self, family: Any, histograms: dict[tuple[str, ...], Histogram]) -> None:
+        bounds = [*map(str, BUCKETS), "+Inf"]
+        series = ((labels, [*one.counts, one.total]) for labels, one in histograms.copy().items())
+        for labels, (*counts, total) in self._merge(
+            series, lambda one, other: [*map(operator.add, one, other)]
+        ).items():
+            family.add_metric(labels, list(zip(bounds, itertools.accumulate(counts), strict=True)), total)
+
+
 def _collect_statistics(sources: list[Source]) -> Iterator[Any]:
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 
@@ -144,17 +184,16 @@ def _collect_statistics(sources: list[Source]) -> Iterator[Any]:
         family(GaugeMetricFamily, "queued_calls", "Invocations that wait for their turn."),
     )
     for app, _, statistics, workers in sources:
-        for labels, histogram in statistics.calls.copy().items():
-            calls.add_metric((app, *labels), sum(histogram.counts))
-        for labels, number in statistics.events.copy().items():
-            events.add_metric((app, *labels), number)
-        _add_histograms(durations, app, statistics.calls)
-        _add_histograms(commits, app, statistics.commits)
-        _add_histograms(lateness, app, statistics.lateness)
-        slots, active, queued = _measure(monitor.host for monitor in workers())
-        for component in active:
-            for gauge, numbers in zip(gauges, (slots, active, queued), strict=True):
-                gauge.add_metric((app, component), numbers[component])
+        monitors = workers()
+        series = _Labels(app, monitors)
+        series.add(calls, ((labels, sum(one.counts)) for labels, one in statistics.calls.copy().items()))
+        series.add(events, statistics.events.copy().items())
+        series.add_histograms(durations, statistics.calls)
+        series.add_histograms(commits, statistics.commits)
+        series.add_histograms(lateness, statistics.lateness)
+        slots, active, queued = _measure(monitor.host for monitor in monitors)
+        for gauge, numbers in zip(gauges, (slots, active, queued), strict=True):
+            series.add(gauge, (((component,), numbers[component]) for component in active))
     yield from (calls, durations, commits, lateness, events, *gauges)
 
 
@@ -181,8 +220,10 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
         "queued_runs": gauge("limit_queued_runs", "Runs that wait for a permit.", "limit"),
         "oldest_seconds": gauge("limit_oldest_wait_seconds", "The longest present wait for a permit.", "limit"),
     }
+    queues: dict[str, Sequence[QueueLoad]] = {}
     for app, version, _, workers in sources:
-        snapshots = [monitor.scrape() for monitor in workers()]
+        monitors = workers()
+        snapshots = [monitor.scrape() for monitor in monitors]
         if not snapshots:
             continue
         # A process with several workers of one app reports the least healthy one.
@@ -193,24 +234,27 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
             health.add_metric((app, status.replace(" ", "_")), is_present)
         if snapshot is None:
             continue
-        for labels in sorted({(reason.component, reason.kind) for reason in snapshot.verdict.reasons}):
-            reasons.add_metric((app, *labels), 1)
-        if snapshot.report.is_store_up is not None:
-            store.add_metric((app,), snapshot.report.is_store_up)
-        for component, slots in snapshot.unowned.items():
-            unowned.add_metric((app, component), slots)
-        for component, calls in snapshot.report.calls.items():
-            failing.add_metric((app, component), calls.failed / (calls.total or 1))
-        for component, piles in (snapshot.verdict.backlog or {}).items():
-            for kind, pile in piles.counts_by_kind().items():
-                backlog.add_metric((app, component, kind), pile.count)
-                ages.add_metric((app, component, kind), pile.age)
-        for labels, count in _count_foretold(one.report for one in snapshots if one is not None).items():
-            foretold.add_metric((app, *labels), count)
+        series, report = _Labels(app, monitors), snapshot.report
+        series.add(reasons, sorted(((one.component, one.kind), 1) for one in snapshot.verdict.reasons), max)
+        if report.is_store_up is not None:
+            store.add_metric((app,), report.is_store_up)
+        series.add(unowned, (((component,), slots) for component, slots in snapshot.unowned.items()))
+        series.add(failing, (((name,), calls.failed / (calls.total or 1)) for name, calls in report.calls.items()), max)
+        piles = {
+            (component, kind): pile
+            for component, by_kind in (snapshot.verdict.backlog or {}).items()
+            for kind, pile in by_kind.counts_by_kind().items()
+        }
+        series.add(backlog, ((labels, pile.count) for labels, pile in piles.items()))
+        series.add(ages, ((labels, pile.age) for labels, pile in piles.items()), max)
+        series.add(foretold, _count_foretold(one.report for one in snapshots if one is not None).items())
+        views = [one.queues for one in snapshots if one is not None and one.queues]
+        queues[app] = max(views, key=lambda loads: len(loads[0].tasks), default=())  # one worker knows the tasks
         for limit, load in {name: load for one in snapshots if one for name, load in one.report.limits.items()}.items():
             for field, family in loads.items():
                 family.add_metric((app, limit), getattr(load, field))
     yield from (info, health, reasons, store, unowned, failing, backlog, ages, foretold, *loads.values())
+    yield from collect_queues(queues)
 
 
 def _count_foretold(reports: Iterable[Report]) -> Counter[tuple[str, str]]:
@@ -219,13 +263,6 @@ def _count_foretold(reports: Iterable[Report]) -> Counter[tuple[str, str]]:
         for workflow, forecast in report.forecasts.items():
             counts.update({(workflow, group.line): group.count for group in forecast.groups})
     return counts
-
-
-def _add_histograms(family: Any, app: str, histograms: dict[tuple[str, ...], Histogram]) -> None:
-    bounds = [*map(str, BUCKETS), "+Inf"]
-    for labels, histogram in histograms.copy().items():
-        buckets = zip(bounds, itertools.accumulate(histogram.counts), strict=True)
-        family.add_metric((app, *labels), list(buckets), histogram.total)
 
 
 def _measure(hosts: Iterable[Host]) -> tuple[Counter[str], Counter[str], Counter[str]]:

@@ -7,7 +7,7 @@ import heapq
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from quorate.app.health.backlog import BacklogCounter
@@ -17,6 +17,7 @@ from quorate.app.health.status import (
     Forecast,
     Health,
     LimitLoad,
+    QueueLoad,
     Report,
     RunningCall,
     WorkCount,
@@ -44,6 +45,8 @@ FRESH_SECONDS: Final = 0.5
 COUNT_SECONDS: Final = 15.0
 COUNT_SECONDS_MAX: Final = 120.0
 """The shortest and the longest pause between two counts for the metrics."""
+QUEUES_SECONDS: Final = 3.0
+"""How often a worker that is scraped asks for the figures of the queues."""
 SLOW_COUNT_SECONDS: Final = 0.1
 """A report does not wait for a count that takes longer, if the last one is recent."""
 SCRAPED_SECONDS: Final = 600.0
@@ -65,6 +68,7 @@ class Snapshot(NamedTuple):
     verdict: Health
     report: Report
     unowned: dict[str, int]
+    queues: Sequence[QueueLoad]
 
 
 @final
@@ -119,6 +123,10 @@ class HealthMonitor:
         """Returns the load of each limit that this worker hosts."""
         self.unrelayed_counters: Final[list[Callable[[dict[str, Backlog]], Awaitable[None]]]] = []
         """Each adds the rows of one source to a backlog: those of ``quorate_outbox``, or those of ``enqueue``."""
+        self.read_queues: Callable[[], Awaitable[list[QueueLoad]]] | None = None
+        """Returns the queues of the whole app. None if this worker has none."""
+        self.task_queues: Mapping[str, str] = {}
+        """The queue of each of this worker's tasks."""
         self.growth: StoreGrowth | None = None
         """Tracks how fast the cluster's store fills up. None if the app keeps its state elsewhere."""
         self._count_stuck_runs = count_stuck_runs
@@ -127,6 +135,8 @@ class HealthMonitor:
         self._history = History(watcher)
         self._counter = BacklogCounter(self._store, watcher.table, host.environment.runtime.clock)
         self._probe, self._count = _Check(host, self._probe_store), _Check(host, self._count_backlog)
+        self._queue_check = _Check(host, self._ask_for_queues)
+        self._queues: Sequence[QueueLoad] | str = ()
         self._is_store_up: bool | None = None
         self._store_error = self._backlog_error = ""
         self._backlog: dict[str, Backlog] | None = None
@@ -145,8 +155,11 @@ class HealthMonitor:
         pause = min(max(100 * self._count_seconds * len(self.table.workers), COUNT_SECONDS), COUNT_SECONDS_MAX)
         if now - self._scraped_at < SCRAPED_SECONDS and self._is_store_up:
             self._count.refresh(PROBE_SECONDS if self._backlog_error else pause)
-        report = self._facts(backlog_age_max=pause + STALE_SECONDS)
-        self._snapshot = Snapshot(now, judge(self.table, {name: report}), report, unowned_slots(self.table))
+            self._queue_check.refresh(QUEUES_SECONDS)
+        report, queues = self._facts(backlog_age_max=pause + STALE_SECONDS), self._recent_queues()
+        verdict = judge(self.table, {name: report}, queues)
+        known_queues = () if isinstance(queues, str) else queues
+        self._snapshot = Snapshot(now, verdict, report, unowned_slots(self.table), known_queues)
         return TICK_SECONDS
 
     def close(self) -> None:
@@ -154,6 +167,7 @@ class HealthMonitor:
         self._snapshot = None
         self._probe.cancel()
         self._count.cancel()
+        self._queue_check.cancel()
 
     def scrape(self) -> Snapshot | None:
         """Return the latest snapshot, or None if there is no recent one. Any thread may call this."""
@@ -197,6 +211,17 @@ class HealthMonitor:
             limits=self.get_limit_loads(),
             overdue_threads={thread.component: f"{thread.subject}: {thread.describe()}" for thread in overdue},
         )
+
+    def _recent_queues(self) -> Sequence[QueueLoad] | str:
+        if self.read_queues is not None and time.monotonic() - self._queue_check.ended_at > STALE_SECONDS:
+            return "they have not been counted yet"
+        return self._queues
+
+    async def _ask_for_queues(self) -> None:
+        try:
+            self._queues = () if self.read_queues is None else await self.read_queues()
+        except Exception as error:  # a custom store may raise anything
+            self._queues = _describe(error)
 
     def _longest_running(self) -> tuple[RunningCall, ...]:
         pairs = ((invocation, key) for key in self.host.activations() for invocation in key.running())

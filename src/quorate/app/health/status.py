@@ -6,23 +6,27 @@ past events, so a restart hides nothing and an old failure raises no alarm.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
 
 from quorate.app.placement.history import Event
-from quorate.app.placement.table import Table
-from quorate.app.stats.traffic import RecentCalls
+from quorate.app.placement.table import Table, advise_worker
+from quorate.app.stats.traffic import RecentCalls, kind_of_error
 
 __all__ = [
-    "STATUSES", "Backlog", "Filling", "Forecast", "Health", "LimitLoad", "Reason", "Report", "RunningCall",
-    "StuckGroup", "WorkCount", "judge", "unowned_slots",
+    "STATUSES", "Backlog", "Filling", "Forecast", "Health", "LimitLoad", "QueueLoad", "Reason", "Report",
+    "RunningCall", "StageLoad", "StuckGroup", "WorkCount", "judge", "unowned_slots",
 ]  # fmt: skip
 
 FAILING_SHARE: Final = 0.05
 FAILURES_MIN: Final = 3
 """Fewer failures prove nothing, however few calls there are."""
+FREQUENT_SHARE: Final = 0.05
+ERRORS_MAX: Final = 5
+"""A reason names up to this many errors, of which each has at least that share of the failures."""
 LATE_SECONDS: Final = 60.0
 """A message or reminder that has waited longer than this counts as stalled."""
 
@@ -34,6 +38,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
     **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "store_filling"), "needs attention"),
     **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock", "schedule_held_up"), "needs attention"),
+    **dict.fromkeys(("queue_behind", "queue_paused", "queue_no_worker"), "needs attention"),
     "threads_overdue": "needs attention",
     "unknown": "unknown",
 }
@@ -117,6 +122,26 @@ class LimitLoad(msgspec.Struct, frozen=True):
     oldest_seconds: float
 
 
+class StageLoad(NamedTuple):
+    """The number of tasks in each stage, and the seconds for which the oldest has waited."""
+
+    counts: dict[str, int]
+    oldest_wait: float
+
+
+class QueueLoad(NamedTuple):
+    """A queue, with the fields of its ``QueueStatus``. ``workers`` is their number."""
+
+    name: str
+    total: StageLoad
+    tasks: dict[str, StageLoad]
+    behind: float
+    workers: int
+    is_paused: bool
+    paused_tasks: tuple[str, ...]
+    no_worker: str
+
+
 class Report(msgspec.Struct, omit_defaults=True):
     """The health report of one worker. Workers of different versions exchange it, so each field has a default."""
 
@@ -180,17 +205,30 @@ def _describe_unowned(table: Table, component: str, slots: int) -> str:
     return f"{text}; restart one worker, which then lets the queued runs of that limit go on" if is_orphan else text
 
 
-def judge(table: Table, reports: Mapping[str, Report | str]) -> Health:
-    """Return the verdict on an app. ``reports`` has the report of each worker, or the reason why there is none."""
+def judge(
+    table: Table,
+    reports: Mapping[str, Report | str],
+    queues: Sequence[QueueLoad] | str = (),
+    *,
+    is_django: bool = False,
+) -> Health:
+    """Return the verdict on an app.
+
+    ``reports`` has the report of each worker, or the reason why there is none. ``queues`` may be such a reason too.
+    """
     reasons = [
         Reason("no_owner", component, _describe_unowned(table, component, slots))
         for component, slots in unowned_slots(table).items()
         if slots
     ]
     if not table.workers:
-        reasons.append(Reason("no_worker", "", "no worker runs; start one with `quorate app run MODULE:APP`"))
+        reasons.append(Reason("no_worker", "", f"no worker runs; {advise_worker(is_django=is_django)}"))
     known = {name: report for name, report in sorted(reports.items()) if isinstance(report, Report)}
     reasons += _judge_store(known)
+    if not isinstance(queues, str):
+        reasons += _judge_queues(queues)
+    elif known and all(report.is_store_up is not False for report in known.values()):
+        reasons.append(Reason("unknown", "", f"the queues are unknown: {queues}"))
     reasons += _judge_workers(known)
     reasons += _judge_forecasts([item for report in known.values() for item in report.forecasts.items()])
     for text, names in _group({name: text for name, text in reports.items() if isinstance(text, str)}).items():
@@ -253,9 +291,42 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
                     failing.setdefault((component, kind, noun), {})[name] = calls
     for (component, kind, noun), by_worker in sorted(failing.items()):
         share = sum(calls.failed for calls in by_worker.values()) / sum(calls.total for calls in by_worker.values())
-        error = next(iter(by_worker.values())).error
+        error = _describe_errors(by_worker.values())
         text = f"{share:.0%} of the recent {noun} {component} failed on {_list([*by_worker])}: {error}"
         yield Reason(kind, component, text)
+
+
+def _describe_errors(by_worker: Iterable[RecentCalls]) -> str:
+    """Return the frequent errors, each with its share if there are several.
+
+    >>> _describe_errors([RecentCalls(9, 4, "", {"no order 1": 1, "timeout": 3}), RecentCalls(9, 4, "no order 22")])
+    'no order 1 (62%); timeout (38%)'
+    """
+    counts, examples = Counter[str](), dict[str, str]()
+    for calls in by_worker:
+        for error, count in (calls.errors or {calls.error: calls.failed}).items():
+            counts[examples.setdefault(kind_of_error(error), error)] += count
+    (first, _), *others = frequent = counts.most_common(ERRORS_MAX)
+    if not others:
+        return first
+    shares = [(error, count / counts.total()) for error, count in frequent]
+    return "; ".join(f"{error} ({share:.0%})" for error, share in shares if share >= FREQUENT_SHARE or error == first)
+
+
+def _judge_queues(queues: Sequence[QueueLoad]) -> Iterator[Reason]:
+    for queue in queues:
+        component, counts, oldest = f"queue:{queue.name}", queue.total.counts, queue.total.oldest_wait
+        waiting = _count(counts["incoming"] + counts["waiting"], "waiting task")
+        if oldest > queue.behind:
+            text = f"the queue {queue.name} is behind: it has {waiting}, the oldest for {_duration(oldest)}"
+            yield Reason("queue_behind", component, text)
+        if queue.is_paused:
+            yield Reason("queue_paused", component, f"the queue {queue.name} is paused, with {waiting}")
+        elif queue.paused_tasks:
+            text = f"the queue {queue.name} has {_count(len(queue.paused_tasks), 'paused task')}"
+            yield Reason("queue_paused", component, f"{text}: {_list([*queue.paused_tasks])}")
+        if queue.no_worker:
+            yield Reason("queue_no_worker", component, queue.no_worker)
 
 
 def _judge_forecasts(forecasts: list[tuple[str, Forecast]]) -> Iterator[Reason]:
@@ -299,9 +370,12 @@ def _describe(component: str, pile: WorkCount, noun: str) -> str:
     >>> _describe("Cart", WorkCount(5000, 200.0, True), "waiting message")
     'Cart has at least 5,000 waiting messages, the oldest for at least 3 min'
     """
-    least = "at least " * pile.is_partial
-    age = f"{pile.age:.0f} s" if pile.age < 120 else f"{pile.age // 60:,.0f} min"
+    least, age = "at least " * pile.is_partial, _duration(pile.age)
     return f"{component} has {least}{_count(pile.count, noun)}, {'the oldest ' * (pile.count > 1)}for {least}{age}"
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds // 60:,.0f} min"
 
 
 def _count(number: int, noun: str) -> str:

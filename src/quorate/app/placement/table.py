@@ -24,7 +24,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections import Counter, OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -174,9 +174,20 @@ def _decode_offers(data: bytes) -> dict[str, Offer]:
     return {component: decode(bytes(offer)) for component, offer in _fields_decoder.decode(data).items()}
 
 
-def worker_command(*, is_django: bool) -> str:
-    """Return the command that starts a worker, for advice."""
-    return "python manage.py quorate_worker" if is_django else "quorate app run"
+def advise_worker(*, is_django: bool, queue: str = "", labels: Sequence[str] = ()) -> str:
+    """Return how to start a worker. Django's command gives a worker the label ``queue-NAME`` of each of its queues.
+
+    >>> advise_worker(is_django=False, queue="pdf", labels=["gpu"])
+    'start one with `quorate app run --queue pdf --label gpu`'
+    >>> advise_worker(is_django=True, labels=["queue-pdf"])
+    'start one with `python manage.py quorate_worker --queue pdf`'
+    """
+    options = [f"--queue {queue}"] if queue else []
+    for label in labels:
+        is_queue = is_django and label.startswith("queue-")
+        options.append(f"--queue {label.removeprefix('queue-')}" if is_queue else f"--label {label}")
+    command = "python manage.py quorate_worker" if is_django else "quorate app run" + " MODULE:APP" * (not options)
+    return f"start one with `{' '.join([command, *dict.fromkeys(options)])}`"
 
 
 def component_key(component: str) -> str:
@@ -513,8 +524,12 @@ class Table:
         where = next((offer.where for offer, _ in needs if offer.where != NOT_DEDICATED), None)
         if where is None:
             return "all workers are dedicated; start one without --dedicated"
-        options = " ".join(f"--label {label}" for label in where)
-        return f"no worker has the labels {', '.join(where)}; start one with `quorate app run {options}`"
+        return f"no worker has the labels {', '.join(where)}; {advise_worker(is_django=self.is_django, labels=where)}"
+
+    @property
+    def is_django(self) -> bool:
+        """Whether a worker of a Django project runs."""
+        return any(worker.is_django for worker in self.workers.values())
 
     def offers(self) -> Iterator[tuple[str, Offer]]:
         """Yield the components and offers of all workers. Workers that share their offers count as one."""

@@ -8,13 +8,15 @@ from typing import Final, NamedTuple, final
 import msgspec
 
 from quorate.app.core.records.slots import BEHIND_SECONDS
-from quorate.app.placement.table import Table
+from quorate.app.health.status import QueueLoad, StageLoad
+from quorate.app.placement.table import Table, advise_worker
 from quorate.app.tasks.programs import Programs
-from quorate.app.tasks.roster import advise_worker, may_execute, pause_name
+from quorate.app.tasks.roster import may_execute, pause_name
 
 __all__ = [
     "COUNTED", "Activity", "Census", "CountQueues", "Overview", "QueueHistory", "QueueStatus",
-    "ReportActivity", "RunningAttempt", "TaskCounts", "Trend", "describe_queues", "longest_attempts", "with_pauses",
+    "ReportActivity", "RunningAttempt", "TaskCounts", "Trend", "describe_queues", "load_of",
+    "longest_attempts", "with_pauses",
 ]  # fmt: skip
 
 COUNTED: Final = ("incoming", "delayed", "waiting", "executing", "retrying", "failed", "stuck")
@@ -171,7 +173,7 @@ def _describe(queue: str, names: list[str], census: Census, table: Table, age: f
     no_worker = ""
     if (task := next(unserved, None if workers else names[0])) is not None:
         subject = f"the task {task} of the queue {queue}" if workers else f"the queue {queue}"
-        advice = advise_worker(queue, entries[task].where, is_django=census.programs.is_django)
+        advice = advise_worker(is_django=census.programs.is_django, queue=queue, labels=entries[task].where)
         no_worker = f"no worker executes {subject}: {advice}"
     status = QueueStatus(
         queue, workers=tuple(sorted(worker.name for worker in workers)), no_worker=no_worker, tasks=tasks, age=age,
@@ -185,6 +187,18 @@ def with_pauses(status: QueueStatus, table: Table) -> QueueStatus:
     """Return a status with the pauses in a table. The status must have its ``tasks``."""
     paused = tuple(task for task in status.tasks if table.pauses and pause_name(status.name, task) in table.pauses)
     return msgspec.structs.replace(status, is_paused=pause_name(status.name) in table.pauses, paused_tasks=paused)
+
+
+def load_of(status: QueueStatus) -> QueueLoad:
+    """Return a status in the form that health and metrics use."""
+
+    def stages(counts: QueueStatus | TaskCounts) -> StageLoad:
+        return StageLoad({field: getattr(counts, field) for field in COUNTED}, counts.oldest_wait)
+
+    return QueueLoad(
+        status.name, stages(status), {task: stages(counts) for task, counts in status.tasks.items()}, status.behind,
+        len(status.workers), status.is_paused, status.paused_tasks, status.no_worker,
+    )  # fmt: skip
 
 
 class _Sample(NamedTuple):

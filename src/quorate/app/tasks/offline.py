@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Mapping
 import msgspec
 
 from quorate.aio import Client
+from quorate.app.database.offline import measure_outbox_at
 from quorate.app.health.status import WorkCount
 from quorate.app.placement.table import Table
 from quorate.app.stores.binding import CLUSTER, VARIABLE, StoreRecord, open_catalog, store_of
@@ -46,18 +47,21 @@ async def open_for_reading(client: Client, app: str, url: str) -> AsyncIterator[
 
 
 async def count_without_workers(
-    client: Client, app: str, table: Table, url: str, own: Programs | None = None
+    client: Client, app: str, table: Table, url: str, *, database_url: str = "", own: Programs | None = None
 ) -> Census:
     """Count the tasks of an app, and the caller's ``own`` ones, which no worker may have declared yet.
 
-    Raises the errors of :func:`open_for_reading` and of the store.
+    An outbox is looked for at ``database_url``, or else in the database of the store. Raises the errors of
+    :func:`open_for_reading` and of the store.
     """
     programs = await read_programs(client, table)
     if own is not None:
         programs = msgspec.structs.replace(programs, entries=own.entries | programs.entries)
 
     async def measure_outbox(database: str) -> Mapping[str, WorkCount]:
-        raise Unreachable("only a worker can read it")
+        if (location := database_url or store_of(client, url)).strip().lower() in ("", CLUSTER):
+            raise Unreachable("start a worker, or pass its URL to `quorate app queues` with --database")
+        return await measure_outbox_at(location, app, database)
 
     async with open_for_reading(client, app, url) as store:
         return await take_census(client, table, programs, store, measure_outbox, time.time())

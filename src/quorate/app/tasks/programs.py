@@ -67,8 +67,7 @@ class Programs(msgspec.Struct, frozen=True, omit_defaults=True):
                     entries[name] = _entry_of(offer)
                 else:
                     entries.pop(name, None)
-            if any(offer.task for offer in worker.offers.values()):
-                is_django = worker.is_django
+            is_django = worker.is_django
         return Programs(entries, is_django)
 
 

@@ -100,7 +100,8 @@ class TaskQueue:
             queues = (await ask_worker(connection.caller, counters[0].name, request, Overview, COUNT_SECONDS)).queues
         else:
             own = Programs({task: ProgramEntry(self.name, self.behind) for task in self._task_names.values()})
-            census = await count_without_workers(connection.client, self._app, table, os.environ.get(VARIABLE, ""), own)
+            url = os.environ.get(VARIABLE, "")
+            census = await count_without_workers(connection.client, self._app, table, url, own=own)
             queues = describe_queues(census, table, 0.0)
         status = next((one for one in queues if one.name == self.name), QueueStatus(self.name, behind=self.behind))
         return with_pauses(status, table)

@@ -6,15 +6,14 @@ because only a run's owner gives a task out.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final, final
 
 import xxhash
 
 from quorate.app.core.records.slots import TaskOffer
-from quorate.app.placement.table import Table, Worker, worker_command
+from quorate.app.placement.table import Table, Worker, advise_worker
 
-__all__ = ["Roster", "advise_worker", "counters_of", "explain_wait", "find_pause", "may_execute", "pause_name"]
+__all__ = ["Roster", "counters_of", "explain_wait", "find_pause", "may_execute", "pause_name"]
 
 
 @final
@@ -81,17 +80,4 @@ def explain_wait(table: Table, queue: str, task: str) -> str:
     if any(may_execute(table, worker, task) for worker in table.workers.values()):
         return find_pause(table, queue, task)
     where = next((worker.offers[task].where for worker in table.candidates(task)), ())
-    is_django = any(worker.is_django for worker in table.workers.values())
-    return f"no worker executes it: {advise_worker(queue, where, is_django=is_django)}"
-
-
-def advise_worker(queue: str, labels: Sequence[str], *, is_django: bool) -> str:
-    """Return how to start a worker for a task. Django's command gives a worker the label of each of its queues.
-
-    >>> advise_worker("pdf", ["gpu"], is_django=False)
-    'start one with `quorate app run --queue pdf --label gpu`'
-    >>> advise_worker("pdf", ["queue-pdf"], is_django=True)
-    'start one with `python manage.py quorate_worker --queue pdf`'
-    """
-    options = [f"--label {label}" for label in labels if not (is_django and label == f"queue-{queue}")]
-    return f"start one with `{' '.join([worker_command(is_django=is_django), '--queue', queue, *options])}`"
+    return f"no worker executes it: {advise_worker(is_django=table.is_django, queue=queue, labels=where)}"

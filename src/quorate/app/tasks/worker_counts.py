@@ -11,7 +11,7 @@ from typing import Any, Final, final
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.health.status import WorkCount
+from quorate.app.health.status import QueueLoad, WorkCount
 from quorate.app.placement.table import QUEUES_FORMAT, Worker
 from quorate.app.tasks.counter import QueueCounter
 from quorate.app.tasks.counting import MeasureOutbox, SearchableStore, take_census
@@ -22,6 +22,7 @@ from quorate.app.tasks.counts import (
     Overview,
     ReportActivity,
     RunningAttempt,
+    load_of,
     longest_attempts,
 )
 from quorate.app.tasks.messenger import ask_worker
@@ -61,18 +62,16 @@ class WorkerCounts:
         """Answer a request. Raises the errors of the cluster and of the store."""
         return await self._counter.answer(request) if isinstance(request, CountQueues) else self._report_activity()
 
-    async def read_overview(self) -> Overview | None:
-        """Return the queues for health and metrics, or None if the app has none yet. Raises the errors of a call.
-
-        Only the worker that counts gets the figures of each task.
-        """
+    async def read_loads(self) -> list[QueueLoad]:
+        """Return the queues for the metrics. Only the worker that counts gets their tasks. Raises a call's errors."""
         if self._table.format < QUEUES_FORMAT or not (counters := counters_of(self._table)):
-            return None
+            return []
         if counters[0].name == self._engine.worker_name():
-            return await self._counter.answer(CountQueues())
-        request = CountQueues(wants_details=False)
-        overview: Overview = await ask_worker(self._engine.caller, counters[0].name, request, Overview, COUNT_SECONDS)
-        return overview
+            overview = await self._counter.answer(CountQueues())
+        else:
+            request = CountQueues(wants_details=False)
+            overview = await ask_worker(self._engine.caller, counters[0].name, request, Overview, COUNT_SECONDS)
+        return [load_of(status) for status in overview.queues]
 
     async def _count(self) -> Census:
         workers = counters_of(self._table)

@@ -77,7 +77,7 @@ def breakable_app(version=""):
 
 def speed_up_monitor(monkeypatch):
     """Let workers refresh their facts often."""
-    for name in ("TICK_SECONDS", "FRESH_SECONDS", "COUNT_SECONDS", "COUNT_SECONDS_MAX"):
+    for name in ("TICK_SECONDS", "FRESH_SECONDS", "COUNT_SECONDS", "COUNT_SECONDS_MAX", "QUEUES_SECONDS"):
         monkeypatch.setattr(monitor, name, 0.05)
 
 

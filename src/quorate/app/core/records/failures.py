@@ -104,3 +104,5 @@ class RecentCalls(msgspec.Struct, omit_defaults=True):
     total: int = 0
     failed: int = 0
     error: str = ""
+    errors: dict[str, int] = {}
+    """For steps and runs: an example of each kind of error, with the number of failures of that kind."""

@@ -11,10 +11,13 @@ from typing import Final, final
 from quorate.app.core.records.failures import RecentCalls
 from quorate.app.limits.starts import Starts
 from quorate.app.stats.problems import first_line
+from quorate.app.stats.traffic import kind_of_error
 
 __all__ = ["Failures"]
 
 WINDOW_SECONDS: Final = 300.0
+KINDS_MAX: Final = 16
+"""How many kinds of errors are counted. A further one replaces the rarest."""
 
 
 @final
@@ -28,6 +31,8 @@ class Failures:
         self.total = 0
         self._failures = Starts()
         self._last_error = ""
+        self._kinds: dict[str, tuple[str, Starts]] = {}
+        """For each kind of error, the last one and the failures."""
         self._total_samples: deque[tuple[float, int]] = deque()
         """Samples of ``total`` from the last ``WINDOW_SECONDS``, as pairs of a time and a value."""
         self._total_before_window = 0
@@ -37,6 +42,12 @@ class Failures:
         """Count a failure."""
         self._failures.add(now, 1, shortest=WINDOW_SECONDS, longest=WINDOW_SECONDS)
         self._last_error = first_line(error)
+        kinds, kind = self._kinds, kind_of_error(self._last_error)
+        if kind not in kinds and len(kinds) == KINDS_MAX:
+            del kinds[min(kinds, key=lambda other: kinds[other][1].count(now, WINDOW_SECONDS))]
+        failures = kinds[kind][1] if kind in kinds else Starts()
+        failures.add(now, 1, shortest=WINDOW_SECONDS, longest=WINDOW_SECONDS)
+        kinds[kind] = self._last_error, failures
 
     def recent(self, now: float) -> RecentCalls:
         """Return the counts of the last five minutes.
@@ -50,6 +61,9 @@ class Failures:
         while totals and totals[0][0] <= now - WINDOW_SECONDS:
             self._total_before_window = totals.popleft()[1]
         failed = self._failures.count(now, WINDOW_SECONDS)
-        return RecentCalls(
-            max(self.total - self._total_before_window, failed), failed, self._last_error if failed else ""
-        )
+        total = max(self.total - self._total_before_window, failed)
+        if not failed:
+            self._kinds.clear()
+            return RecentCalls(total)
+        counts = {error: failures.count(now, WINDOW_SECONDS) for error, failures in self._kinds.values()}
+        return RecentCalls(total, failed, self._last_error, {error: count for error, count in counts.items() if count})

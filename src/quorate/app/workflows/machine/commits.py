@@ -327,8 +327,8 @@ def enter_backlog(run: RunState, stage: Stage, due: float) -> None:
 def begin_to_wait(run: RunState) -> None:
     """Let a run in the backlog wait for a worker."""
     program, limit = run.program, next(iter(run.program.step_limits.values()), None)
-    place = "its queue" if limit is None else f"the limit {limit.name}"
-    wait = JournalEntry("sleep", f"{program.task_step.name}: a place in {place}", run.record.due, program.first_line)
+    awaited = "a free worker" if limit is None else f"a place in the limit {limit.name}"  # the text of Quorate 0.5
+    wait = JournalEntry("sleep", f"{program.task_step.name}: {awaited}", run.record.due, program.first_line)
     run.change(stage="waiting", is_queued=False, waits=(wait,))
     run.phase = "asleep"
 

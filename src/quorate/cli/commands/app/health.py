@@ -12,18 +12,20 @@ import http.client
 import json
 import socket
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 from typing import Any, Final
 
 from quorate.app import Running
 from quorate.app.health.metrics import merge_processes
+from quorate.app.health.queue_metrics import collect_queues
+from quorate.app.health.status import QueueLoad
 from quorate.errors import ConfigError, Unreachable
 from quorate.node.health import Health
 from quorate.node.metrics import MISSING
 
-__all__ = ["supervisor_server", "worker_server"]
+__all__ = ["queue_server", "supervisor_server", "worker_server"]
 
 LOOP_SECONDS: Final = 3.0
 """A worker is not live if its event loop does not answer within this time."""
@@ -44,6 +46,17 @@ def worker_server(address: str, workers: Sequence[Running]) -> Health:
             raise Unreachable("the worker is starting, is stopping, or has lost contact with the cluster")
 
     return Health(address, live=live, ready=ready, metrics=lambda: _prometheus().generate_latest())
+
+
+def queue_server(address: str, app: str, read: Callable[[], Coroutine[Any, Any, list[QueueLoad]]]) -> Health:
+    """Return a server with only the metrics of an app's queues. A scrape calls ``read`` in the current event loop."""
+    loop, prometheus = asyncio.get_running_loop(), _prometheus()
+
+    def metrics() -> bytes:
+        queues = asyncio.run_coroutine_threadsafe(read(), loop).result()
+        return bytes(prometheus.generate_latest(SimpleNamespace(collect=lambda: collect_queues({app: queues}))))
+
+    return Health(address, live=lambda: True, ready=lambda timeout: None, metrics=metrics)
 
 
 def supervisor_server(address: str, paths: Sequence[str], crashes: Callable[[], Sequence[int]]) -> Health:

@@ -13,7 +13,7 @@ import click
 
 from quorate import aio
 from quorate.cli import visible
-from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin
+from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, store_option
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import print_json, report_done
 from quorate.cli.output.tables import aligned, console, fitted
@@ -35,8 +35,9 @@ BACKLOG_KINDS: Final = {
 @click.command()
 @click.argument("name", metavar="[APP]", required=False)
 @click.option("--strict", is_flag=True, help="Exit with 1 unless every app is known to be healthy.")
+@store_option
 @client_options
-def status(name: str | None, strict: bool, url: str | None, timeout: float, as_json: bool) -> None:
+def status(name: str | None, strict: bool, store: str, url: str | None, timeout: float, as_json: bool) -> None:
     """Show the health, workers, components, backlog and failures of APP, or of all apps.
 
     Activations, reminders, messages and jobs that fail are listed with their last error until they succeed. Interrupted
@@ -44,7 +45,7 @@ def status(name: str | None, strict: bool, url: str | None, timeout: float, as_j
 
     Exit codes: 1 if a slot has no owner or the store is down, and with --strict for any other reason too; otherwise 0.
     """
-    documents = asyncio.run(_statuses(name, url, timeout))
+    documents = asyncio.run(_statuses(name, store, url, timeout))
     if as_json:
         print_json({"apps": documents})
     else:
@@ -56,7 +57,7 @@ def status(name: str | None, strict: bool, url: str | None, timeout: float, as_j
     raise SystemExit(int(statuses != {"healthy"} if strict else "unavailable" in statuses))
 
 
-async def _statuses(name: str | None, url: str | None, timeout: float) -> list[dict[str, Any]]:
+async def _statuses(name: str | None, store: str, url: str | None, timeout: float) -> list[dict[str, Any]]:
     from quorate.app.admin.connection import app_names, open_admin
     from quorate.app.admin.status import read_health, read_status
 
@@ -64,7 +65,7 @@ async def _statuses(name: str | None, url: str | None, timeout: float) -> list[d
     async with aio.connect(url, timeout=timeout) as client:
         for app_name in [name] if name is not None else await app_names(client):
             async with open_admin(client, app_name) as admin:
-                health = await read_health(admin, min(timeout, REPORT_SECONDS))
+                health = await read_health(admin, min(timeout, REPORT_SECONDS), store=store)
                 documents.append(await read_status(admin) | health)
     return documents
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import signal
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -14,7 +16,9 @@ from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
+    from quorate.app.admin.connection import Admin
     from quorate.app.admin.state import Document
+    from quorate.app.health.status import QueueLoad
 
 __all__ = ["queues"]
 
@@ -29,12 +33,15 @@ FRESH_SECONDS: Final = 1.0
 @click.option("--pause", is_flag=True, help="Let no worker begin a task of QUEUE until --resume.")
 @click.option("--resume", is_flag=True, help="End the pause of QUEUE.")
 @click.option("--task", metavar="NAME", help="Pause or resume only this task of QUEUE.")
+@click.option("--metrics", metavar="HOST:PORT", help="Serve the counts at /metrics until SIGTERM or Ctrl-C.")
+@click.option("--database", default="", metavar="URL", help="Without workers, count the outbox in this PostgreSQL.")
 @store_option
 @client_options
 @asynchronous
 async def queues(
-    queue: str | None, pause: bool, resume: bool, task: str | None, store: str, as_json: bool, **target: Any
-) -> None:
+    queue: str | None, pause: bool, resume: bool, task: str | None, metrics: str | None, database: str, store: str,
+    as_json: bool, **target: Any,
+) -> None:  # fmt: skip
     """Count the tasks in the queues of an app, or list the tasks and the longest attempts of QUEUE.
 
     No worker has to run. During a pause, running attempts go on, and new tasks are still accepted.
@@ -46,7 +53,12 @@ async def queues(
         raise InvalidArgument("--pause and --resume exclude each other; pass one of them")
     if (queue is None) if pause or resume else (task is not None):
         raise InvalidArgument("write `quorate app queues APP QUEUE --pause [--task NAME]`, or `--resume`")
+    if metrics is not None and queue is not None:
+        raise InvalidArgument("--metrics serves all queues; leave out QUEUE")
     async with connect_admin(**target) as admin:
+        if metrics is not None:
+            await _serve_metrics(admin, metrics, store, database)
+            return
         if queue is not None and (pause or resume):
             await (pause_queue if pause else resume_queue)(admin, queue, task)
             text = f"the queue {queue}" if task is None else f"the task {task}"
@@ -55,13 +67,31 @@ async def queues(
                 text += f", but its queue {queue} still is"
             report_done(as_json, text, queue=queue, task=task, paused=pause)
             return
-        document = await read_queues(admin, store, queue=queue, wants_fresh=True)
+        document = await read_queues(admin, store, database=database, queue=queue, wants_fresh=True)
     if as_json:
         print_value(document)
         return
     _show_queues(document)
     if queue is not None and document["queues"]:
         _show_tasks(document["queues"][0]["tasks"], document["attempts"])
+
+
+async def _serve_metrics(admin: Admin, address: str, store: str, database: str) -> None:
+    from quorate.app.admin.queues import read_overview
+    from quorate.app.tasks.counts import CountQueues, load_of
+    from quorate.cli.commands.app.health import queue_server
+
+    async def read_loads() -> list[QueueLoad]:
+        return [load_of(status) for status in (await read_overview(admin, CountQueues(), store, database)).queues]
+
+    for note in (await read_overview(admin, CountQueues(), store, database)).gaps:  # also fails early for a wrong URL
+        click.echo(visible(note), err=True)
+    stopped = asyncio.Event()
+    for number in signal.SIGTERM, signal.SIGINT:
+        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    with queue_server(address, admin.name, read_loads) as server:
+        click.echo(f"serving the metrics of the queues of {admin.name} at {server.address}", err=True)
+        await stopped.wait()
 
 
 def _show_queues(document: Document) -> None:

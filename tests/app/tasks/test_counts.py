@@ -1,0 +1,282 @@
+"""The figures of queues: what they count, when they are counted again, their history, and health."""
+
+import asyncio
+import collections
+import types
+
+import prometheus_client
+import pytest
+
+import quorate.aio
+import quorate.app as q
+from app.support.apps.health_app import speed_up_monitor
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, until
+from app.support.large_apps import declare_tasks
+from app.tasks.test_queues import Shop
+from quorate import ConfigError, Unreachable
+from quorate.app.admin.connection import open_admin
+from quorate.app.admin.queues import read_queues
+from quorate.app.admin.status import read_health
+from quorate.app.health import metrics, queue_metrics
+from quorate.app.placement.table import Table
+from quorate.app.stores.cluster import ClusterStore
+from quorate.app.tasks import counter, counting, counts
+from quorate.app.tasks.counts import Activity, Census, CountQueues, QueueHistory, TaskCounts
+from quorate.app.tasks.programs import ProgramEntry, Programs
+from quorate.app.tasks.relay import RELAY
+from quorate.testing import run_app
+
+PROGRAMS = Programs({"work": ProgramEntry("jobs")})
+
+
+async def reasons_of(admin):
+    return {one["kind"]: one["text"] for one in (await read_health(admin, PATIENCE))["health"]["reasons"]}
+
+
+@pytest.mark.parametrize("groups", [1, 3, 60])
+@in_event_loop
+async def test_oldest_wait_is_found_in_any_group_and_priority(groups):
+    shop = Shop()
+    async with run_app(shop.app, workers=1) as rig:
+        await shop.queue.pause()
+        await shop.start(*(f"later{number}" for number in range(10)), after=3600)
+        await rig.clock.advance(100)
+        await shop.start("oldest", group="zz", priority=-1)
+        await rig.clock.advance(40)
+        for number in range(60):
+            await shop.start(str(number), group=f"g{number % groups}")
+        await rig.clock.advance(2)
+        status = await shop.queue.status()
+        assert (status.waiting, status.oldest_wait) == (61, pytest.approx(42))
+        work = q.TaskCounts(delayed=10, waiting=61, oldest_wait=status.oldest_wait)
+        assert status.tasks == {"other": q.TaskCounts(), "work": work}
+
+
+@in_event_loop
+async def test_reads_of_a_count_do_not_grow_with_the_backlog(monkeypatch):
+    shop, reads = Shop(), collections.Counter()
+
+    async def read(self, start, end, limit, read=counting._TaskReader._read):
+        reads["rows"] += len(rows := await read(self, start, end, limit))
+        return rows
+
+    monkeypatch.setattr(counting._TaskReader, "_read", read)
+    async with run_app(shop.app, workers=1):
+        await shop.queue.pause()
+        totals = []
+        for numbers in range(50), range(50, 300):
+            await asyncio.gather(*(shop.start(str(number), group=str(number)) for number in numbers))
+            reads.clear()
+            assert (await shop.queue.status()).waiting == numbers.stop
+            totals.append(reads["rows"])
+        assert totals[0] == totals[1]
+
+
+@in_event_loop
+async def test_delayed_task_waits_once_it_is_due_even_without_a_worker():
+    shop = Shop()
+    async with quorate.aio.local() as client, shop.app.connect(client) as caller:
+        async with shop.app.run(client):
+            await shop.start("soon", after=100)
+            await shop.start("late", after=1000)
+        store, now = ClusterStore(caller.client), caller.clock.now() + 130
+        census = await counting.take_census(caller.client, caller.watcher.table, PROGRAMS, store, None, now)
+        [work] = census.tasks.values()
+        assert (work.delayed, work.waiting, 30 <= work.oldest_wait < 130) == (1, 1, True)
+
+
+@in_event_loop
+async def test_starts_that_the_relay_has_not_delivered_are_incoming(monkeypatch):
+    shop, is_open = Shop(), asyncio.Event()
+    async with run_app(shop.app, workers=1) as rig:
+
+        async def check_room(*, is_relayed):
+            await is_open.wait()
+
+        monkeypatch.setattr(rig.running.queues, "check_room", check_room)
+        await shop.queue.pause()
+        await shop.work.aenqueue_many((str(number),) for number in range(20))
+        await until(lambda: rig.running.client.count(prefix="incoming/"), 0)
+        assert len(await rig.running.store.entries(RELAY, "message", None, None, 100)) == 20
+        status = await shop.queue.status()
+        assert (status.incoming, status.waiting) == (20, 0)
+        is_open.set()
+
+        async def stages():
+            status = await shop.queue.status()
+            return status.incoming, status.waiting
+
+        await until(stages, (0, 20))
+
+
+@in_event_loop
+async def test_longest_attempts_name_their_executors_and_ends_make_a_rate(monkeypatch):
+    monkeypatch.setattr(counts, "SAMPLE_SECONDS", 0.0)
+    shop = Shop()
+    async with run_app(shop.app, workers=3) as rig, open_admin(rig.client, "shop") as admin:
+        await shop.start_elsewhere(rig)
+        await shop.start("a", "b", "c")
+        attempts = (await read_queues(admin, wants_fresh=True))["attempts"]
+        assert {one["id"]: one["worker"] for one in attempts} == {id: shop.places[id].name for id in shop.begun}
+        shop.release.set()
+        await rig.settle()
+        await rig.clock.advance(2)
+        [jobs] = (document := await read_queues(admin, wants_fresh=True))["queues"]
+        assert ([one["depth"] for one in jobs["history"]], document["attempts"]) == ([3, 0], [])
+        assert (jobs["arrivals_per_second"], jobs["ends_per_second"]) == (0, pytest.approx(3, rel=0.01))
+
+
+# The counter and the history
+
+
+def census_of(at, waiting, **ended):
+    activities = {ord(worker): Activity({"jobs": count}, {}, []) for worker, count in ended.items()}
+    return Census(at, PROGRAMS, {"work": TaskCounts(waiting=waiting)}, [], activities)
+
+
+def test_rates_survive_workers_that_are_silent_or_replaced():
+    history = QueueHistory()
+    history.add(census_of(10, 1000, a=500, b=70), map(ord, "ab"))
+    assert history.trend_of("jobs").ends_per_second is None
+    history.add(census_of(20, 950, a=550), map(ord, "ab"))
+    history.add(census_of(30, 900, b=170, c=50), map(ord, "bc"))
+    assert history.trend_of("jobs") == counts.Trend([(10, 1000), (20, 950), (30, 900)], 5, 10, 180)
+    history.add(census_of(130, 1900, b=170, c=50), map(ord, "bc"))
+    trend = history.trend_of("jobs")
+    assert (trend.arrivals_per_second, trend.ends_per_second, trend.seconds_until_empty) == (10, 0, None)
+
+
+def test_history_is_bounded_and_covers_the_last_hour():
+    history = QueueHistory()
+    for second in range(1, 8000, 3):
+        history.add(census_of(second, second), ())
+    times = [at for at, _ in history.trend_of("jobs").depths]
+    assert (len(times) <= counts.SAMPLES_MAX, 3400 < times[-1] - times[0] <= 3600) == (True, True)
+    assert history.trend_of("jobs").arrivals_per_second == 1
+
+
+@pytest.mark.parametrize(("waiting", "wants_fresh"), [(10**6, True), (10, False), (10, True)])
+@pytest.mark.parametrize("cost", [0.01, 0.2, 2.0])
+@in_event_loop
+async def test_counts_take_a_twentieth_of_the_time_and_are_otherwise_recent(cost, waiting, wants_fresh, monkeypatch):
+    clock = types.SimpleNamespace(now=0.0, counted=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(counter, "time", clock)
+
+    async def count():
+        clock.now, clock.counted = clock.now + cost, clock.counted + cost
+        return census_of(clock.now, waiting)
+
+    kept, ages = counter.QueueCounter(Table(), count), []
+    while clock.now < 300:
+        ages.append((await kept.answer(CountQueues(wants_fresh=wants_fresh, wants_details=False))).age)
+        await asyncio.sleep(0)
+        clock.now += 0.1
+    assert clock.counted <= clock.now / 20 + counter.BURST_SECONDS + cost
+    assert max(ages) <= max(10, 22 * cost)
+
+
+@in_event_loop
+async def test_failed_count_is_reported_and_tried_again():
+    outcomes = [census_of(1, 7), Unreachable("the store is down")]
+
+    async def count():
+        if isinstance(outcome := outcomes.pop(), Exception):
+            raise outcome
+        return outcome
+
+    kept = counter.QueueCounter(Table(), count)
+    with pytest.raises(Unreachable, match="is down"):
+        await kept.answer(CountQueues())
+    assert (await kept.answer(CountQueues())).queues[0].waiting == 7
+
+
+# Health and metrics
+
+
+@in_event_loop
+async def test_health_names_a_queue_that_is_paused_behind_or_without_a_worker():
+    app = q.App("shop")
+    pdf = app.queue("pdf", behind=0)
+
+    @app.task(queue=pdf, slots=1)
+    async def render(order: int) -> None: ...
+
+    async with quorate.aio.local() as client, app.connect(client), open_admin(client, "shop") as admin:
+        async with app.run(client):
+            await until(lambda: reasons_of(admin), {})
+            await pdf.pause(render)
+            await until(lambda: reasons_of(admin), {"queue_paused": "the queue pdf has 1 paused task: render"})
+            await pdf.pause()
+            await render.start(1)
+        async with app.run(client, queues=["default"]):
+
+            async def kinds():
+                return set(await reasons_of(admin))
+
+            await until(kinds, {"queue_behind", "queue_paused", "queue_no_worker"})
+            reasons = await reasons_of(admin)
+        assert reasons["queue_behind"].startswith("the queue pdf is behind: it has 1 waiting task, the oldest for ")
+        assert reasons["queue_paused"] == "the queue pdf is paused, with 1 waiting task"
+        assert reasons["queue_no_worker"].endswith("the queue pdf: start one with `quorate app run --queue pdf`")
+        await until(kinds, {"no_owner", "no_worker", *reasons})
+
+
+@in_event_loop
+async def test_health_names_all_frequent_errors():
+    app = q.App("shop")
+
+    @app.task(slots=1, retry=q.Retry(attempts=1))
+    async def charge(order: int) -> None:
+        if order == 0:
+            raise ValueError("rare")
+        raise KeyError(f"order-{order}") if order % 4 else TimeoutError(f"no answer for order {order}")
+
+    async with run_app(app, workers=1) as rig, open_admin(rig.client, "shop") as admin:
+        for order in range(25):
+            await charge.start(order)
+        await rig.settle()
+        text = (await reasons_of(admin))["steps_failing"]
+        assert text.endswith("KeyError: 'order-23' (72%); charge: TimeoutError: no answer for order 24 (24%)")
+
+
+@pytest.mark.parametrize("behind", [-1, "5 min", None])
+def test_invalid_behind_is_refused(behind):
+    with pytest.raises(ConfigError, match="invalid behind="):
+        q.App("shop").queue("pdf", behind=behind)
+
+
+async def count_series(tasks):
+    """Return the number of series of a worker in which each of so many tasks has ended once and waits once."""
+    app, registry = q.App("large"), prometheus_client.CollectorRegistry()
+    queue = app.queue("jobs")
+    functions = declare_tasks(app, range(tasks), slots=1, queue=queue).values()
+    app.enable_metrics(registry)
+
+    def scrape():
+        return [sample for family in registry.collect() for sample in family.samples]
+
+    def total(name, **labels):
+        return sum(one.value for one in scrape() if one.name == name and labels.items() <= one.labels.items())
+
+    async with quorate.aio.local() as client, app.run(client):
+        for function in functions:
+            await function.at(timeout=PATIENCE).execute(1)
+        await queue.pause()
+        await asyncio.gather(*(function.at(timeout=PATIENCE).start(1) for function in functions))
+        await until(lambda: total("quorate_app_queue_backlog", stage="waiting"), tasks)
+        await until(lambda: any(one.labels.get("kind") == "stuck" for one in scrape()))
+        assert total("quorate_app_slots") == tasks
+        return len(scrape())
+
+
+@pytest.mark.parametrize(
+    ("labeled_max", "tasks"), [(4, 24), pytest.param(queue_metrics.LABELED_TASKS_MAX, 1200, marks=pytest.mark.slow)]
+)
+@in_event_loop
+async def test_series_of_tasks_are_as_many_as_the_manual_says(labeled_max, tasks, monkeypatch):
+    speed_up_monitor(monkeypatch)
+    for module in metrics, queue_metrics:
+        monkeypatch.setattr(module, "LABELED_TASKS_MAX", labeled_max)
+    few, many = await count_series(4), await count_series(tasks)
+    assert (few <= 4 * 200, many <= 300) == (True, True)
