@@ -133,6 +133,18 @@ def test_runs_are_read_from_the_store_without_workers(shell, mixed, store, monke
         assert "first pause the queues" in shell.run(f"runs {command}", code=None).stderr
 
 
+def test_workers_read_for_a_process_that_cannot_open_the_store(shell, mixed, monkeypatch):
+    def lack_driver(*arguments):
+        raise ImportError("asyncpg")
+
+    groups = shell.json("runs failures office")["groups"]
+    monkeypatch.setattr("quorate.app.admin.run_reader.open_offline_store", lack_driver)
+    for options, expected in SELECTIONS.items():
+        assert mixed.ids(options) == expected.split(), options
+    assert shell.json("runs failures office")["groups"] == groups
+    assert shell.json("runs cancel office --stage executing --yes")["runs"][0]["id"] == "e"
+
+
 def test_runs_are_listed_although_no_worker_has_stored_the_names_of_tasks(url, shell, mixed):
     mixed.stop()
     with quorate.connect(url) as client:

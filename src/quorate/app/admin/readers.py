@@ -15,7 +15,7 @@ from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog, store
 from quorate.app.stores.cluster import ClusterRows, ClusterStore
 from quorate.errors import LimitExceeded, Unreachable
 
-__all__ = ["Reader", "open_reader", "open_rows"]
+__all__ = ["Reader", "WorkerReader", "open_reader", "open_rows"]
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.indexes import ask_search
 from quorate.app.admin.offline import known_programs, open_offline_store
-from quorate.app.admin.readers import Reader, open_reader
+from quorate.app.admin.readers import Reader, WorkerReader
 from quorate.app.admin.run_rows import DJANGO_PREFIX, RunFilter, RunRow, describe_call, make_row
 from quorate.app.core._core import slot_of
 from quorate.app.core.batches import in_batches, read_each
@@ -33,7 +33,7 @@ from quorate.app.tasks.roster import explain_wait, find_pause
 from quorate.app.workflows.journal.reading import JournalReader
 from quorate.app.workflows.journal.records import Journal, to_datetime
 from quorate.app.workflows.operations.control import RunControl, RunReport, build_report, to_plain_data, workflows_of
-from quorate.errors import Indeterminate, InvalidArgument, NoSuchRun, NotHappened, Unsupported
+from quorate.errors import Indeterminate, InvalidArgument, NoSuchRun, NotHappened, QuorateError, Unsupported
 
 __all__ = ["BY_GROUP", "BY_STATUS", "AppRuns", "FoundRun", "Span", "open_runs"]
 
@@ -48,10 +48,10 @@ _decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
 
 
 class Span(NamedTuple):
-    """A range of positions in an index of a workflow. Without an ``index``, it is a range of the backlog's rows."""
+    """A range of positions in an index of a workflow. Without an ``index_name``, it is in the backlog."""
 
     workflow: str
-    index: str
+    index_name: str
     start: bytes
     end: bytes
 
@@ -72,7 +72,14 @@ async def open_runs(admin: Admin, store: str = CLUSTER) -> AsyncIterator[AppRuns
 
     Raises Unreachable if no worker runs, and this process cannot open the store.
     """
-    async with (open_reader if admin.table.workers else open_offline_store)(admin, store) as reader:
+    async with contextlib.AsyncExitStack() as stack:
+        reader: Reader
+        try:
+            reader = await stack.enter_async_context(open_offline_store(admin, store))
+        except (QuorateError, ImportError):  # for example, this process lacks the database's URL, driver or rights
+            if not admin.table.workers:
+                raise
+            reader = WorkerReader(admin)
         yield AppRuns(admin, reader)
 
 
@@ -192,7 +199,7 @@ class AppRuns:
             skipped = len(rows.start) - len(span.start)
             positions = {match.key: match.name[skipped:] + match.key for match in matches}
             last = positions[matches[-1].key] if len(matches) == limit else None
-            if not span.index:  # these rows come without heads
+            if not span.index_name:  # these rows come without heads
                 return await self._load_all(span.workflow, positions), last
             if self._is_sealed(span, seal):
                 runs = [_decode(span.workflow, match.key, match.head, positions[match.key]) for match in matches]
@@ -202,11 +209,11 @@ class AppRuns:
 
     def _is_sealed(self, span: Span, seal: bytes) -> bool:
         """Return whether rows came from a complete index. If not, a worker has to answer, or say why it cannot."""
-        if not span.index or (seal and seal == self._seal_of(span.workflow, span.index)):
+        if not span.index_name or (seal and seal == self._seal_of(span.workflow, span.index_name)):
             return True
         if (table := self.admin.table).workers:
             return False
-        progress = describe_progress(table, span.workflow, span.index, INDEX_VERSION, None)
+        progress = describe_progress(table, span.workflow, span.index_name, INDEX_VERSION, None)
         raise IndexNotReady(f"the runs of {span.workflow} cannot be listed until a worker has indexed them: {progress}")
 
     async def find_loaded(self, workflow: str) -> list[FoundRun]:
@@ -330,12 +337,12 @@ def _with_attempt(row: RunRow, owner: str, entry: JournalEntry | None) -> RunRow
 
 
 def _range_of(span: Span) -> IndexRange:
-    prefix = index_prefix(span.index, INDEX_VERSION) if span.index else b""
-    return IndexRange(span.workflow, span.index, prefix + span.start, prefix + max(span.start, span.end))
+    prefix = index_prefix(span.index_name, INDEX_VERSION) if span.index_name else b""
+    return IndexRange(span.workflow, span.index_name, prefix + span.start, prefix + max(span.start, span.end))
 
 
 def _query_of(span: Span, reverse: bool) -> Query:
-    return Query(span.workflow, span.index, INDEX_VERSION, b"", span.start, span.end, reverse=reverse)
+    return Query(span.workflow, span.index_name, INDEX_VERSION, b"", span.start, span.end, reverse=reverse)
 
 
 def _decode(workflow: str, key: bytes, data: bytes, position: bytes) -> FoundRun | None:

@@ -191,8 +191,10 @@ def make_row(workflow: str, id: str, record: RunRecord, queue: str | None, task:
     elif status.stage == "retrying":
         failed_at = max((wait.failures[-1].ended for wait in record.waits if wait.failures), default=record.started)
         since, until = _to_time(failed_at, status.started), _to_time(record.due, status.started)
-    added = {"task": task, "queue": queue, "arguments": shorten_arguments(arguments), "error": _error_of(record)}
-    return RunRow(**msgspec.structs.asdict(status) | added, since=since, until=until)
+    return RunRow(
+        **msgspec.structs.asdict(status), task=task, queue=queue, arguments=shorten_arguments(arguments),
+        error=_error_of(record), since=since, until=until,
+    )  # fmt: skip
 
 
 def shorten_arguments(text: str) -> str:

@@ -119,7 +119,7 @@ async def scan_span(
     while True:
         began = time.monotonic()
         runs, last = await reader.search(span, limit, reverse)
-        if last is not None and filter.stage == "executing" and span.index == BY_STATUS and reader.is_direct:
+        if last is not None and filter.stage == "executing" and span.index_name == BY_STATUS and reader.is_direct:
             runs, last = await _find_executing(reader, span, reverse), None  # a million tasks may wait among them
         rows = await reader.make_rows(runs, filter)
         yield ScanStep(rows, len(runs), last)
@@ -174,7 +174,7 @@ async def _has_runs(reader: AppRuns, span: Span, filter: RunFilter, span_count: 
 
 
 def _to_cursor(span: Span, position: bytes, reverse: bool) -> str:
-    data = msgspec.msgpack.encode((span.workflow, span.index, position, reverse))
+    data = msgspec.msgpack.encode((span.workflow, span.index_name, position, reverse))
     return base64.urlsafe_b64encode(data).decode().rstrip("=")
 
 

@@ -75,7 +75,7 @@ def cancel(
         raise InvalidArgument("no run is selected: pass an ID, or a filter such as --stage waiting or --status open")
 
     async def survey() -> Selection:
-        async with connect_runs(store, **target) as reader:
+        async with connect_runs(store, action="cancel", **target) as reader:
             with Progress() as progress:
                 return await select_for_cancel(
                     reader, filter, waits=not no_wait, on_progress=progress.show_selection,
@@ -95,7 +95,7 @@ def cancel(
 async def _cancel_one(target: dict[str, Any], store: str, name: str, id: str, as_json: bool) -> None:
     from quorate.app.admin.runs import cancel_run
 
-    async with connect_runs(store, **target) as reader:
+    async with connect_runs(store, action="cancel", **target) as reader:
         run = await cancel_run(reader, name, id)
     texts = {"running": "is being canceled", "stuck": "is stuck, and is canceled once it is resumed"}
     text = f"{name} {id} {texts.get(run.status, f'has ended as {run.status}')}"
@@ -158,9 +158,8 @@ def _resume_one(
     from quorate.app.admin.runs import check_may_change, control_runs, read_effects
 
     async def survey() -> tuple[str, list[Effects]]:
-        async with connect_runs(store, **target) as reader:
-            await check_may_change(admin := reader.admin, "resume")
-            workflow = await reader.workflow_of(name, id)
+        async with connect_runs(store, action="resume", **target) as reader:
+            admin, workflow = reader.admin, await reader.workflow_of(name, id)
             if from_step is not None:
                 _check_resumable(await control_runs(admin).report(workflow, id), from_step)
             return workflow, [effects async for effects in read_effects(admin, workflow, [id], from_step)]
@@ -212,7 +211,7 @@ def _resume_many(
         children.extend(_describe_children(effects))
 
     async def survey(progress: Progress) -> Selection:
-        async with connect_runs(store, **target) as reader:
+        async with connect_runs(store, action="resume", **target) as reader:
             selection = await select_for_resume(reader, filter, on_progress=progress.show_selection)
             for workflow, ids in selection.ids_by_workflow().items():
                 # A task has no other step than the one that has failed.

@@ -104,12 +104,16 @@ def make_filter(workflow: str | None, conditions: dict[str, Any], id: str | None
 
 
 @contextlib.asynccontextmanager
-async def connect_runs(store: str, **target: Any) -> AsyncIterator[AppRuns]:
-    """Connect to an app, and open its runs."""
+async def connect_runs(store: str, *, action: str = "", **target: Any) -> AsyncIterator[AppRuns]:
+    """Connect to an app, and open its runs. With an ``action``, first check that a worker can take it."""
     from quorate.app.admin.run_reader import open_runs
+    from quorate.app.admin.runs import check_may_change
 
-    async with connect_admin(**target) as admin, open_runs(admin, store) as reader:
-        yield reader
+    async with connect_admin(**target) as admin:
+        if action:
+            await check_may_change(admin, action)
+        async with open_runs(admin, store) as reader:
+            yield reader
 
 
 @final

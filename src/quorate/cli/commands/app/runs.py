@@ -82,7 +82,7 @@ async def list_command(
         raise InvalidArgument("these options belong to a list of runs: add the name of a workflow, or a filter")
     async with connect_runs(**target) as reader:
         if is_count:
-            statuses = [status for status in STATUSES if status in filter.statuses]
+            statuses: list[str] = [status for status in STATUSES if status in filter.statuses]
             _print_counts(await count_all_runs(reader, statuses), statuses, as_json)
             return
         with Progress() as progress:
@@ -106,7 +106,7 @@ def _cells_of(run: RunRow) -> list[str]:
 def _describe(run: RunRow, *, has_stage: bool = True) -> str:
     from quorate.app.admin.run_rows import describe_status
 
-    attempt = " ".join(filter(None, [run.worker and f"in {run.worker}", run.since and f"since {_time(run.since)}"]))
+    attempt = f"in {run.worker or 'no worker'}" + (f" since {_time(run.since)}" if run.since else "")
     parts = [
         describe_status(run, has_stage=has_stage),
         attempt if run.stage == "executing" else "",
@@ -326,8 +326,7 @@ def end(workflow: str, id: str, yes: bool, as_json: bool, **target: Any) -> None
     from quorate.app.admin.runs import check_may_change, control_runs
 
     async def survey() -> tuple[str, str]:
-        async with connect_runs("cluster", **target) as reader:
-            await check_may_change(reader.admin, "end")
+        async with connect_runs("cluster", action="end", **target) as reader:
             run = await control_runs(reader.admin).status(await reader.workflow_of(workflow, id), id)
         if run.ended is not None:
             raise InvalidArgument(f"{workflow} {id!r} has ended as {run.status}, so nothing was changed")
