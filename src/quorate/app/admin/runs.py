@@ -18,7 +18,7 @@ from quorate.app.admin.requests import ParseSignal
 from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import RunFilter
 from quorate.app.admin.run_search import Selection, select_runs
-from quorate.app.placement.table import RUNS_FORMAT, worker_command
+from quorate.app.placement.table import RUNS_FORMAT, advise_worker
 from quorate.app.values.json import from_json, parse_word
 from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.app.workflows.operations.control import RunControl, StepReport
@@ -74,13 +74,13 @@ async def check_may_change(admin: Admin, action: str) -> None:
     if admin.table.workers:
         return
     programs = await known_programs(admin)
-    worker = worker_command(is_django=programs.is_django) + ("" if programs.is_django else " MODULE:APP")
+    start = advise_worker(is_django=programs.is_django)
     pause = (
         f"first pause the queues with `quorate app queues {admin.name} QUEUE --pause`, so that no task begins; then "
         if programs.tasks_by_queue()
         else ""
     )
-    raise NoWorker(f"no worker runs, and only a worker can {action} a run: {pause}start one with `{worker}`")
+    raise NoWorker(f"no worker runs, and only a worker can {action} a run: {pause}{start}")
 
 
 def to_document(report: object) -> Any:
