@@ -284,15 +284,16 @@ def _note_attempt_results(run: RunState, event: AttemptsEnded) -> None:
 
 def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResult) -> None:
     steps, entry, fault = run.steps, result.entry, result.fault
-    if run.is_task and run.replay is not None and find_foreign_step(run, run.replay) is not None:
-        # The run becomes stuck after all if its executor says so, or has not understood the task either.
-        if fault is None and entry.prevented > open_step.entry.prevented:
-            fault = run.replay.fault
-        if fault is not None:
-            run.replay.fault = None
     was_given_up = entry.error is not None
     if result.setback is not None and (reason := decide_setback(entry, result.setback, run.now)):
         fault = Fault(reason, entry.line)
+    if run.is_task and run.replay is not None and find_foreign_step(run, run.replay) is not None:
+        # The run becomes stuck after all if the attempt says so, or if its executor has not understood the task either.
+        own_fault = run.replay.fault
+        if fault is not None:
+            run.replay.fault = None
+        elif own_fault is not None and entry.prevented > open_step.entry.prevented:
+            run.replay.fault = own_fault._replace(error=None)
     if fault is not None and run.replay is not None:
         run.replay.refuse(fault.reason, fault.line, is_logged=True)
     if entry.error is not None and entry.ended is None and not was_given_up and _may_confirm_at_once(run, open_step):
