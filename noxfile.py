@@ -193,7 +193,7 @@ def repetitions(session: nox.Session) -> None:
 @stage
 def slow(session: nox.Session) -> None:
     """Run the slow tests, in which nodes and workers are killed, upgraded and overloaded."""
-    session.run("python", "-m", "pip", "install", "celery", "basedpyright")
+    session.run("python", "-m", "pip", "install", "celery", "basedpyright", "playwright")
     session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
     with contextlib.ExitStack() as stack:
         pythons = {

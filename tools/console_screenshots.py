@@ -4,6 +4,7 @@
     python tools/console_screenshots.py --all DIRECTORY  # also every page: light, dark, and on a phone
     python tools/console_screenshots.py --trouble DIRECTORY  # only the app page: with a backlog, and its database down
     python tools/console_screenshots.py --runs DIRECTORY  # only docs/images/timeline.png, and the pages of runs
+    python tools/console_screenshots.py --bad-day DIRECTORY  # only docs/images/bad-day.png, and the pages of queues
 
 It needs playwright, chromium on the PATH, and PostgreSQL for --trouble.
 """
@@ -36,7 +37,15 @@ PAGES = {
     "app": "app",
     "component": f"component?component=Cart&key={b'user-003'.hex()}",
     "jobs": "jobs?job=sync_prices",
+    "slots": "slots",
     "coordination": "coordination",
+}
+BAD_DAY_PAGES = {
+    "tasks": "tasks",
+    "slots": "slots",
+    "runs": "runs",
+    "failed": "runs?status=failed",
+    "search": "runs?workflow=send_newsletter&arguments=spring",
 }
 
 app = q.App("shop", version="2.4.1")
@@ -139,6 +148,46 @@ class Import(q.Workflow[int, int]):
         """Stand for a write."""
 
 
+market = q.App("market", version="7.2.0")
+mail = market.queue("mail", concurrency=2, behind=30, retry=q.Retry(attempts=1))
+pdf = market.queue("pdf", concurrency=2, retry=q.Retry(attempts=1))
+default = market.queue("default", concurrency=4, retry=q.Retry(attempts=20, pause=30))
+
+
+@market.task(queue=mail)
+def send_newsletter(customer: int, campaign: str) -> None:
+    """Stand for a mail of which too many were enqueued."""
+    time.sleep(1.5)
+
+
+@market.task(queue=pdf)
+def render_invoice(order: int, paper: str) -> None:
+    """Fail in two ways."""
+    if paper == "remote":
+        raise ConnectionError(f"the print service has refused order {order}")
+    time.sleep({"A4": 0.7}[paper])
+
+
+@market.task(queue=default)
+def export_orders(month: str) -> None:
+    """Hang."""
+    time.sleep(3600)
+
+
+@market.task(queue=default)
+def sync_stock(item: str) -> None:
+    """Fail, and be retried."""
+    raise TimeoutError("the warehouse did not answer within 10 s")
+
+
+def rebuild_report(day: int) -> None:
+    """Stand for the many tasks that are idle."""
+
+
+for number in range(116):
+    market.task(name=f"rebuild_report_{number:03}", queue=default)(rebuild_report)
+
+
 async def shop() -> None:
     """Call the carts at a rate that rises and falls."""
     while True:
@@ -233,6 +282,53 @@ async def photograph_runs(url: str, link: str, directory: Path) -> None:
         await photograph_looks(page, directory, "unavailable")
 
 
+async def cause_bad_day(seconds: float) -> None:
+    """Let tasks fail and hang, and enqueue more mail than the workers can send."""
+    await render_invoice.aenqueue_many((order, "remote" if order % 5 < 3 else "B9") for order in range(4000, 4100))
+    await render_invoice.aenqueue_many((order, "A4") for order in range(4400, 5000))
+    await sync_stock.aenqueue_many((item,) for item in ("tea", "mug", "kettle"))
+    await export_orders.aenqueue_many((month,) for month in ("2030-01", "2030-02"))
+    for round in range(50):
+        await send_newsletter.aenqueue_many((10_000 + 30 * round + number, "spring") for number in range(30))
+        await asyncio.sleep(seconds / 50)
+
+
+async def photograph_bad_day(url: str, link: str, directory: Path, seconds: float, stop: Callable[[], None]) -> None:
+    """Watch a queue fall behind, cancel its tasks, and stop the workers."""
+
+    async def shorten_paths(route: Any) -> None:
+        with contextlib.suppress(Exception):  # the page may have been left
+            response = await route.fetch()
+            body = (await response.text()).replace(str(TOOLS / "console_screenshots.py"), "market/tasks.py")
+            await route.fulfill(response=response, body=body)
+
+    async with open_page(link) as page:
+        base = page.url
+        await page.route(base + "app", shorten_paths)
+        await page.goto(base + "app")
+        await page.wait_for_selector(".heading :text('2 workers')", timeout=120_000)
+        async with market.connect(url):
+            await cause_bad_day(seconds)
+        await page.wait_for_selector("#queues .badge:text('behind')", timeout=120_000)
+        await page.set_viewport_size({"width": 1366, "height": 768})
+        await page.screenshot(path=TOOLS.parent / "docs/images/bad-day.png", scale="css")
+        await photograph_looks(page, directory, "bad-day")
+        for name, path in BAD_DAY_PAGES.items():
+            await page.goto(base + path)
+            await page.wait_for_selector("#none", state="detached")
+            await photograph_looks(page, directory, name)
+        await page.click("text=Cancel all that match")
+        await page.wait_for_selector("#asking")
+        await photograph_looks(page, directory, "cancel-all")
+        await page.click("button:text('Confirm')")
+        await photograph_looks(page, directory, "progress")
+        await page.goto(base + "app")
+        stop()
+        await page.wait_for_selector("#no-worker", timeout=120_000)
+        await page.wait_for_selector("#attempts :text('no worker')")
+        await photograph_looks(page, directory, "stopped")
+
+
 async def photograph(
     url: str, link: str, seconds: float, directory: Path | None, trouble: Callable[[Any], Awaitable[None]] | None
 ) -> None:
@@ -264,6 +360,7 @@ def main() -> None:
     parser.add_argument("--all", type=Path, metavar="DIRECTORY")
     parser.add_argument("--trouble", type=Path, metavar="DIRECTORY")
     parser.add_argument("--runs", type=Path, metavar="DIRECTORY")
+    parser.add_argument("--bad-day", type=Path, metavar="DIRECTORY")
     parser.add_argument("--seconds", type=float, default=58, help="how long the charts fill")
     options = parser.parse_args()
     with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
@@ -279,6 +376,15 @@ def main() -> None:
         link = json.loads(output.readline())["url"]
         if options.runs:
             asyncio.run(photograph_runs(cluster.url, link, options.runs))
+            return
+        if options.bad_day:
+            workers = [start("app", "run", "console_screenshots:market", f"--name=worker-{name}") for name in "12"]
+
+            def stop() -> None:
+                for worker in workers:
+                    worker.kill()
+
+            asyncio.run(photograph_bad_day(cluster.url, link, options.bad_day, options.seconds, stop))
             return
         database = stack.enter_context(PostgresServer()) if options.trouble else None
         store = "cluster" if database is None else database.store_url("shop")

@@ -11,7 +11,8 @@ from app.admin.test_run_commands import start
 from console.test_browser import page
 from console.test_pages import MARKUP, target, visit, words
 from console.test_run_pages import at
-from quorate.app.workflows.operations.control import AttemptReport, RepairReport, RunControl, StepReport
+from quorate.app.admin.run_reader import AppRuns
+from quorate.app.workflows.operations.control import AttemptReport, RepairReport, StepReport
 from quorate.console import runs
 from quorate.console.folding import fold, is_troubled, tally
 
@@ -81,14 +82,14 @@ def pretend(start, monkeypatch):
     """Give the run "a" other steps and repairs."""
 
     def pretend(steps, repairs=()):
-        async def report(control, workflow, id):
+        async def report(reader, workflow, id):
             reads.append(id)
-            return replace(await real(control, workflow, id), steps=steps, repairs=list(repairs))
+            return replace(await real(reader, workflow, id), steps=steps, repairs=list(repairs))
 
-        monkeypatch.setattr(RunControl, "report", report)
+        monkeypatch.setattr(AppRuns, "report", report)
         return reads
 
-    real, reads = RunControl.report, []
+    real, reads = AppRuns.report, []
     start("a")
     return pretend
 

@@ -1,5 +1,7 @@
 """The pages of runs, and the layout of a timeline."""
 
+import html
+import re
 from datetime import datetime, timezone
 
 import pytest
@@ -80,7 +82,8 @@ def test_page_lists_the_runs_of_a_task_by_stage(url, staged):
     with visit(url, allow_actions=False) as http:
         overview, stages = http.get("/runs?app=office"), ["delayed", "waiting", "executing", "retrying"]
         for stage in stages:
-            listed = http.get(target(overview, stage.capitalize())).text
+            tab = html.unescape(re.search(rf'href="([^"]*)"\s*>{stage.capitalize()}\b', overview.text)[1])
+            listed = http.get(tab).text
             assert [id for id in stages if f"id={id}" in listed] == [stage]
         assert http.get("/runs?app=office&stage=x").status_code == 400
 

@@ -5,8 +5,9 @@
     server          routes, rendering, and the last good copy of each page
     guard           token, Host and Origin
     connections     how many may be open, and for how long without a request
-    actions         all that the console can change
-    cluster, apps, runs, coordination      what the pages show
+    actions, bulk   all that the console can change
+    cluster, apps, queues, runs, coordination      what the pages show
+    filters         which runs a list shows, or an action changes
     display         numbers, times and charts
     timeline        the steps of a run along an axis of time
 """

@@ -1,4 +1,4 @@
-"""All that the console can change."""
+"""All that the console can change with one request. ``bulk.py`` has the actions on many runs."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 from quorate.aio import Client
 from quorate.app.admin import operations
 from quorate.app.admin.limits import pause_limit
-from quorate.app.admin.run_reader import open_runs
-from quorate.app.admin.run_rows import RESUMABLE, RunFilter
-from quorate.app.admin.runs import Outcome, control_runs, read_effects, read_signal, resume_runs, select_for_resume
+from quorate.app.admin.queues import pause_queue, resume_queue
+from quorate.app.admin.run_rows import DJANGO_PREFIX, RESUMABLE
+from quorate.app.admin.runs import check_may_change, control_runs, read_effects, read_signal
 from quorate.app.admin.state import Document, address_of
 from quorate.app.values.json import parse_word
 from quorate.app.workflows.operations.control import RunControl
@@ -24,10 +24,10 @@ from quorate.console.query import Query
 from quorate.console.runs import has_compensated
 from quorate.errors import InvalidArgument
 
-__all__ = ["Action", "BulkResult", "plan_action"]
+__all__ = ["Action", "plan_action"]
 
 PREVIEW_ROWS: Final = 100
-"""A confirmation lists this many runs or steps, and counts all."""
+"""A confirmation lists this many steps, and counts all."""
 
 
 class Action(NamedTuple):
@@ -41,14 +41,6 @@ class Action(NamedTuple):
     back: str
     run: Callable[[], Awaitable[object]]
     preview: Document | None = None
-
-
-class BulkResult(NamedTuple):
-    """What became of each run that an action was to resume."""
-
-    app: str
-    workflow: str
-    outcomes: list[Outcome]
 
 
 async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
@@ -85,7 +77,7 @@ async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
         case "resume_limit":
             return Action(
                 f"Resume the limit {query['limit']} of {query['app']}",
-                "Its waiters get the free places, also if the program has asked for the pause.",
+                "Its waiters go on, also if the program has asked for the pause.",
                 link("limits", app=query["app"], limit=query["limit"]),
                 lambda: _pause(apps, query, None),
             )
@@ -98,13 +90,16 @@ async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
                 link("component", app=query["app"], component=query["component"], key=query["key"]),
                 lambda: _retry(apps, query),
             )
+        case "pause_queue" | "resume_queue":
+            return _plan_for_queue(apps, query)
         case "signal" | "cancel" | "end":
+            await check_may_change((await apps.get(query["app"])).admin, query["action"])
             return _plan_for_run(apps, query)
         case "resume":
+            await check_may_change((await apps.get(query["app"])).admin, "resume")
             return await _plan_resume(apps, query)
-        case "resume_all":
-            return await _plan_resume_all(apps, query)
         case "resume_from":
+            await check_may_change((await apps.get(query["app"])).admin, "resume")
             return await _plan_resume_from(apps, query)
         case "release":
             name, token = query.binary("name"), query.integer("grant")
@@ -125,6 +120,26 @@ async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
     raise InvalidArgument(f"unknown action {query['action']!r}: use the buttons on the pages")
 
 
+def _plan_for_queue(apps: Apps, query: Query) -> Action:
+    app, queue, task, pauses = query["app"], query["queue"], query.get("task"), query["action"] == "pause_queue"
+
+    async def run() -> None:
+        await (pause_queue if pauses else resume_queue)((await apps.get(app)).admin, queue, task)
+
+    if pauses:
+        consequence = (
+            f"No worker begins {'it' if task else 'any of its tasks'} until you resume it, even after a restart or a "
+            "deployment. Attempts that have begun go on, and new tasks are still accepted."
+        )
+    elif task:
+        consequence = f"Workers begin it again, unless its queue {queue} is paused."
+    else:
+        consequence = "Workers begin its tasks again, except those that have a pause of their own."
+    subject = f"the task {task}" if task else f"the queue {queue}"
+    back = link("tasks", app=app, search=task) if task else link("app", app=app)
+    return Action(f"{'Pause' if pauses else 'Resume'} {subject} of {app}", consequence, back, run)
+
+
 def _plan_for_run(apps: Apps, query: Query) -> Action:
     workflow, id = query["workflow"], query["id"]
 
@@ -135,7 +150,7 @@ def _plan_for_run(apps: Apps, query: Query) -> Action:
             await change(control_runs(admin))
 
         back = link("runs", app=query["app"], workflow=workflow, id=id)
-        return Action(f"{verb} the run {text(id.encode())} of {workflow}", consequence, back, run)
+        return Action(f"{verb} {_name_run(query)}", consequence, back, run)
 
     match query["action"]:
         case "signal":
@@ -153,6 +168,12 @@ def _plan_for_run(apps: Apps, query: Query) -> Action:
             return plan("Cancel", consequence, lambda runs: runs.cancel(workflow, id))
     consequence = "None of its code runs again, and none of its steps is undone. It cannot be resumed."
     return plan("End", consequence, lambda runs: runs.end(workflow, id))
+
+
+def _name_run(query: Query) -> str:
+    """A task of Django is named by its id alone, because its workflow is only the one of its queue."""
+    run = f"the run {text(query['id'].encode())}"
+    return run if query["workflow"].startswith(DJANGO_PREFIX) else f"{run} of {query['workflow']}"
 
 
 def _read_deadline(query: Query) -> tuple[int | None, str]:
@@ -186,7 +207,7 @@ async def _plan_resume(apps: Apps, query: Query) -> Action:
         await control_runs(admin).resume(workflow, id, deadline=deadline)
 
     return Action(
-        f"Resume the run {text(id.encode())} of {workflow}",
+        f"Resume {_name_run(query)}",
         "It is replayed with the present code, and the steps that made it fail get fresh attempts. If the cause "
         f"remains, it soon stops again.{await _describe_effects(apps, query, None)}{note}",
         link("runs", app=app, workflow=workflow, id=id),
@@ -194,34 +215,10 @@ async def _plan_resume(apps: Apps, query: Query) -> Action:
     )
 
 
-async def _plan_resume_all(apps: Apps, query: Query) -> Action:
-    app, workflow, status = query["app"], query["workflow"], query["status"]
-    reason, line = query.get("reason", "").strip(), query.get("line", "").strip()
-    filter = RunFilter(workflow, status, reason, line, query.moment("since"), query.moment("before"))
-    async with open_runs((await apps.get(app)).admin) as reader:
-        runs = await select_for_resume(reader, filter)
-    if not runs:
-        raise InvalidArgument(f"no {status} run of {workflow} matches, so there is nothing to resume: widen the filter")
-    deadline, note = _read_deadline(query)
-
-    async def resume() -> BulkResult:
-        admin = (await apps.get(app)).admin
-        return BulkResult(app, workflow, await resume_runs(admin, runs.runs, deadline=deadline))
-
-    return Action(
-        f"Resume {len(runs):,} {status} run{'s' * (len(runs) != 1)} of {workflow}",
-        "Each is replayed with the present code, and the steps that made it fail get fresh attempts. Runs that match "
-        f"only later are left alone, and a failed run that has run a compensation is refused.{note}",
-        link("runs", app=app, workflow=workflow, status=status),
-        resume,
-        {"filter": filter, "runs": runs.examples[:PREVIEW_ROWS], "total": len(runs)},
-    )
-
-
 async def _plan_resume_from(apps: Apps, query: Query) -> Action:
     app, workflow, id, position = query["app"], query["workflow"], query["id"], query.integer("step")
     report = await control_runs((await apps.get(app)).admin).report(workflow, id)
-    run = f"the run {text(id.encode())} of {workflow}"
+    run = _name_run(query)
     if report.status.status not in RESUMABLE:
         raise InvalidArgument(f"{run} is {report.status.status}: only stuck and failed runs can be resumed")
     last = max((step.position for step in report.steps), default=0) + 1

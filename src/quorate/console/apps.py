@@ -15,23 +15,28 @@ from typing import Final, final
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.admin.connection import Admin, app_names, open_admin
+from quorate.app.admin.connection import app_names, open_admin
 from quorate.app.admin.indexes import Search, find_matches, list_indexes
 from quorate.app.admin.limits import read_limits
+from quorate.app.admin.offline import known_programs
 from quorate.app.admin.readers import open_reader
+from quorate.app.admin.schedules import list_schedules
 from quorate.app.admin.state import Document, Inspector, address_of, find_address
 from quorate.app.admin.status import read_health, read_status, read_traffic, slots_of
 from quorate.app.health.status import STATUSES
 from quorate.app.jobs import Record
 from quorate.app.limits.records import PREFIX
 from quorate.app.placement.history import History
+from quorate.app.placement.table import advise_worker
 from quorate.app.state.store import Address
 from quorate.app.stats.problems import KEPT_MAX
 from quorate.app.values.json import key_of
 from quorate.console.display import HISTORY_SECONDS, chart
 from quorate.console.query import Query
+from quorate.console.queues import QueuePages
 from quorate.console.readings import Reading
 from quorate.console.runs import RunPages
+from quorate.console.source import Source
 from quorate.errors import AccessDenied, InvalidArgument, NotHappened
 
 __all__ = ["AppView", "Apps", "group_failures"]
@@ -53,8 +58,9 @@ RECENT_SECONDS: Final = 10.0
 class Apps:
     """The apps that have been looked at. Their connections stay open."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, store: str) -> None:
         self._client = client
+        self._store = store
         self._views: dict[str, tuple[AppView, contextlib.AsyncExitStack]] = {}
         self._opening = asyncio.Lock()
         self._names = Reading[list[str]]()
@@ -71,8 +77,9 @@ class Apps:
             if name not in self._views:
                 stack = contextlib.AsyncExitStack()
                 admin = await stack.enter_async_context(open_admin(self._client, name))
-                view = AppView(admin)
+                view = AppView(Source(admin, self._store))
                 stack.push_async_callback(view.runs.aclose)
+                stack.push_async_callback(view.queues.aclose)
                 self._views[name] = view, stack
             return self._views[name][0]
 
@@ -94,7 +101,8 @@ class Apps:
         """Only a read that ends during this request can say "healthy". Recent bad news needs no wait."""
 
         async def read() -> Document:
-            health: Document = (await read_health((await self.get(name)).admin, REPORT_SECONDS))["health"]
+            source = (await self.get(name)).source
+            health: Document = (await read_health(source.admin, REPORT_SECONDS, store=source.store))["health"]
             return health
 
         def has_bad_news() -> bool:
@@ -109,6 +117,7 @@ class Apps:
         """Drop the counts and reports of runs, which an action may have changed."""
         for view, _ in self._views.values():
             view.runs.forget()
+            view.queues.forget()
 
     async def aclose(self) -> None:
         """Close all connections."""
@@ -121,17 +130,19 @@ class Apps:
 class AppView:
     """The pages of one app."""
 
-    def __init__(self, admin: Admin) -> None:
-        self.admin: Final = admin
-        self.runs: Final = RunPages(admin)
-        self._history = History(admin.watcher)
+    def __init__(self, source: Source) -> None:
+        self.source: Final = source
+        self.admin: Final = source.admin
+        self.queues: Final = QueuePages(source)
+        self.runs: Final = RunPages(source, self.queues)
+        self._history = History(source.admin.watcher)
         self._colors: dict[str, int] = {}
         self._traffic: deque[tuple[float, Document]] = deque(maxlen=HISTORY_SECONDS)
 
     @contextlib.asynccontextmanager
     async def inspect(self) -> AsyncIterator[Inspector]:
         """Open the store, which may have changed since the last request."""
-        async with open_reader(self.admin) as reader:
+        async with open_reader(self.admin, self.source.store) as reader:
             yield Inspector(self.admin, reader)
 
     def _assign_colors(self) -> Mapping[str, int]:
@@ -143,34 +154,46 @@ class AppView:
         return colors
 
     async def read(self, page: str, query: Query) -> Document:
-        """Return the content of a page."""
+        """Return the content of a page. If no worker runs, ``worker_advice`` says how to start one."""
+        worker_advice = None
+        if not self.admin.table.workers:
+            worker_advice = advise_worker(is_django=(await known_programs(self.admin)).is_django)
+        return await self._read(page, query) | {"worker_advice": worker_advice}
+
+    async def _read(self, page: str, query: Query) -> Document:
         match page:
             case "app":
                 return await self.overview()
+            case "tasks":
+                return await self.queues.tasks(query)
             case "runs":
                 return await self.runs.read(query)
             case "limits":
                 return await self.limits(query)
             case "jobs":
-                return await self.jobs(query)
+                return await self.jobs(query) | await self.schedules(query)
             case "slots":
                 return await self.slots()
         return await self.component(query)
 
     async def overview(self) -> Document:
-        """Return health, workers, traffic and failures."""
-        traffic, health = await asyncio.gather(
-            read_traffic(self.admin), read_health(self.admin, REPORT_SECONDS, self._history)
+        """Return health, queues, workers, traffic and failures."""
+        traffic, health, queues = await asyncio.gather(
+            read_traffic(self.admin),
+            read_health(self.admin, REPORT_SECONDS, self._history, self.source.store),
+            self.queues.overview(),
         )
         del health["events"][EVENTS_SHOWN:]
         now = time.monotonic()
         if traffic["workers"] and (not self._traffic or self._traffic[-1][0] <= now - 1.0):
             self._traffic.append((now, traffic["total"]))
         status = await read_status(self.admin) | health
+        tasks = {task["name"] for queue in queues["figures"]["queues"] for task in queue["tasks"]}
+        failing = [row for row in status["failing"] if row["component"] not in tasks]  # tasks have their own groups
         charts = {name: chart((at, total[name]) for at, total in self._traffic) for name in ("calls", "p99", "errors")}
-        return {
-            "status": status, "failures": group_failures(status["failing"]), "traffic": traffic, "charts": charts,
-            "colors": self._assign_colors(),
+        return queues | {
+            "status": status, "failures": group_failures(failing), "traffic": traffic, "charts": charts,
+            "colors": self._assign_colors(), "reasons": select_reasons(status, has_tasks=bool(tasks)),
         }  # fmt: skip
 
     async def slots(self) -> Document:
@@ -185,7 +208,9 @@ class AppView:
     async def component(self, query: Query) -> Document:
         """Return a page of keys, and either the details of one key or the reminders and messages of all."""
         declarations = self.admin.table.declarations
-        shown = [name for name in declarations if name != "jobs" and not name.startswith(PREFIX)]
+        tasks = (await known_programs(self.admin)).tasks_by_queue().values()
+        others = {"jobs"}.union(*tasks) - {query.get("component")}  # they have pages of their own
+        shown = [name for name in declarations if name not in others and not name.startswith(PREFIX)]
         names = sorted(shown, key=lambda name: (declarations[name].kind != "sharded", name))
         name = query.get("component") or next(iter(names), None)
         if name is None:
@@ -234,6 +259,12 @@ class AppView:
         chosen = [limit for limit in limits if limit.name == query.get("limit")] or limits
         return {"limits": limits, "chosen": next(iter(chosen), None)}
 
+    async def schedules(self, query: Query) -> Document:
+        """Return a page of the schedules that the app has made at run time."""
+        async with open_reader(self.admin, self.source.store) as reader:
+            prefix, after = query.get("search", ""), query.get("after")
+            return await list_schedules(self.admin, reader, prefix=prefix, after=after, limit=PAGE_ROWS)
+
     async def jobs(self, query: Query) -> Document:
         """Return the jobs with their stored records, also those that no running worker declares."""
         if "jobs" not in self.admin.table.declarations:
@@ -255,6 +286,20 @@ class AppView:
                 )
         chosen = [job for job in jobs if job["name"] == query.get("job")] or jobs
         return {"jobs": jobs, "chosen": next(iter(chosen), None)}
+
+
+def select_reasons(status: Document, *, has_tasks: bool) -> list[Document]:
+    """Return the reasons that the app's page shows, the most telling first. It has room for only a few."""
+    reasons: list[Document] = status["health"]["reasons"]
+    if not has_tasks:
+        return reasons
+    if not status["workers"]:  # a banner says so once, and not for each task and queue
+        return [reason for reason in reasons if reason["kind"] not in ("no_owner", "no_worker", "queue_no_worker")]
+    repeated = {("steps_failing", reason["component"]) for reason in reasons if reason["kind"] == "runs_failing"}
+    return sorted(
+        (reason for reason in reasons if (reason["kind"], reason["component"]) not in repeated),
+        key=lambda reason: 0 if reason["kind"] == "store_down" else 1 if reason["kind"].startswith("queue_") else 2,
+    )
 
 
 def group_failures(failing: list[Document]) -> list[Document]:

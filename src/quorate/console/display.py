@@ -12,7 +12,7 @@ from urllib.parse import urlencode
 
 from quorate.app.values.json import key_of, timestamp
 
-__all__ = ["FILTERS", "HISTORY_SECONDS", "Chart", "chart", "duration", "link", "text"]
+__all__ = ["FILTERS", "HISTORY_SECONDS", "Chart", "chart", "duration", "link", "seconds_of", "text"]
 
 HISTORY_SECONDS: Final = 300
 GAP_SECONDS: Final = 10.0
@@ -52,9 +52,14 @@ def size(count: int) -> str:
     return f"{number(count / 1024**power)} {('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"
 
 
+def seconds_of(moment: str) -> float:
+    """Return a timestamp in seconds since 1970."""
+    return datetime.fromisoformat(moment.replace("Z", "+00:00")).timestamp()
+
+
 def relative(moment: str) -> str:
     """Say how far a timestamp is from now."""
-    seconds = round(datetime.fromisoformat(moment.replace("Z", "+00:00")).timestamp() - time.time())
+    seconds = round(seconds_of(moment) - time.time())
     return "now" if not seconds else f"in {duration(seconds)}" if seconds > 0 else f"{duration(-seconds)} ago"
 
 
@@ -104,10 +109,12 @@ class Chart(NamedTuple):
     latest: float | None
 
 
-def chart(samples: Iterable[tuple[float, float]]) -> Chart:
+def chart(
+    samples: Iterable[tuple[float, float]], *, seconds_max: float = HISTORY_SECONDS, gap_seconds: float = GAP_SECONDS
+) -> Chart:
     """Draw pairs of a monotonic time and a value."""
     now = time.monotonic()
-    points = [(now - at, value) for at, value in samples if now - at <= HISTORY_SECONDS]
+    points = [(now - at, value) for at, value in samples if now - at <= seconds_max]
     if not points:
         return Chart("", "", 0, 30, None)
     seconds = max(points[0][0], 30)
@@ -117,13 +124,13 @@ def chart(samples: Iterable[tuple[float, float]]) -> Chart:
     runs: list[list[tuple[float, float]]] = []
     previous = math.inf
     for age, value in points:
-        if previous - age > GAP_SECONDS:
+        if not runs or previous - age > gap_seconds:
             runs.append([])
         runs[-1].append((round(100 - 100 * age / seconds, 1), round(100 - 100 * value / top, 1)))
         previous = age
     lines = ["M" + "L".join(f"{x},{y}" for x, y in run) for run in runs]
     area = "".join(f"{line}V100H{run[0][0]}Z" for line, run in zip(lines, runs, strict=True))
-    return Chart("".join(lines), area, top, seconds, points[-1][1] if previous <= GAP_SECONDS else None)
+    return Chart("".join(lines), area, top, seconds, points[-1][1] if previous <= gap_seconds else None)
 
 
 FILTERS: Final[dict[str, Callable[..., object]]] = {

@@ -24,6 +24,8 @@ class Reading(Generic[T]):
         self.error: QuorateError | None = None
         self._ended_at = self._due_at = -math.inf
         self._task: asyncio.Task[None] | None = None
+        self.is_expired = False
+        """Whether an action has changed things since the latest read began."""
 
     @property
     def age(self) -> float:
@@ -35,23 +37,31 @@ class Reading(Generic[T]):
         if (self._task is None or self._task.done()) and time.monotonic() >= self._due_at:
             self._task = asyncio.create_task(self._read(read, rest))
 
+    def expire(self) -> None:
+        """Make the next read due at once. The latest outcome stays until then."""
+        if self._task is not None:
+            self._task.cancel()
+        self._task, self._due_at, self.is_expired = None, -math.inf, True
+
     async def _read(self, read: Callable[[], Awaitable[T]], rest: float) -> None:
         start = time.monotonic()
         try:
             self.value, self.error = await read(), None
         except QuorateError as error:
             self.value, self.error, rest = None, error, 0
-        self._ended_at = time.monotonic()
+        self._ended_at, self.is_expired = time.monotonic(), False
         self._due_at = self._ended_at + rest * (self._ended_at - start)
 
     async def wait(self, seconds: float | None) -> bool:
         """Wait for the read that is under way, and return whether it has ended. Otherwise it goes on."""
-        assert self._task is not None, "refresh() comes first"
-        if not self._task.done():
-            await asyncio.wait([self._task], timeout=seconds)
-        if self._task.done():
-            self._task.result()  # a bug must not leave the previous value standing
-        return self._task.done()
+        task = self._task
+        assert task is not None, "refresh() comes first"
+        if not task.done():
+            await asyncio.wait([task], timeout=seconds)
+        if not task.done() or task.cancelled():
+            return False
+        task.result()  # a bug must not leave the previous value standing
+        return True
 
     async def aclose(self) -> None:
         """End the read that is under way."""

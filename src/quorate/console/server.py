@@ -25,12 +25,15 @@ from quorate.app.admin.connection import app_names
 from quorate.app.admin.limits import describe_limit
 from quorate.app.admin.run_rows import describe_status
 from quorate.app.admin.state import Document
-from quorate.console.actions import Action, BulkResult, plan_action
+from quorate.app.stores.binding import CLUSTER
+from quorate.console.actions import Action, plan_action
 from quorate.console.apps import Apps
+from quorate.console.bulk import BULK_ACTIONS, Bulks
 from quorate.console.cluster import Monitor, Survey
 from quorate.console.connections import BACKLOG, bounded_protocol
 from quorate.console.coordination import read_coordination
 from quorate.console.display import FILTERS, link, text
+from quorate.console.filters import conditions_of
 from quorate.console.folding import is_troubled, tally
 from quorate.console.guard import Guard
 from quorate.console.query import Query
@@ -40,25 +43,26 @@ __all__ = ["open_server"]
 
 T = TypeVar("T")
 
-PAGES: Final = ("app", "component", "runs", "limits", "jobs", "slots", "coordination")
+PAGES: Final = ("app", "tasks", "runs", "component", "limits", "jobs", "slots", "coordination")
 REMEMBERED_MAX: Final = 32
-"""How many good copies of pages are kept, and how many previews, notices and results of actions."""
+"""How many good copies of pages are kept, and how many previews and notices of actions."""
 
+_USED: Final = "this confirmation was already used or is too old: open the action again"
 _HERE: Final = Path(__file__).parent
 _log = logging.getLogger("quorate.console")
 
 
 @contextlib.asynccontextmanager
 async def open_server(
-    client: Client, survey: Survey | None, *, token: str, allow_actions: bool
+    client: Client, survey: Survey | None, *, token: str, allow_actions: bool, store: str = CLUSTER
 ) -> AsyncIterator[uvicorn.Server]:
     """Start watching a cluster, and yield a server that is ready to serve its console."""
     monitor = Monitor(client, survey)
     await monitor.sample()
     sampling = asyncio.create_task(monitor.run())
     try:
-        async with contextlib.aclosing(Apps(client)) as apps:
-            app = Guard(Console(client, monitor, apps, allow_actions).application(), token)
+        async with contextlib.aclosing(Apps(client, store)) as apps, contextlib.aclosing(Bulks()) as bulks:
+            app = Guard(Console(client, monitor, apps, bulks, allow_actions).application(), token)
             yield uvicorn.Server(
                 uvicorn.Config(
                     app, lifespan="off", ws="none", log_config=None, access_log=False, proxy_headers=False,
@@ -75,21 +79,21 @@ async def open_server(
 class Console:
     """The endpoints."""
 
-    def __init__(self, client: Client, monitor: Monitor, apps: Apps, allow_actions: bool) -> None:
+    def __init__(self, client: Client, monitor: Monitor, apps: Apps, bulks: Bulks, allow_actions: bool) -> None:
         self._client = client
         self._monitor = monitor
         self._apps = apps
+        self._bulks = bulks
         self._allow_actions = allow_actions
         self._copies: dict[str, Document] = {}
         self._notices: dict[str, str] = {}
         self._previewed: dict[str, Action] = {}
-        self._results: dict[str, tuple[Action, BulkResult]] = {}
         self._templates = jinja2.Environment(
             loader=jinja2.FileSystemLoader(_HERE / "templates"), autoescape=True, undefined=jinja2.StrictUndefined,
             trim_blocks=True, lstrip_blocks=True, auto_reload=False,
         )  # fmt: skip
         self._templates.filters.update(FILTERS, describe_status=describe_status, printable=_printable, tally=tally)
-        self._templates.filters.update(describe_limit=describe_limit)
+        self._templates.filters.update(describe_limit=describe_limit, conditions_of=conditions_of)
         self._templates.tests.update(troubled=is_troubled)
 
     def application(self) -> Starlette:
@@ -109,7 +113,7 @@ class Console:
         shared = {
             "page": page, "query": query, "app": query.get("app"), "apps": [], "stale": None, "notice": notice,
             "outage": self._monitor.outage, "alarms": self._monitor.alarms, "allow_actions": self._allow_actions,
-            "service": self._client.capabilities.service, "link": link,
+            "service": self._client.capabilities.service, "link": link, "changing": self._bulks.changing,
             "here": lambda **changes: link(page, **{**query, **changes}),
         }  # fmt: skip
         return HTMLResponse(self._templates.get_template(f"{template}.jinja").render(shared | content), code)
@@ -161,6 +165,8 @@ class Console:
         try:
             if not self._allow_actions:
                 raise AccessDenied("this console is read-only: start it with `quorate console --allow-actions`")
+            if query.get("action") in (*BULK_ACTIONS, "interrupt"):
+                return await self._steer_bulk(query, is_confirmed=request.method == "POST")
             action = await self._plan(query, is_confirmed=request.method == "POST")
         except QuorateError as error:
             return self._render_error("action", query, error)
@@ -171,18 +177,13 @@ class Console:
             return self._render("confirm", "action", query, action=action, preview_id=id)
         _log.warning("confirmed: %r", action.title)
         try:
-            result = await action.run()
+            await action.run()
         except QuorateError as error:
             _log.warning("failed: %r: %r", action.title, str(error))
             return self._render_error("action", query, error, back=action.back)
         finally:
             self._apps.forget_runs()
         _log.warning("done: %r", action.title)
-        if isinstance(result, BulkResult):
-            for run in result.outcomes:
-                _log.warning("%s: the run %r%s", run.outcome, run.id, run.error and f": {run.error!r}")
-            _remember(self._results, id, (action, result))
-            return RedirectResponse(link("result", app=result.app, id=id), 303)
         _remember(self._notices, id, action.title)
         return RedirectResponse(f"{action.back}{'&' if '?' in action.back else '?'}done={id}", 303)
 
@@ -194,14 +195,29 @@ class Console:
             action = await plan_action(self._client, self._apps, query)
             if not is_confirmed or action.preview is None:
                 return action
-        raise InvalidArgument("this confirmation was already used or is too old: open the action again")
+        raise InvalidArgument(_USED)
+
+    async def _steer_bulk(self, query: Query, *, is_confirmed: bool) -> Response:
+        """Count the runs of a filter, confirm their change, or interrupt it. Then lead to the page of its progress."""
+        bulk = self._bulks.get(query.get("preview", "")) if is_confirmed else None
+        if not is_confirmed and query["action"] in BULK_ACTIONS:
+            bulk = await self._bulks.begin((await self._apps.get(query["app"])).source, query)
+        elif bulk is not None and query["action"] == "interrupt":
+            await bulk.interrupt()
+        elif bulk is not None and bulk.state == "asking":
+            bulk.confirm(on_end=self._apps.forget_runs)
+        else:
+            raise InvalidArgument(_USED)
+        await bulk.wait()
+        return RedirectResponse(link("result", app=bulk.app, id=bulk.id), 303)
 
     async def _result(self, request: Request) -> Response:
         query = Query(request.query_params)
-        if query.get("id") not in self._results:
+        if (bulk := self._bulks.get(query.get("id", ""))) is None:
             return self._render_error("result", query, InvalidArgument("this result is no longer kept: see the log"))
-        action, result = self._results[query["id"]]
-        return self._render("result", "result", query, action=action, result=result)
+        if bulk.error is not None:
+            return self._render_error("result", query, bulk.error, back=link("runs", app=bulk.app, **bulk.conditions))
+        return self._render("result", "result", query, bulk=bulk)
 
 
 def _printable(value: str) -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Container
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final, Literal, TypeAlias
@@ -84,16 +84,20 @@ class _Source:
 
 
 async def group_failures(
-    reader: AppRuns, filter: RunFilter | None = None, *, runs_max: int = RUNS_MAX, groups_max: int = GROUPS_MAX
-) -> FailureReport:
-    """Return the groups among the runs that match a filter. Raises InvalidArgument if it can match no failure."""
+    reader: AppRuns, filter: RunFilter | None = None, *, runs_max: int = RUNS_MAX, groups_max: int = GROUPS_MAX,
+    skipped: Container[str] = (),
+) -> FailureReport:  # fmt: skip
+    """Return the groups among the runs that match a filter. Raises InvalidArgument if it can match no failure.
+
+    ``skipped`` names the tasks that are known to have no failure.
+    """
     filter = filter or RunFilter()
     states = [state for state in STATES if _allows(filter, state)]
     if not states:
         raise InvalidArgument(f"a run that is {filter.stage or filter.status} is no failure: leave that condition out")
     sources = []
     for workflow in await reader.select_workflows(filter):
-        for state in states:
+        for state in () if workflow in skipped else states:
             if state != "retrying" or await reader.queue_of(workflow) or not reader.admin.table.workers:
                 [span] = find_spans(reader, workflow, narrow := _in_state(filter, state))
                 sources.append(_Source(workflow, state, scan_span(reader, span, narrow, reverse=True)))

@@ -33,12 +33,16 @@ SURVEY_SECONDS: Final = 2.0
     "--listen", metavar="HOST:PORT", help=f"Address to listen on.  [default: {HOST}:{PORT}, or any free port]"
 )
 @click.option("--insecure", is_flag=True, help="Allow a non-loopback --listen, for containers. There is no TLS.")
-@click.option("--allow-actions", is_flag=True, help="Enable the drain, trigger, retry, release and transfer actions.")
+@click.option("--allow-actions", is_flag=True, help="Enable actions, such as pause, cancel, resume and drain.")
+@click.option(
+    "--store", envvar="QUORATE_APP_STORE", default="cluster", metavar="URL",
+    help="The database to read while an app has no worker.  [default: QUORATE_APP_STORE, or cluster]",
+)  # fmt: skip
 @click.option("--parent", type=int, hidden=True)
 @client_options
 def console(
-    listen: str | None, insecure: bool, allow_actions: bool, parent: int | None, url: str | None, timeout: float,
-    as_json: bool,
+    listen: str | None, insecure: bool, allow_actions: bool, store: str, parent: int | None, url: str | None,
+    timeout: float, as_json: bool,
 ) -> None:  # fmt: skip
     """Show the cluster and its apps in a browser, until Ctrl-C.
 
@@ -64,7 +68,7 @@ def console(
         async with aio.connect(url, timeout=timeout) as client:
             link = f"http://{address if LOOPBACK.fullmatch(str(address)) else f'{HOST}:{address.port}'}/?token={token}"
             click.echo(json.dumps({"url": link}) if as_json else f"console: {link}")
-            async with open_server(client, survey, token=token, allow_actions=allow_actions) as server:
+            async with open_server(client, survey, token=token, allow_actions=allow_actions, store=store) as server:
                 await server.serve([listener])
 
     configure_logging(sys.stderr, level="info" if parent is None else "error", log_format="text")

@@ -14,12 +14,12 @@ function patch(node, fresh) {
     node.nodeValue = fresh.nodeValue;
     return;
   }
+  // The reader decides what is unfolded.
   for (const name of node.getAttributeNames()) {
-    // The reader decides which steps are unfolded.
     if (!fresh.hasAttribute(name) && name !== "open") node.removeAttribute(name);
   }
   for (const { name, value } of fresh.attributes) {
-    if (node.getAttribute(name) !== value) node.setAttribute(name, value);
+    if (node.getAttribute(name) !== value && name !== "open") node.setAttribute(name, value);
   }
   let next = node.firstChild;
   for (const child of [...fresh.childNodes]) {

@@ -1,0 +1,45 @@
+"""The filter of a list of runs as the parameters of a link. Cancel and resume take the same parameters."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta, timezone
+from typing import Final
+
+from quorate.app.admin.run_rows import RunFilter
+from quorate.console.query import Query
+from quorate.errors import InvalidArgument
+
+__all__ = ["conditions_in", "conditions_of", "read_filter"]
+
+TEXTS: Final = ("workflow", "queue", "status", "stage", "group", "reason", "failure", "line", "arguments")
+"""These parameters have the names of the filter's fields."""
+TIMES: Final = ("older", "since", "before")
+"""``older`` is an age in minutes."""
+
+
+def conditions_in(query: Query) -> dict[str, str]:
+    """Return the parameters that belong to the filter, without the empty fields that a form sends."""
+    return {name: query[name] for name in (*TEXTS, *TIMES) if query.get(name)}
+
+
+def conditions_of(filter: RunFilter) -> dict[str, str]:
+    """Return the parameters for a filter that has no times."""
+    return {name: getattr(filter, name) for name in TEXTS if getattr(filter, name)}
+
+
+def read_filter(query: Query) -> RunFilter:
+    """Return the filter that a request describes. Raises InvalidArgument."""
+    conditions = conditions_in(query)
+    before = query.moment("before")
+    if "older" in conditions:
+        try:
+            limit = datetime.now(timezone.utc) - timedelta(minutes=query.integer("older"))
+        except OverflowError:
+            raise InvalidArgument(f"invalid age of {query['older']} minutes: expected a smaller number") from None
+        before = limit if before is None else min(before, limit)
+    # Spaces at the ends of a typed name or error are a slip. In the other texts they can narrow the filter.
+    texts = {
+        name: conditions.get(name, "").strip() if name in ("workflow", "reason", "line") else conditions.get(name, "")
+        for name in TEXTS
+    }
+    return RunFilter(since=query.moment("since"), before=before, **texts)
