@@ -1,6 +1,7 @@
 """The cost of the console: its pages with a thousand keys and with a million, and its meter in a worker.
 
     python -m bench console [--keys N]
+    python -m bench console --waiting N [--on postgres]
 
 Two clusters run side by side, and their pages are fetched in turns. Every key has a value and a reminder.
 """
@@ -20,6 +21,7 @@ import httpx
 import quorate
 import quorate.app as q
 from common.processes import BENCH
+from components import console_queues
 from quorate.app.core._core import slot_of
 from quorate.app.stats.traffic import Meter
 from quorate.cli.processes.console import console_process
@@ -82,7 +84,13 @@ async def measure_meter() -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000)
-    keys = parser.parse_args().keys
+    parser.add_argument("--waiting", type=int, help="measure only the figures of queues, with this many tasks")
+    parser.add_argument("--on", choices=("nodes", "postgres"), default="nodes", help="the service for --waiting")
+    options = parser.parse_args()
+    if options.waiting is not None:
+        asyncio.run(console_queues.measure(options.on, options.waiting))
+        return
+    keys = options.keys
     with contextlib.ExitStack() as stack:
         consoles = [start(stack, 1000), start(stack, keys)]
         print(f"{'median ms with keys:':45}{1000:10,}{keys:10,}  ratio")

@@ -1,5 +1,7 @@
 """The projects of tests/app/django on PostgreSQL, which is then the only service of their workers."""
 
+import json
+import subprocess
 import uuid
 from urllib.parse import urlsplit
 
@@ -12,7 +14,8 @@ from app.django.test_project import (
     test_two_settings_and_two_commands_run_a_task,
     wait_for_status,
 )
-from app.support.django_project import TWO_SETTINGS, new_project
+from app.support.django_project import PATIENCE, TWO_SETTINGS, new_project
+from polling import until
 
 __all__ = [
     "test_backend_in_the_tests_of_a_project",
@@ -51,3 +54,26 @@ def test_default_pool_has_a_connection_for_each_task(project):
         shell("(results := [meet.enqueue() for _ in range(16)])")
         for number in range(16):
             wait_for_status(shell, f"results[{number}]", "SUCCESSFUL")
+
+
+def test_queues_are_counted_and_paused_without_a_worker(project):
+    def read(*command):
+        return json.loads(project.manage("quorate", "app", *command, "--json"))
+
+    project.configure(f'{TWO_SETTINGS}TASKS["default"]["OPTIONS"] = {{"behind": 0}}')
+    project.manage("migrate")
+    with project.shell() as shell:
+        with project.worker():
+            shell("(result := add.enqueue(1))")
+            wait_for_status(shell, "result", "SUCCESSFUL")
+        shell("[add.enqueue(number) for number in range(3)]")
+        [queue] = (document := read("queues", "django"))["queues"]
+        assert (queue["name"], queue["incoming"], queue["is_behind"], document["notes"]) == ("default", 3, True, [])
+        assert queue["no_worker"].endswith("start one with `python manage.py quorate_worker --queue default`")
+        with project.start("manage.py", "quorate", "app", "status", stdout=subprocess.PIPE, text=True) as status:
+            shown = status.communicate()[0]
+        assert "no worker runs; start one with `python manage.py quorate_worker`" in shown
+        assert "the queue default is behind: it has 3 waiting tasks" in shown
+        read("queues", "django", "default", "--pause")
+        with project.worker():
+            until(lambda: read("queues", "django")["queues"][0]["waiting"] == 3, PATIENCE)

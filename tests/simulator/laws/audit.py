@@ -15,6 +15,7 @@ from simulator.laws.judge import Violation
 from simulator.model import WAITS
 
 LAW = "truth"
+_COUNTED_STATES = ("delayed", "waiting", "executing", "retrying", "failed", "stuck")
 _PAST_ACTIONS = ("dropped", "interrupted", "late", "set aside")
 """The suffixes of ``problem.action`` that report a past event. Such a problem may name a run that has ended."""
 
@@ -137,6 +138,21 @@ async def _compare_queues(judge, caller):
             yield Violation("counts", "a stage agrees with the attempts", f"{history.name} is {history.last.stage}")
     if judge.story.queues is not None and tasks:
         status = await judge.stage.globals_of(1)["jobs"].status()
-        stages = [history.last.stage for history in tasks if queues.queue_of(judge, history.workflow) == "jobs"]
-        if any(getattr(status, one) != stages.count(one) for one in ("delayed", "waiting", "executing", "retrying")):
-            yield Violation("counts", "the counts of a queue agree with its tasks", f"{status} for {stages}")
+        queued = [history for history in tasks if queues.queue_of(judge, history.workflow) == "jobs"]
+        for task, counts in [(None, status), *status.tasks.items()]:
+            runs = [history.last for history in queued if task in (None, history.workflow)]
+            if differing := _find_wrong_counts(judge, counts, runs):
+                text = f"{differing} of {counts} for {[run.stage or run.status for run in runs]}"
+                yield Violation("counts", "the counts of a queue agree with its tasks", text)
+                return
+
+
+def _find_wrong_counts(judge, counts, runs):
+    """Return the fields of the counts of a queue or a task that do not match the last states of its runs."""
+    states = [run.status if run.status in ("failed", "stuck") else run.stage for run in runs]
+    wrong = [field for field in _COUNTED_STATES if getattr(counts, field) != states.count(field)]
+    if counts.incoming and not judge.store_history.find_rows("message"):  # when it is calm, all rows are relayed
+        wrong.append("incoming")
+    if (counts.oldest_wait > 0) != bool(counts.incoming or counts.waiting):
+        wrong.append("oldest_wait")
+    return wrong

@@ -178,7 +178,9 @@ class HealthMonitor:
     async def report(self, until: float, *, for_app: bool) -> Report:
         """Return a fresh report, or the latest data at ``until``. ``for_app`` adds the backlog and the events."""
         tasks = self._probe.refresh(FRESH_SECONDS)
-        pause = min(max(30 * self._count_seconds, FRESH_SECONDS), COUNT_SECONDS)
+        # Counts take a sixtieth of the time, and slow ones a thirtieth. That leaves room for the counts of queues.
+        pause = min(max(60 * self._count_seconds, FRESH_SECONDS), COUNT_SECONDS)
+        pause = max(pause, min(30 * self._count_seconds, COUNT_SECONDS_MAX))
         if for_app:
             counting = self._count.refresh(pause)
             is_recent = self._backlog is not None and time.monotonic() - self._count.ended_at < 2 * pause
