@@ -14,8 +14,7 @@ from app.django.test_project import (
     test_two_settings_and_two_commands_run_a_task,
     wait_for_status,
 )
-from app.support.django_project import PATIENCE, TWO_SETTINGS, new_project
-from polling import until
+from app.support.django_project import TWO_SETTINGS, new_project
 
 __all__ = [
     "test_backend_in_the_tests_of_a_project",
@@ -56,7 +55,7 @@ def test_default_pool_has_a_connection_for_each_task(project):
             wait_for_status(shell, f"results[{number}]", "SUCCESSFUL")
 
 
-def test_queues_are_counted_and_paused_without_a_worker(project):
+def test_queues_are_counted_with_and_without_a_worker(project):
     def read(*command):
         return json.loads(project.manage("quorate", "app", *command, "--json"))
 
@@ -74,6 +73,8 @@ def test_queues_are_counted_and_paused_without_a_worker(project):
             shown = status.communicate()[0]
         assert "no worker runs; start one with `python manage.py quorate_worker`" in shown
         assert "the queue default is behind: it has 3 waiting tasks" in shown
-        read("queues", "django", "default", "--pause")
-        with project.worker():
-            until(lambda: read("queues", "django")["queues"][0]["waiting"] == 3, PATIENCE)
+        with project.worker("--name=busy", "--stop-seconds=1"):
+            shell("(result := misbehave.enqueue('hang'))")
+            wait_for_status(shell, "result", "RUNNING")
+            attempts = read("queues", "django", "default")["attempts"]
+        assert ("shop.tasks.misbehave", "busy") in [(one["task"], one["worker"]) for one in attempts]

@@ -142,7 +142,9 @@ def test_rates_survive_workers_that_are_silent_or_replaced():
     history.add(census_of(20, 950, a=550), map(ord, "ab"))
     history.add(census_of(30, 900, b=170, c=50), map(ord, "bc"))
     assert history.trend_of("jobs") == counts.Trend([(10, 1000), (20, 950), (30, 900)], 5, 10, 180)
-    history.add(census_of(130, 1900, b=170, c=50), map(ord, "bc"))
+    history.add(census_of(100, 890, b=170, c=50), map(ord, "bc"))
+    assert history.trend_of("jobs").seconds_until_empty is None, "tasks were counted twice, and none has ended"
+    history.add(census_of(201, 1900, b=170, c=50), map(ord, "bc"))
     trend = history.trend_of("jobs")
     assert (trend.arrivals_per_second, trend.ends_per_second, trend.seconds_until_empty) == (10, 0, None)
 
@@ -174,6 +176,22 @@ async def test_counts_take_a_twentieth_of_the_time_and_are_otherwise_recent(cost
         clock.now += 0.1
     assert clock.counted <= clock.now / 20 + counter.BURST_SECONDS + cost
     assert max(ages) <= max(10, 22 * cost)
+
+
+@in_event_loop
+async def test_busy_worker_does_not_make_counts_rare(monkeypatch):
+    clock = types.SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(counter, "time", clock)
+
+    async def count():
+        clock.now += 3
+        return census_of(clock.now, 10)._replace(seconds_max=0.2)
+
+    kept = counter.QueueCounter(Table(), count)
+    for _ in range(100):
+        assert (await kept.answer(CountQueues())).age <= 10
+        await asyncio.sleep(0)
+        clock.now += 1
 
 
 @in_event_loop

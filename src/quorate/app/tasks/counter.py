@@ -86,7 +86,8 @@ class QueueCounter:
         self._census = await self._count()
         self._history.add(self._census, [worker.session for worker in self._table.workers.values()])
         now = time.monotonic()
-        seconds = min(now - began_at, self._last_seconds)  # a single slow count may be due to an outage
+        # A single slow count may be due to an outage.
+        seconds = min(now - began_at, self._last_seconds, self._census.seconds_max)
         usual_pause = min(max(seconds / USUAL_SHARE, PAUSE_SECONDS_MIN), PAUSE_SECONDS)
         self._due_at = now + min(max(usual_pause, seconds / SHARE_MAX), PAUSE_SECONDS_MAX)
         self._paid_at = max(self._paid_at, began_at) + seconds / SHARE_MAX

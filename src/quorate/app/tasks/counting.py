@@ -24,7 +24,7 @@ from quorate.app.placement.table import Table
 from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import IndexRange, IndexStore, Match, StateStore
 from quorate.app.tasks import incoming
-from quorate.app.tasks.counts import Census, TaskCounts
+from quorate.app.tasks.counts import COUNTED, Census, TaskCounts
 from quorate.app.tasks.programs import Programs
 from quorate.app.tasks.reader import QUEUED_RUNS, RUNNING_RUNS
 from quorate.app.values.terms import encode_part
@@ -47,6 +47,11 @@ LANE_PAGE_ROWS: Final = 8
 """The oldest wait is looked for in the lanes of a task with this many reads of this many rows."""
 RUN_PAGES: Final = (8, 56, 192)
 """If it has more lanes, the runs that started first are read too, in pages of these sizes."""
+READ_SECONDS: Final = 200e-6
+ROW_SECONDS: Final = 0.3e-6
+BUSY_TASK_READS: Final = 12
+MESSAGES_PER_READ: Final = 10
+"""For the estimate of a count's work: the cost of a read and of a counted row, and the equivalents of a read."""
 
 _FAILED_RUNS: Final = index_prefix("by_status", 1) + encode_part("failed")
 _STUCK_RUNS: Final = index_prefix("by_status", 1) + encode_part("stuck")
@@ -89,7 +94,13 @@ async def take_census(
         for task, pile in arrivals.enqueued.items()
         if task not in counts
     ]
-    return Census(now, programs, {task: one for task, one in counts.items() if one != TaskCounts()}, gaps, {})
+    busy = {task: one for task, one in counts.items() if one != TaskCounts()}
+    seconds_max = math.inf
+    if client.capabilities.service in ("quorate", "postgresql"):  # the others send each key that is counted
+        reads = 2 * len(counts) + BUSY_TASK_READS * len(busy) + arrivals.messages // MESSAGES_PER_READ
+        rows = sum(getattr(one, field) for one in busy.values() for field in COUNTED)
+        seconds_max = READ_SECONDS * reads + ROW_SECONDS * rows
+    return Census(now, programs, busy, gaps, {}, seconds_max)
 
 
 @final
@@ -100,6 +111,7 @@ class _Arrivals:
         self.by_task: Final[dict[str, WorkCount]] = {}
         self.enqueued: Final[dict[str, WorkCount]] = {}
         self.gaps: Final[list[str]] = []
+        self.messages = 0
         self._now = now
 
     def _add(self, task: str, count: int, age: float) -> None:
@@ -136,6 +148,7 @@ class _Arrivals:
                     self._add(message.component, 1, self._now - message.sent_at)
             sizes = [len(row.value or b"") + 1 for row in rows]
             count, size = count + len(rows), size + sum(sizes)
+            self.messages += len(rows)
             if count >= MESSAGES_MAX or size >= MESSAGE_BYTES_MAX:
                 self.gaps.append(f"only the first {count:,} starts that {relay} is delivering are counted")
                 return

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple, final
 
@@ -107,6 +108,8 @@ class Census(NamedTuple):
     tasks: Mapping[str, TaskCounts]
     gaps: list[str]
     activities: Mapping[int, Activity]
+    seconds_max: float = math.inf
+    """A generous estimate of the work that the count has caused. In a busy worker, it takes much longer than that."""
 
 
 class Trend(msgspec.Struct, frozen=True):
@@ -250,5 +253,5 @@ class QueueHistory:
         last = samples[-1]
         first = next((sample for sample in samples[:-1] if last.at - sample.at <= RATE_SECONDS), samples[-2])
         seconds, ends, fall = last.at - first.at, last.ended - first.ended, first.depth - last.depth
-        until_empty = 0.0 if not last.depth else seconds * last.depth / fall if fall > 0 else None
+        until_empty = 0.0 if not last.depth else seconds * last.depth / fall if fall > 0 and ends else None
         return Trend(depths, max(last.open - first.open + ends, 0) / seconds, ends / seconds, until_empty)

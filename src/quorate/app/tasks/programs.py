@@ -54,10 +54,13 @@ class Programs(msgspec.Struct, frozen=True, omit_defaults=True):
                 queues.setdefault(entry.queue, []).append(name)
         return dict(sorted(queues.items()))
 
-    def updated(self, workers: Iterable[Worker], table: Table) -> Programs:
-        """Return these programs with those of some workers, of which the last one counts. Drops undeclared ones."""
-        entries = {name: entry for name, entry in self.entries.items() if name in table.declarations}
-        is_django, versions = self.is_django, dict[int, Worker]()
+    def declared_in(self, table: Table) -> Programs:
+        """Return these programs without the ones that have been removed."""
+        return Programs({name: one for name, one in self.entries.items() if name in table.declarations}, self.is_django)
+
+    def updated(self, workers: Iterable[Worker]) -> Programs:
+        """Return these programs with those of some workers, of which the last one counts."""
+        entries, is_django, versions = dict(self.entries), self.is_django, dict[int, Worker]()
         for worker in workers:  # workers with the same code share their offers
             versions.pop(id(worker.offers), None)
             versions[id(worker.offers)] = worker
@@ -89,7 +92,7 @@ async def _read_stored(client: Client) -> tuple[Programs, int]:
 async def read_programs(client: Client, table: Table) -> Programs:
     """Return the programs of the running workers and of earlier ones. ``client`` is in the app's namespace."""
     stored, _ = await _read_stored(client)
-    return stored.updated(sorted(table.workers.values(), key=lambda worker: worker.joined), table)
+    return stored.declared_in(table).updated(sorted(table.workers.values(), key=lambda worker: worker.joined))
 
 
 async def store_programs(client: Client, table: Table, worker: Worker) -> float:
@@ -97,7 +100,9 @@ async def store_programs(client: Client, table: Table, worker: Worker) -> float:
     try:
         while True:
             stored, revision = await _read_stored(client)
-            if (programs := stored.updated([worker], table)) == stored:
+            # A table that is older than the row may lack the declarations of another worker that has just started.
+            kept = stored.declared_in(table) if revision <= table.revision else stored
+            if (programs := kept.updated([worker])) == stored:
                 return math.inf
             write = op.put(PROGRAMS, msgspec.json.encode(programs))
             if await commit_with_reserve(client.transaction().when(op.mod_revision(PROGRAMS) == revision).then(write)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import signal
 from typing import TYPE_CHECKING, Any, Final
 
@@ -13,7 +14,7 @@ from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_a
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import report_done
 from quorate.cli.output.tables import console, fitted
-from quorate.errors import InvalidArgument
+from quorate.errors import InvalidArgument, NoSuchRun
 
 if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.connection import Admin
@@ -68,12 +69,27 @@ async def queues(
             report_done(as_json, text, queue=queue, task=task, paused=pause)
             return
         document = await read_queues(admin, store, database=database, queue=queue, wants_fresh=True)
+        await _add_paths_of_django(admin, store, document["attempts"])
     if as_json:
         print_value(document)
         return
     _show_queues(document)
     if queue is not None and document["queues"]:
         _show_tasks(document["queues"][0]["tasks"], document["attempts"])
+
+
+async def _add_paths_of_django(admin: Admin, store: str, attempts: list[Document]) -> None:
+    """Give each attempt at a task of Django the path of that task, in place of the name of its queue's workflow."""
+    from quorate.app.admin.run_reader import open_runs
+    from quorate.app.admin.run_rows import DJANGO_PREFIX, RunFilter
+
+    if attempts := [attempt for attempt in attempts if attempt["task"].startswith(DJANGO_PREFIX)]:
+        async with open_runs(admin, store) as runs:
+            for attempt in attempts:
+                with contextlib.suppress(NoSuchRun):
+                    run = await runs.load(attempt["task"], attempt["id"].encode())
+                    [(_, row)] = await runs.make_rows([run], RunFilter())
+                    attempt["task"] = row.task
 
 
 async def _serve_metrics(admin: Admin, address: str, store: str, database: str) -> None:
