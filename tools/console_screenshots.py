@@ -267,7 +267,7 @@ async def photograph_runs(url: str, link: str, directory: Path) -> None:
             await page.click("text=Resume all that match")
             await photograph_looks(page, directory, "resume-all")
             broken.remove("layout")
-            await page.click("text=Confirm")
+            await page.click("button:text('Confirm')")
             await photograph_looks(page, directory, "result")
             await page.goto(base + "runs?id=moby-dick")
             await page.wait_for_selector("#timeline :text('times out')", timeout=120_000)
@@ -361,7 +361,7 @@ def main() -> None:
     parser.add_argument("--trouble", type=Path, metavar="DIRECTORY")
     parser.add_argument("--runs", type=Path, metavar="DIRECTORY")
     parser.add_argument("--bad-day", type=Path, metavar="DIRECTORY")
-    parser.add_argument("--seconds", type=float, default=58, help="how long the charts fill")
+    parser.add_argument("--seconds", type=float, default=68, help="how long the charts fill")
     options = parser.parse_args()
     with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
 

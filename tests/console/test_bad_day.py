@@ -41,12 +41,12 @@ class Operator:
     def find_the_cause(self, has_worker):
         sizes, task = self.day.sizes, self.day.task
         self.click("App")
-        self.reads(".heading", "needs attention|healthy" if has_worker else "unavailable")
+        self.reads(".heading", "needs attention" if has_worker else "unavailable")
         self.reads("#failures", f"{sizes.refused} failed {task('invoice')} {re.escape(REFUSED)}")
         self.reads("#failures", f"{sizes.unknown_paper} failed {task('invoice')} {UNKNOWN_PAPER}")
         self.reads("#failures [open] pre", r"in invoice raise ConnectionError")
         if has_worker:
-            self.reads("#queues tbody", rf"default .*{sizes.newsletters + sizes.invoices:,} .*not shrinking|growing")
+            self.reads("#queues tbody", rf"default .*{sizes.newsletters + sizes.invoices:,} .*(not shrinking|growing)")
             self.reads("#attempts", rf"({task('export')} \d [\d.]+ (m?s|min) w1 ?){{{EXECUTING}}}")
         else:
             command = "quorate app run" if self.day.project is None else "manage.py quorate_worker"
@@ -84,7 +84,7 @@ def test_operator_gets_through_a_bad_day(url, page, is_django, has_worker):
         operator.reads("#queues tbody", "default paused")
 
         operator.search("invoice", "4711")
-        operator.reads(".listing tbody", rf"^{day.task('invoice')} \S+ 4711 waiting .* paused[^*]*$")
+        operator.reads(".listing tbody", rf"^{day.task('invoice')} \S+ 4711(, .A4.)? waiting [\w. ]+ is paused$")
         operator.search("newsletter", "spring")
         operator.reads(".listing tbody", '"spring" waiting')
         if not has_worker:
