@@ -30,7 +30,7 @@ PAGES = ("/", "/app", "/component", "/jobs", "/slots", "/coordination")
 
 
 @contextlib.contextmanager
-def visit(url, allow_actions=True):
+def visit(url, allow_actions=True, store="cluster"):
     """Serve a console in a thread, and yield an HTTP client that has opened its link."""
     started = Future()
     survey = None if is_service_url(url) else lambda: query_members(url, PATIENCE)
@@ -38,7 +38,7 @@ def visit(url, allow_actions=True):
     async def serve():
         async with (
             aio.connect(url, timeout=PATIENCE) as client,
-            server.open_server(client, survey, token="right", allow_actions=allow_actions) as running,
+            server.open_server(client, survey, token="right", allow_actions=allow_actions, store=store) as running,
         ):
             started.set_result(running)
             await running.serve([listener])

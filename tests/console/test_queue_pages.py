@@ -9,6 +9,7 @@ import pytest
 from pydantic import SecretStr
 
 import quorate.app as q
+from app.admin.conftest import on_every_store
 from cli.running import PATIENCE, until
 from console.test_browser import page
 from console.test_pages import MARKUP, act, target, visit, words
@@ -25,7 +26,7 @@ SECRET = "open sesame"
 
 
 @pytest.fixture
-def post(url):
+def post(url, store):
     """Five letters and one parcel wait in the paused queue "mail". One stamp has failed."""
     app = q.App("post")
     mail, schedules = app.queue("mail"), app.schedules()
@@ -47,7 +48,7 @@ def post(url):
         await parcel.at("parcel-0", timeout=PATIENCE).start("ben")
         await stamp.at("stamp-0", timeout=PATIENCE).start(MARKUP)
 
-    with visit(url) as http, SyncRunning(lambda: app.run(url, name="w1")) as running:
+    with visit(url, store=store) as http, SyncRunning(lambda: app.run(url, name="w1", store=store)) as running:
         running.call(fill())
         until(lambda: re.search("letter mail 0 5 .* stamp default 0 0 . 0 0 0 1 ", words(http.get("/tasks"))))
         until(lambda: "stamp-0" in http.get("/runs").text)
@@ -138,6 +139,7 @@ def test_schedules_made_at_run_time_are_listed(post):
     assert "weekly letter" in found
 
 
+@on_every_store
 def test_pages_without_workers_read_the_store_and_say_what_needs_one(post):
     http = post.http
     post.running.close()
