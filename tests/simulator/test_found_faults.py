@@ -212,6 +212,19 @@ STORIES = {
         },
         [START, Event(0, "start", run="C/r5"), Event(6, "end_session")], seed=1184, commit_latency=0.05,
     ),
+    "a parent gets the outcome of a child that was erased before its restart": Story(
+        {
+            "A": Node("workflow", [
+                Node(
+                    "rounds",
+                    [Node("child", how="start", child="c"), Node("step", seconds=3), Node("restart")],
+                    [Node("child", how="result", child="c")],
+                ),
+            ]),
+            "B": Node("workflow", [], retention=0),
+        },
+        [START],
+    ),
 }  # fmt: skip
 
 

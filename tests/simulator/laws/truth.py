@@ -253,6 +253,20 @@ def _rule_broken_by_child_request(judge, model, operation):
     return is_lost and "a signal that is acknowledged is stored"
 
 
+def _children_started_before(judge, segment, name):
+    """Return the histories of the runs called ``name`` that an earlier segment of the same parent has started."""
+    earlier = [model for model in judge.matching_models() if model.segment.history is segment.history]
+    inputs = [
+        operation.arguments[0]
+        for model in earlier
+        if model.segment.since < segment.since
+        for operation in model.operations
+        if (operation.target, operation.name) == (name, "start")
+    ]
+    histories = judge.store_history.histories_of(name, segment.history.since, segment.since)
+    return [history for history in histories if history.input in inputs]
+
+
 def _rule_broken_by_child_result(judge, model, operation, histories, was_absent):
     entry, segment = operation.entry, model.segment
     if entry.until is not None:  # the wait has timed out
@@ -269,6 +283,10 @@ def _rule_broken_by_child_result(judge, model, operation, histories, was_absent)
         histories = judge.store_history.histories_of(
             operation.target, segment.entries["input"].stored_at, entry.stored_at
         )
+        if was_absent:
+            # The reference on workflows: "Suppose that the parent started the child, and then called self.restart().
+            # If the child has been erased and its id is unused, the parent still gets the child's outcome."
+            histories += _children_started_before(judge, segment, operation.target)
     since = segment.since if segment.repair and "from_step" in segment.repair else 0.0
     is_correct = _has_outcome(histories, entry.value, entry.error and entry.error["kind"], since, entry.stored_at)
     return not is_correct and "a child's outcome is that of the run that was started"
