@@ -18,6 +18,7 @@ import functools
 import json
 import math
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -211,6 +212,16 @@ async def coordinate(client: aio.Client) -> None:
         await asyncio.create_task(client.lock("migrations").acquire(timeout=600))
 
 
+async def shorten_paths(route: Any) -> None:
+    """Keep the directory of this file out of the tracebacks in the pictures."""
+    from playwright.async_api import Error
+
+    with contextlib.suppress(Error):  # the page may have been left
+        response = await route.fetch()
+        body = (await response.text()).replace(str(TOOLS / "console_screenshots.py"), "tasks.py")
+        await route.fulfill(response=response, body=body)
+
+
 @contextlib.asynccontextmanager
 async def open_page(link: str) -> AsyncIterator[Any]:
     """Yield a browser page that has opened the console."""
@@ -220,6 +231,7 @@ async def open_page(link: str) -> AsyncIterator[Any]:
         options = ["--disable-gpu", "--disable-quic", "--disable-background-networking"]
         browser = await playwright.chromium.launch(executable_path=shutil.which("chromium"), args=options)
         page = await browser.new_page(viewport={"width": 1280, "height": 720}, device_scale_factor=1.5)
+        await page.route(re.compile(r"/(app|runs)\b"), shorten_paths)
         await page.goto(link)
         yield page
 
@@ -295,16 +307,8 @@ async def cause_bad_day(seconds: float) -> None:
 
 async def photograph_bad_day(url: str, link: str, directory: Path, seconds: float, stop: Callable[[], None]) -> None:
     """Watch a queue fall behind, cancel its tasks, and stop the workers."""
-
-    async def shorten_paths(route: Any) -> None:
-        with contextlib.suppress(Exception):  # the page may have been left
-            response = await route.fetch()
-            body = (await response.text()).replace(str(TOOLS / "console_screenshots.py"), "market/tasks.py")
-            await route.fulfill(response=response, body=body)
-
     async with open_page(link) as page:
         base = page.url
-        await page.route(base + "app", shorten_paths)
         await page.goto(base + "app")
         await page.wait_for_selector(".heading :text('2 workers')", timeout=120_000)
         async with market.connect(url):

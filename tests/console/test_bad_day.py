@@ -52,6 +52,7 @@ class Operator:
             command = "quorate app run" if self.day.project is None else "manage.py quorate_worker"
             self.reads("#no-worker", f"first pause the queues.*{command}")
             self.reads("#queues tbody", r"default no worker .*[1-9]")
+        assert "perform" not in "".join(self.page.locator("#reasons, #trouble").all_inner_texts())
         for section in ("#queues", "#failures", "#attempts"):
             box = self.page.locator(section).bounding_box()
             assert box["y"] + box["height"] <= HEIGHT, section

@@ -20,6 +20,7 @@ from quorate.app.admin.indexes import Search, find_matches, list_indexes
 from quorate.app.admin.limits import read_limits
 from quorate.app.admin.offline import known_programs
 from quorate.app.admin.readers import open_reader
+from quorate.app.admin.run_rows import DJANGO_PREFIX
 from quorate.app.admin.schedules import list_schedules
 from quorate.app.admin.state import Document, Inspector, address_of, find_address
 from quorate.app.admin.status import read_health, read_status, read_traffic, slots_of
@@ -31,7 +32,7 @@ from quorate.app.placement.table import advise_worker
 from quorate.app.state.store import Address
 from quorate.app.stats.problems import KEPT_MAX
 from quorate.app.values.json import key_of
-from quorate.console.display import HISTORY_SECONDS, chart
+from quorate.console.display import HISTORY_SECONDS, chart, without_django_step
 from quorate.console.query import Query
 from quorate.console.queues import QueuePages
 from quorate.console.readings import Reading
@@ -297,9 +298,14 @@ def select_reasons(status: Document, *, has_tasks: bool) -> list[Document]:
         return [reason for reason in reasons if reason["kind"] not in ("no_owner", "no_worker", "queue_no_worker")]
     repeated = {("steps_failing", reason["component"]) for reason in reasons if reason["kind"] == "runs_failing"}
     return sorted(
-        (reason for reason in reasons if (reason["kind"], reason["component"]) not in repeated),
+        (_reword(reason) for reason in reasons if (reason["kind"], reason["component"]) not in repeated),
         key=lambda reason: 0 if reason["kind"] == "store_down" else 1 if reason["kind"].startswith("queue_") else 2,
     )
+
+
+def _reword(reason: Document) -> Document:
+    is_of_django = reason["component"].startswith(DJANGO_PREFIX)
+    return reason | {"text": without_django_step(reason["text"])} if is_of_django else reason
 
 
 def group_failures(failing: list[Document]) -> list[Document]:

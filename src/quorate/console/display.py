@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import time
 from collections.abc import Callable, Iterable
 from datetime import datetime
@@ -12,7 +13,17 @@ from urllib.parse import urlencode
 
 from quorate.app.values.json import key_of, timestamp
 
-__all__ = ["FILTERS", "HISTORY_SECONDS", "Chart", "chart", "duration", "link", "seconds_of", "text"]
+__all__ = [
+    "FILTERS",
+    "HISTORY_SECONDS",
+    "Chart",
+    "chart",
+    "duration",
+    "link",
+    "seconds_of",
+    "text",
+    "without_django_step",
+]
 
 HISTORY_SECONDS: Final = 300
 GAP_SECONDS: Final = 10.0
@@ -67,6 +78,15 @@ def text(data: bytes) -> str:
     """Decode a key or value. Whatever is not printable becomes an escape."""
     decoded = data.decode(errors="backslashreplace")
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in decoded)
+
+
+def without_django_step(error: str) -> str:
+    """Remove the name of the one step that all tasks of Django share from the errors in a text.
+
+    >>> without_django_step("perform failed after 1 attempt: KeyError: 'B9'")
+    "KeyError: 'B9'"
+    """
+    return re.sub(r"(?:^|(?<=[:;] ))perform(?: failed after \d+ attempts?)?: ", "", error)
 
 
 def as_json(value: Any, indent: int | None = None, length: int = JSON_CHARACTERS_MAX) -> str:

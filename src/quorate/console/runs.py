@@ -21,6 +21,7 @@ from quorate.app.core.batches import read_each
 from quorate.app.tasks.programs import Programs
 from quorate.app.workflows.operations.control import RepairReport, RunReport
 from quorate.app.workflows.outputs import Retried
+from quorate.console.display import without_django_step
 from quorate.console.filters import conditions_in, read_filter
 from quorate.console.folding import Row, fold, is_troubled, place_repairs, unfolded
 from quorate.console.query import Query
@@ -188,8 +189,11 @@ class RunPages:
         if not isinstance(run := report.status, RunRow) or run.task == workflow:
             return report
         # All tasks of Django share one step, whose name and arguments mean nothing to their authors.
-        steps = [msgspec.structs.replace(step, name=run.task, arguments=None) for step in report.steps]
-        return msgspec.structs.replace(report, steps=steps)
+        steps = [
+            msgspec.structs.replace(step, name=run.task, arguments=None, error=without_django_step(step.error))
+            for step in report.steps
+        ]
+        return msgspec.structs.replace(report, steps=steps, error=without_django_step(report.error))
 
     async def _outputs(self, workflow: str, id: str) -> dict[str, list[Document]]:
         """Return the last items of each output. Those that a later one has retracted are marked."""
