@@ -18,6 +18,7 @@ from quorate import ConfigError, Unreachable
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.queues import read_queues
 from quorate.app.admin.status import read_health
+from quorate.app.core.batches import in_batches
 from quorate.app.health import metrics, queue_metrics
 from quorate.app.placement.table import Table
 from quorate.app.stores.cluster import ClusterStore
@@ -268,7 +269,7 @@ async def count_series(tasks):
     """Return the number of series of a worker in which each of so many tasks has ended once and waits once."""
     app, registry = q.App("large"), prometheus_client.CollectorRegistry()
     queue = app.queue("jobs")
-    functions = declare_tasks(app, range(tasks), slots=1, queue=queue).values()
+    functions = list(declare_tasks(app, range(tasks), slots=1, queue=queue).values())
     app.enable_metrics(registry)
 
     def scrape():
@@ -277,13 +278,17 @@ async def count_series(tasks):
     def total(name, **labels):
         return sum(one.value for one in scrape() if one.name == name and labels.items() <= one.labels.items())
 
-    async with quorate.aio.local() as client, app.run(client):
-        for function in functions:
-            await function.at(timeout=PATIENCE).execute(1)
+    async def is_counted():
+        await asyncio.sleep(tasks / 1000)  # a scrape blocks the worker for longer in a large app
+        has_backlog = any(one.labels.get("kind") == "stuck" for one in scrape())
+        return has_backlog and total("quorate_app_queue_backlog", stage="waiting") == tasks
+
+    async with quorate.aio.local() as client, app.run(client, ttl=PATIENCE):
+        for batch in in_batches(functions, 50):
+            await asyncio.gather(*(function.at(timeout=PATIENCE).execute(1) for function in batch))
         await queue.pause()
         await asyncio.gather(*(function.at(timeout=PATIENCE).start(1) for function in functions))
-        await until(lambda: total("quorate_app_queue_backlog", stage="waiting"), tasks)
-        await until(lambda: any(one.labels.get("kind") == "stuck" for one in scrape()))
+        await until(is_counted)
         assert total("quorate_app_slots") == tasks
         return len(scrape())
 
@@ -293,8 +298,9 @@ async def count_series(tasks):
 )
 @in_event_loop
 async def test_series_of_tasks_are_as_many_as_the_manual_says(labeled_max, tasks, monkeypatch):
-    speed_up_monitor(monkeypatch)
+    if tasks < 100:
+        speed_up_monitor(monkeypatch)
     for module in metrics, queue_metrics:
         monkeypatch.setattr(module, "LABELED_TASKS_MAX", labeled_max)
     few, many = await count_series(4), await count_series(tasks)
-    assert (few <= 4 * 200, many <= 300) == (True, True)
+    assert (few <= 100 + 4 * 100, many <= 150) == (True, True)
