@@ -21,6 +21,7 @@ import quorate.app as q
 from common.processes import BENCH, processor_seconds
 from quorate.app.admin.connection import Admin, open_admin
 from quorate.app.admin.queues import read_queues
+from quorate.app.delivery import receipts
 from quorate.cli.processes.console import console_process
 from quorate.testing import PostgresServer, ProcessCluster
 
@@ -28,8 +29,12 @@ TASKS: Final = 120
 FEW: Final = 100
 ROUNDS: Final = 30
 WATCH_SECONDS: Final = 30
+QUIET_SHARE: Final = 0.03
 REFRESH_SECONDS: Final = 1.0
 """How often an open page asks the console."""
+
+# Each enqueued task leaves a receipt, which the worker deletes five minutes later. Do not measure that.
+receipts.RELEASE_SECONDS = 5.0
 
 app = q.App("b")
 queues = [app.queue(f"queue_{number}") for number in range(4)]
@@ -71,6 +76,11 @@ async def start(stack: contextlib.AsyncExitStack, service: str, waiting: int) ->
         if worker.poll() is not None:
             raise RuntimeError("the worker has exited: see its error above")
         await asyncio.sleep(2)
+    while True:
+        used = processor_seconds(worker.pid)
+        await asyncio.sleep(receipts.RELEASE_SECONDS)
+        if processor_seconds(worker.pid) - used < QUIET_SHARE * receipts.RELEASE_SECONDS:
+            break
     link = stack.enter_context(console_process(url))
     http = httpx.AsyncClient(base_url=link.partition("?")[0], trust_env=False, timeout=60)
     await (await stack.enter_async_context(http)).get(link)
