@@ -27,6 +27,7 @@ from quorate.app.core._core import THREADS, Deadlines
 from quorate.app.core.forks import resetting_signals_in_forks
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
 from quorate.app.database.database import Database
+from quorate.app.database.offline import measure_outbox_at
 from quorate.app.database.relay import Databases
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.inbox import Inbox
@@ -85,6 +86,7 @@ from quorate.app.stores.binding import open_store
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.counting import SearchableStore
 from quorate.app.tasks.enqueuing import store_with_client
+from quorate.app.tasks.offline import MeasureOutboxAt
 from quorate.app.tasks.processes import Processes
 from quorate.app.tasks.programs import store_programs
 from quorate.app.tasks.queue import TaskQueue
@@ -169,6 +171,7 @@ class Running:
         self.resources.add(() if options is None else options.provide)
         self._attributes: dict[Definition, dict[str, object]] = {}
         self._stack = AsyncExitStack()
+        self._measure_outbox_at: MeasureOutboxAt = measure_outbox_at
         self.host: Host | None = None
         self.monitor: HealthMonitor | None = None
         self.indexes: IndexWriter | None = None

@@ -14,6 +14,7 @@ from quorate.app.admin.connection import Admin
 from quorate.app.admin.offline import known_programs
 from quorate.app.admin.state import Document
 from quorate.app.core.names import list_names
+from quorate.app.database.offline import measure_outbox_at
 from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counter import QueueCounter
@@ -49,7 +50,9 @@ async def read_overview(admin: Admin, request: CountQueues, store: str, database
             return await admin.ask(worker, request, Overview, admin.timeout)
     counters = _counters.setdefault(admin, {})
     if (store, database) not in counters:
-        count = functools.partial(count_without_workers, admin.client, admin.name, table, store, database_url=database)
+        count = functools.partial(
+            count_without_workers, admin.client, admin.name, table, store, measure_outbox_at, database_url=database
+        )
         counters[store, database] = QueueCounter(table, count)
     return await counters[store, database].answer(request)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from typing import TypeAlias
 
 import msgspec
 
 from quorate.aio import Client
-from quorate.app.database.offline import measure_outbox_at
 from quorate.app.health.status import WorkCount
 from quorate.app.placement.table import Table
 from quorate.app.stores.binding import CLUSTER, VARIABLE, StoreRecord, open_catalog, store_of
@@ -19,7 +19,10 @@ from quorate.app.tasks.counts import Census
 from quorate.app.tasks.programs import Programs, read_programs
 from quorate.errors import Unreachable
 
-__all__ = ["count_without_workers", "open_for_reading"]
+__all__ = ["MeasureOutboxAt", "count_without_workers", "open_for_reading"]
+
+MeasureOutboxAt: TypeAlias = Callable[[str, str, str], Awaitable[Mapping[str, WorkCount]]]
+"""The function of ``database/offline.py``, a folder that this one does not import."""
 
 
 @contextlib.asynccontextmanager
@@ -47,8 +50,9 @@ async def open_for_reading(client: Client, app: str, url: str) -> AsyncIterator[
 
 
 async def count_without_workers(
-    client: Client, app: str, table: Table, url: str, *, database_url: str = "", own: Programs | None = None
-) -> Census:
+    client: Client, app: str, table: Table, url: str, measure_outbox_at: MeasureOutboxAt, *, database_url: str = "",
+    own: Programs | None = None,
+) -> Census:  # fmt: skip
     """Count the tasks of an app, and the caller's ``own`` ones, which no worker may have declared yet.
 
     An outbox is looked for at ``database_url``, or else in the database of the store. Raises the errors of

@@ -21,7 +21,7 @@ from quorate.app.stores.binding import VARIABLE
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.tasks.counts import CountQueues, Overview, QueueStatus, describe_queues, with_pauses
 from quorate.app.tasks.messenger import ask_worker
-from quorate.app.tasks.offline import count_without_workers
+from quorate.app.tasks.offline import MeasureOutboxAt, count_without_workers
 from quorate.app.tasks.programs import ProgramEntry, Programs
 from quorate.app.tasks.roster import counters_of, pause_name
 from quorate.errors import ConfigError, InvalidArgument, Unsupported
@@ -42,6 +42,7 @@ class AppConnection(Protocol):
     client: Client
     watcher: TableWatcher
     caller: Caller
+    _measure_outbox_at: MeasureOutboxAt
 
 
 @final
@@ -101,7 +102,9 @@ class TaskQueue:
         else:
             own = Programs({task: ProgramEntry(self.name, self.behind) for task in self._task_names.values()})
             url = os.environ.get(VARIABLE, "")
-            census = await count_without_workers(connection.client, self._app, table, url, own=own)
+            census = await count_without_workers(
+                connection.client, self._app, table, url, connection._measure_outbox_at, own=own
+            )
             queues = describe_queues(census, table, 0.0)
         status = next((one for one in queues if one.name == self.name), QueueStatus(self.name, behind=self.behind))
         return with_pauses(status, table)
