@@ -71,7 +71,7 @@ OPTIONS = {
 WRITE_THEIR_FILE = {"peers", "peers-delayed", "gil", "growth", "ring-peers"}
 
 TABLE = re.compile(r"(?:^\|.*\n)+", re.M)
-COPY = re.compile(r"^(<!-- table (\d+) of bench/results/(\S+) -->\n)(?:\|.*\n)*", re.M)
+COPY = re.compile(r"^(<!-- table (\d+) of bench/results/(\S+)(?: without (.*))? -->\n)(?:\|.*\n)*", re.M)
 README_TIMES = {
     "acquire and release a lock": "acquire + release, p50 / p99",
     "the leader hangs → next write, with default settings": "leader paused → next put",
@@ -105,9 +105,23 @@ def cells(line: str) -> list[str]:
     return [cell.strip() for cell in line.strip().strip("|").split("|")]
 
 
+def without(table: str, titles: list[str]) -> str:
+    """Remove the rows and the columns that have these titles."""
+    rows = [cells(line) for line in table.splitlines()]
+    if unknown := set(titles) - {*rows[0], *(row[0] for row in rows)}:
+        raise ValueError(f"the table has no row or column {sorted(unknown)}: correct its marker in the manual")
+    columns = [number for number, title in enumerate(rows[0]) if title not in titles]
+    return "".join(f"| {' | '.join(row[number] for number in columns)} |\n" for row in rows if row[0] not in titles)
+
+
 def with_current_tables(page: str) -> str:
-    """Replace the table after each marker ``<!-- table N of bench/results/FILE -->``."""
-    return COPY.sub(lambda match: match[1] + tables(match[3])[int(match[2]) - 1], page)
+    """Replace the table after each marker ``<!-- table N of bench/results/FILE [without TITLE; TITLE] -->``."""
+
+    def copy(marker: re.Match[str]) -> str:
+        table = tables(marker[3])[int(marker[2]) - 1]
+        return marker[1] + (without(table, marker[4].split("; ")) if marker[4] else table)
+
+    return COPY.sub(copy, page)
 
 
 def time_in_peers(system: str, column: str) -> str:
@@ -121,9 +135,9 @@ def time_in_peers(system: str, column: str) -> str:
 
 
 def with_current_figures(readme: str) -> str:
-    """Replace the three figures of the README. The workflows are those that run with metrics and erasure."""
-    systems, _, three_steps, *_ = map(cells, tables("workflows.md")[7].splitlines())
-    rates = {system.partition(" ")[0]: rate for system, rate in zip(systems[:-1], three_steps, strict=False)}
+    """Replace the three figures of the README. The rate of workflows is the one that lasts, with erasure."""
+    _, _, *systems = map(cells, tables("workflows.md")[2].splitlines())
+    rates = {system.partition(" ")[0]: lasting for system, _, lasting, *_ in systems}
     ours, theirs = rates["Quorate"], rates.get("Restate", "not measured")
     rows = {"workflows a second, with three steps each": f"{ours} | Restate: {theirs}"}
     for label, column in README_TIMES.items():
