@@ -90,7 +90,7 @@ async def take_census(
 
     counts = await read_each([name for name, entry in programs.entries.items() if entry.queue is not None], count)
     gaps = arrivals.gaps + [
-        f"{pile.count:,} enqueued tasks {task} are in no queue, because no worker has declared that task: start one"
+        f"the task {task} is in no queue, because no worker has declared it: start one ({pile.count:,} enqueued)"
         for task, pile in arrivals.enqueued.items()
         if task not in counts
     ]

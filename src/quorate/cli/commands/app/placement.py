@@ -77,6 +77,8 @@ def _finalized(document: dict[str, Any]) -> str:
         return f"{state}; waiting for {', '.join(waits_for) or 'a worker of this release'}"
     if release is None:
         return "yes"
+    if not document["components"] and not document["workers"]:
+        return "not known before a worker has run"
     state = f"yes, for Quorate {release}" if document["finalized"] else "no"
     return f"{state}; `quorate app finalize {document['name']}` gives up the rollback to Quorate {release}"
 

@@ -84,6 +84,8 @@ async def list_command(
         if is_count:
             statuses: list[str] = [status for status in STATUSES if status in filter.statuses]
             _print_counts(await count_all_runs(reader, statuses), statuses, as_json)
+            if note := await _describe_incoming(reader, filter):
+                click.echo(note, err=True)
             return
         with Progress() as progress:
             page = await list_page(
