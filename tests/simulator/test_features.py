@@ -40,6 +40,7 @@ NOT_GENERATED = {
     "only exports the data that statistics() and middleware also get, and both are generated": (
         "App.enable_metrics App.enable_tracing"
     ),
+    "only decides when health and metrics report a queue, which tests/app/tasks tests": "App.queue(behind)",
     "only goes to find(), which tests/app/indexes tests": "App.runs(reverse) App.runs(limit) App.runs(cursor)",
     "is about the tables, or a sync driver": (
         "Database.schema Database.create_tables Database.create_tables_sync Database.tables Database.send_sync"
