@@ -4,6 +4,7 @@ The story's last workflow is turned into the task. So the requests, parent workf
 generated to use that workflow exercise the task instead.
 """
 
+import math
 import random
 
 from simulator.app_database import COMMIT_FATES
@@ -27,6 +28,8 @@ class _Random(random.Random):
     def step(self, kind="step", **options):
         options |= self.maybe(0.4, seconds=[0.1, 0.5, 2], attempts=[1, 1, 2], plan=_FAILURE_PLANS)
         options |= self.maybe(0.15, timeout=[1.0], limit=[True], starts=[1, 2])
+        if kind == "undo" and options.get("seconds", 0) >= options.get("timeout", math.inf):
+            del options["timeout"]  # a compensation that can never succeed is retried forever
         return Node(kind, **options, **self.maybe(0.15 * (kind == "step"), on_exhausted=["stuck"]))
 
 
