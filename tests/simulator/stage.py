@@ -242,7 +242,13 @@ class Stage:
         self.moves.append((self.world.now, self.world.now + seconds + MOVE_SECONDS))
 
     def had_serving_worker(self, time):
-        return any(worker.ready_at < time < min(worker.stop_began, worker.died_at) for worker in self.workers)
+        """Return whether a worker that was not stopping had a session, without which it can store nothing."""
+        return any(
+            session.is_worker_session and session.opened_at <= time < session.ended_at
+            for worker in self.workers
+            if worker.ready_at < time < min(worker.stop_began, worker.died_at)
+            for session in worker.connection.sessions
+        )
 
     @property
     def clock_spread(self):

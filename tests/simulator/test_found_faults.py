@@ -225,6 +225,19 @@ STORIES = {
         },
         [START],
     ),
+    "the judge expects the cancel of a deadline that a resume has replaced": Story(
+        workflow(Node("undo", plan=("decline",)), FAILS),
+        [
+            Event(0, "resume", run="A/r1", cue="failed", from_step=1, deadline=0.05),
+            Event(1, "execute", run="A/r1", deadline=0.3), Event(2, "deploy"),
+        ],
+        seed=952,
+    ),
+    "the judge expects a worker without a session to store the result of one that stops": Story(
+        workflow(Node("step", seconds=1, plan=("fail",))),
+        [Event(0, "send", run="A/r1"), Event(0.73, "deploy"), Event(2, "end_session")],
+        seed=909, commit_latency=0.05, latency=0.01, accounts={},
+    ),
 }  # fmt: skip
 
 

@@ -32,7 +32,32 @@ def check(judge):
         record = next((write.record for write in history.writes if write.status == "running"), None)
         if record and not record.repairs and (record.deadline or math.inf) <= max(record.started, record.admitted):
             yield Violation(LAW, "a deadline ends a run that has not begun", f"{history.name} has begun after it")
-        yield from _check_run_is_interrupted(judge, history, _acknowledged_at(judge, history, requested_at))
+        yield from _check_run_is_interrupted(judge, history)
+
+
+def _requested_at(judge, segment):
+    """Return when the cancel was stored that applies to a segment of the journal.
+
+    ``resume(deadline=)`` withdraws the cancel that the old deadline has caused, but none that was asked for.
+    """
+    history, since = segment.history, -math.inf
+    for previous, write in itertools.pairwise(history.writes):
+        has_new_deadline = previous.status == "failed" and write.record.deadline != previous.record.deadline
+        if has_new_deadline and write.at < segment.until and not _may_have_been_asked_for(judge, history, write.at):
+            since = write.at
+    return next((write.at for write in history.writes if write.record.cancel and write.at >= since), math.inf)
+
+
+def _may_have_been_asked_for(judge, history, until):
+    """Return whether a request or the run's parent may have canceled the run by then."""
+    may_have_parent = history.workflow != next(iter(judge.story.workflows))
+    if may_have_parent and any(node.options.get("how") == "cancel" for node in judge.story.nodes()):
+        return True
+    return any(
+        request.run == history.name and request.began <= until
+        and (request.action in ("cancel", "end") or request.options.get("how") == "cancel")
+        for request in judge.requests
+    )  # fmt: skip
 
 
 def _acknowledged_at(judge, history, requested_at):
@@ -56,15 +81,9 @@ def _acknowledged_at(judge, history, requested_at):
 def _check_cancel_has_cause(judge, history, requested_at):
     """Check that a stored cancel was caused by a request or by the run's deadline."""
     write = next((write for write in history.writes if write.at == requested_at), None)
-    may_have_parent = history.workflow != next(iter(judge.story.workflows))
-    if write is None or (may_have_parent and any(node.options.get("how") == "cancel" for node in judge.story.nodes())):
+    if write is None or _may_have_been_asked_for(judge, history, requested_at):
         return
-    may_be_past_deadline = (write.record.deadline or math.inf) <= write.sent_at + judge.stage.clock_spread
-    if not may_be_past_deadline and not any(
-        request.run == history.name and request.began <= requested_at
-        and (request.action in ("cancel", "end") or request.options.get("how") == "cancel")
-        for request in judge.requests
-    ):  # fmt: skip
+    if (write.record.deadline or math.inf) > write.sent_at + judge.stage.clock_spread:
         yield Violation(
             LAW, "only a request or a deadline cancels a run", f"{history.name} was canceled without either"
         )
@@ -112,7 +131,7 @@ def _check_task_is_interrupted(judge, history, requested_at):
             yield Violation(LAW, "a cancel reaches the executor", f"the {attempt} has gone on after its cancel")
 
 
-def _check_run_is_interrupted(judge, history, acknowledged_at):
+def _check_run_is_interrupted(judge, history):
     """Check that ``run()`` was interrupted, unless it ended before its deadline and before any acknowledged cancel."""
     for segment in history.segments:
         if "cancel" in segment.entries and segment.has_restarted:
@@ -136,7 +155,7 @@ def _check_run_is_interrupted(judge, history, acknowledged_at):
         past_outcomes = [entry for entry in segment.outcomes() if entry.stored_at <= first.ended]
         ended_at = first.ended if has_returned else max((entry.stored_at for entry in past_outcomes), default=0.0)
         wall_time = first.wall_time if has_returned else max((entry.ended for entry in past_outcomes), default=0.0)
-        if acknowledged_at < ended_at:
+        if _acknowledged_at(judge, history, _requested_at(judge, segment)) < ended_at:
             text = (
                 f"{history.name} has {end.write.status}, "
                 f"although its cancel was acknowledged before run() {first.how_ended}"

@@ -227,12 +227,12 @@ class Judge:
 
     def may_have_lost_result(self, attempt, until):
         """Return whether something has happened to an attempt's own worker, session or commit before ``until``."""
-        process, stage = attempt.process, self.stage
+        process, session, stage = attempt.process, attempt.session, self.stage
         # If all workers stop together, even a finished attempt may be repeated: no worker is left to store its result.
+        left_at = min(process.died_at, session.ended_at) if session is not None else process.died_at
         have_all_workers_stopped = (
-            process.has_left and attempt.how_ended != "canceled" and not stage.had_serving_worker(process.died_at)
+            process.has_left and attempt.how_ended != "canceled" and not stage.had_serving_worker(left_at)
         )
-        session = attempt.session
         has_lost_session = not attempt.has_session(until) and (
             not process.has_left or session.is_forced or min(session.lost_at, session.expired_at) < process.died_at
         )
