@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import threading
 import tracemalloc
 
@@ -88,7 +89,7 @@ async def count_stages(shop):
 @in_event_loop
 async def test_running_workers_add_the_relay_at_the_first_enqueue():
     shop = Shop()
-    async with run_app(shop.app, workers=2) as rig:
+    async with run_app(shop.app, workers=2, store=os.environ.get("QUORATE_APP_STORE", "cluster")) as rig:
         assert relay.RELAY not in rig.running.watcher.table.declarations
         await shop.work.aenqueue("loop")
         await asyncio.to_thread(shop.work.enqueue, "thread")
