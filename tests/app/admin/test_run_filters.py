@@ -6,6 +6,7 @@ import signal
 import threading
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 import sqlalchemy
 from pydantic import BaseModel, Field, SecretStr
@@ -16,12 +17,12 @@ from app.admin.conftest import on_every_store
 from polling import until
 from quorate.app.admin import arrivals, failures, run_search, runs
 from quorate.app.admin.run_reader import AppRuns
-from quorate.app.admin.run_rows import describe_call
+from quorate.app.admin.run_rows import describe_call, failure_of
 from quorate.app.database.relay import Databases
 from quorate.app.sync import SyncRunning
 from quorate.app.tasks.relay import IncomingTasks
 from quorate.app.workflows.operations.component import Runs
-from quorate.app.workflows.operations.control import RunControl
+from quorate.app.workflows.operations.control import RunControl, to_plain_data
 from quorate.cli.commands.app import run_selection
 
 ESCAPE = "\x1b[2J\x9b[red]"
@@ -51,7 +52,7 @@ def declare():
     async def letter(what: str) -> None:
         await act(what)
 
-    return SimpleNamespace(app=app, mail=mail, letter=letter)
+    return SimpleNamespace(app=app, mail=mail, letter=letter, prints=prints)
 
 
 @pytest.fixture
@@ -180,7 +181,7 @@ def test_attempt_in_another_worker_than_the_owner_is_located(url, shell):
 def test_hidden_values_are_neither_shown_nor_found(shell, office):
     office.start(office.mail, "a", "fail", Login(user="anna", password="hunter2", note="private"))
     until(lambda: office.ids("--stage retrying"))
-    assert [office.ids(f"--arguments {text}") for text in ("ANNA", "hunter", "private")] == [["a"], [], []]
+    assert [office.ids(f"--arguments {text}") for text in ("ANNA", "hunter", "private", "*")] == [["a"], [], [], []]
     for command in "list office mail", "list office mail --json", "failures office", "cancel office --status open":
         output = shell.run(f"runs {command}", code=None).output
         assert ("hunter2" in output, "private" in output, "anna" in output) == (False, False, "failures" not in command)
@@ -220,6 +221,46 @@ def test_failures_are_grouped_and_a_bounded_read_says_so(shell, mixed, monkeypat
     report = shell.json("runs failures office")
     assert (report["is_partial"], report["scanned"], len(report["groups"])) == (True, 2, 2)
     assert "letter: at least 1 failed" in shell.run("runs failures office").stdout
+
+
+def test_error_of_a_group_selects_no_other_group(shell, office):
+    office.start(office.letter, "a", "fail 1")
+    office.start(office.letter, "b", "fail 2 was charged already")
+    until(lambda: office.ids("letter --status failed") == ["a", "b"])
+    rows = shell.json("runs list office", "--error", "oserror: fail *")["runs"]
+    assert [run["id"] for run in rows] == ["a"]
+
+
+@pytest.mark.parametrize("text", ["{} Server Error: x for url: u", "Client error '{} Gone' for url 'u'", "HTTP {}"])
+def test_http_statuses_are_different_failures(text):
+    assert failure_of(f"HTTPError: {text.format(503)}") != failure_of(f"HTTPError: {text.format(404)}")
+
+
+def test_argument_that_json_cannot_show_hides_no_other():
+    assert to_plain_data(msgspec.msgpack.encode([{(1, 2): "seat"}, 4711])) == ["<9 bytes>", 4711]
+
+
+def test_cancel_leaves_out_runs_that_have_changed_since_the_count(shell, office, monkeypatch):
+    def change_runs(question):
+        call = office.running.call
+        call(office.mail.at("reused", timeout=60).cancel())
+        until(lambda: call(office.mail.at("reused", timeout=60).status()).status == "canceled")
+        shell.run("erase office mail reused --yes")
+        office.start(office.mail, "reused", "important", after=3600)
+        call(office.prints.resume())
+        call(office.letter.at("done", timeout=60).result(timeout=60))
+
+    office.running.call(office.prints.pause())
+    office.start(office.letter, "done", "spring")
+    for id in "reused", "same":
+        office.start(office.mail, id, "spring", after=3600)
+    monkeypatch.setattr("quorate.cli.commands.app.run_repair.confirm", change_runs)
+    output = shell.run("runs cancel office --arguments spring", code=1)
+    assert output.stdout == "canceled 1 of 3 open runs\n"
+    assert "done was not canceled: it has ended as completed" in output.stderr
+    assert "reused was not canceled: another run has this id" in output.stderr
+    assert not office.running.call(office.mail.at("reused").status()).is_canceling
+    assert office.ids("--stage delayed") == ["reused"]
 
 
 def test_change_of_many_runs_is_confirmed_on_a_terminal(shell, mixed, monkeypatch):
@@ -310,6 +351,8 @@ def test_mistakes_in_filters_are_named(shell, office):
         ("cancel office mail a", "does not exist"),
         ("cancel office mail a --stage waiting", "either an ID or a filter"),
         ("cancel office --arguments=", "would select every run"),
+        ("cancel office --arguments spring --arguments anna", "only once"),
+        ("cancel office --error down --reason late", "only once"),
         ("cancel office --status failed", "can be canceled"),
         ("cancel office --queue mail", "expected one of mails, prints"),
         ("cancel office shop.tasks.mail --status open", "expected one of letter, mail"),
@@ -320,4 +363,5 @@ def test_mistakes_in_filters_are_named(shell, office):
         ("list office --group \udcff", "group"),
     ]:
         assert text in shell.run(f"runs {words}", code=2).stderr, words
+    assert "would select every run" in shell.run("runs cancel office", "--arguments", " ", code=2).stderr
     assert "add --status failed" in shell.run("runs resume office --error down").stderr

@@ -15,6 +15,7 @@ import msgspec
 
 from quorate.app.core.records.runs import RunRecord, Stage, Status
 from quorate.app.limits.records import check_group
+from quorate.app.values.hidden import MASK
 from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.errors import InvalidArgument
 
@@ -33,7 +34,11 @@ ARGUMENTS_CHARACTERS_MAX: Final = 80
 
 _GAVE_UP: Final = re.compile(r"^\S+ failed after \d+ attempts?: ")
 _PLACE: Final = re.compile(r"^(?P<step>\S+): (?:a place in )?(?P<where>a free worker|its worker|the limit .*)$")
-_VARYING: Final = re.compile(r"(?P<code>\b(?:HTTP|[Ss]tatus|[Cc]ode|Errno|Error)[ :=]+\d{1,3}\b)|(?P<word>[\w@.+-]*\w)")
+_VARYING: Final = re.compile(
+    r"(?P<code>\b(?:HTTP|[Ss]tatus|[Cc]ode|Errno|Error)[ :=]+\d{1,3}\b"
+    r"|\b\d{3} (?:Client|Server) Error|\berror '\d{3}\b)"  # as requests and httpx write a status
+    r"|(?P<word>[\w@.+-]*\w)"
+)
 
 
 class RunRow(WorkflowStatus, frozen=True):
@@ -62,7 +67,7 @@ class RunFilter:
     status: str = ""
     """A status, or "open" for all runs that have not ended."""
     reason: str = ""
-    """Text that the reason, the error or its :func:`failure_of` contains, in any case."""
+    """Text that the reason or the error contains, or the error's whole :func:`failure_of`; in any case."""
     line: str = ""
     """The whole line, as a status shows it."""
     since: datetime | None = None
@@ -124,11 +129,12 @@ class RunFilter:
             return True
         error = _error_of(record)
         failure, text = failure_of(error), self.reason.casefold()
-        return self.failure in ("", failure) and any(text in one.casefold() for one in (record.reason, error, failure))
+        has_text = text == failure.casefold() or any(text in one.casefold() for one in (record.reason, error))
+        return has_text and self.failure in ("", failure)
 
     def matches_call(self, task: str, arguments: str) -> bool:
         """Return whether the result of :func:`describe_call` meets the conditions."""
-        return self.workflow in ("", task) and self.arguments.casefold() in arguments.casefold()
+        return self.workflow in ("", task) and self.arguments.casefold() in arguments.replace(MASK, "").casefold()
 
 
 def failure_of(error: str) -> str:

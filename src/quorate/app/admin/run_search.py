@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Final, NamedTuple
 
 import msgspec
@@ -70,8 +71,8 @@ class Selection:
     """The runs that have matched a filter. An action takes only these, and none that matches later."""
 
     filter: RunFilter
-    runs: dict[tuple[str, str], None] = field(default_factory=dict)
-    """The workflow and the id of each, in the order of a list."""
+    runs: dict[tuple[str, str], datetime] = field(default_factory=dict)
+    """When each has started, by workflow and id, in the order of a list."""
     counts: Counter[tuple[str, str]] = field(default_factory=Counter)
     """Their number by task, and by stage or status."""
     examples: list[RunRow] = field(default_factory=list)
@@ -90,7 +91,7 @@ class Selection:
     def add(self, row: RunRow) -> None:
         """Add a run, unless the scan has passed it before under another status."""
         if (row.workflow, row.id) not in self.runs:
-            self.runs[row.workflow, row.id] = None
+            self.runs[row.workflow, row.id] = row.started
             self.counts[row.task, row.stage or row.status] += 1
             if len(self.examples) < EXAMPLES_MAX:
                 self.examples.append(row)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal
+from datetime import datetime
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -36,6 +37,9 @@ __all__ = [
     "Effects", "Outcome", "cancel_run", "cancel_runs", "check_may_change", "control_runs", "read_effects",
     "read_signal", "resume_runs", "select_for_cancel", "select_for_resume", "to_document",
 ]  # fmt: skip
+
+CountedRuns: TypeAlias = Mapping[tuple[str, str], datetime]
+"""The runs of a selection. Their start times tell them from later runs with the same ids."""
 
 RESUMES_MAX: Final = 16
 CANCELS_MAX: Final = 64
@@ -150,12 +154,12 @@ async def read_effects(
 
 
 async def resume_runs(
-    admin: Admin, runs: Iterable[tuple[str, str]], *, from_step: int | None = None, deadline: float | None = None,
+    admin: Admin, runs: CountedRuns, *, from_step: int | None = None, deadline: float | None = None,
     on_outcome: Callable[[Outcome], None] | None = None,
 ) -> list[Outcome]:  # fmt: skip
-    """Resume each run once, and return the outcomes in order. ``runs`` has workflows and ids, as a selection does.
+    """Resume each run once, and return the outcomes in order.
 
-    They are fixed before the first request, so a run that soon fails again is not resumed a second time.
+    The runs are fixed before the first request, so a run that soon fails again is not resumed a second time.
     """
     await check_may_change(admin, "resume")
     resume = functools.partial(control_runs(admin).resume, from_step=from_step)
@@ -177,20 +181,19 @@ async def cancel_run(reader: AppRuns, name: str, id: str) -> WorkflowStatus:
 
 
 async def cancel_runs(
-    admin: Admin, runs: Iterable[tuple[str, str]], *, on_outcome: Callable[[Outcome], None] | None = None
+    admin: Admin, runs: CountedRuns, *, on_outcome: Callable[[Outcome], None] | None = None
 ) -> list[Outcome]:
-    """Store a cancel for each run, and return the outcomes in order. A run that has ended meanwhile ignores it."""
+    """Store a cancel for each run, and return the outcomes in order. A run that has ended meanwhile is refused."""
     await check_may_change(admin, "cancel")
     return await _change_each(admin, runs, control_runs(admin).cancel, "canceled", CANCELS_MAX, on_outcome)
 
 
 async def _change_each(
-    admin: Admin, runs: Iterable[tuple[str, str]], change: Callable[[str, str], Awaitable[None]],
+    admin: Admin, runs: CountedRuns, change: Callable[[str, str], Awaitable[None]],
     success: Literal["resumed", "canceled"], concurrency: int, on_outcome: Callable[[Outcome], None] | None,
 ) -> list[Outcome]:  # fmt: skip
     """A refusal does not stop the other requests. The caller may cancel this, because each stands alone."""
-    ordered = list(dict.fromkeys(runs))
-    pending = iter(ordered)
+    pending, control = iter(runs), control_runs(admin)
     outcomes: dict[tuple[str, str], Outcome] = {}
 
     async def change_pending() -> None:
@@ -198,6 +201,11 @@ async def _change_each(
             try:
                 if not admin.table.workers:  # otherwise each request would wait for its timeout
                     raise Unreachable("the last worker has stopped: start one, and repeat this")
+                status = await control.status(workflow, id)
+                if status.started != runs[workflow, id]:
+                    raise InvalidArgument("another run has this id now: repeat the command if that one should change")
+                if success == "canceled" and status.status in ("completed", "failed"):
+                    raise InvalidArgument(f"it has ended as {status.status} since it was counted")
                 await change(workflow, id)
                 outcome = Outcome(id, success, "", workflow)
             except QuorateError as error:
@@ -208,4 +216,4 @@ async def _change_each(
                 on_outcome(outcome)
 
     await asyncio.gather(*(change_pending() for _ in range(concurrency)))
-    return [outcomes[run] for run in ordered]
+    return [outcomes[run] for run in runs]

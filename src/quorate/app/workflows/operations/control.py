@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Iterator
 from datetime import datetime
@@ -318,6 +319,14 @@ def _without_parent(arguments: bytes) -> bytes:
 def to_plain_data(data: bytes) -> Any:
     """Decode a stored value to data that JSON can encode. Hidden parts, such as secrets, are masked."""
     data = conceal(data, shows_names=True)
+    plain = _decode_plain(data)
+    if isinstance(plain, str):  # one item of a list, such as a task's arguments, should not hide the others
+        with contextlib.suppress(msgspec.DecodeError):
+            return [_decode_plain(bytes(item)) for item in msgspec.msgpack.decode(data, type=list[msgspec.Raw])]
+    return plain
+
+
+def _decode_plain(data: bytes) -> Any:
     try:
         return msgspec.to_builtins(msgspec.msgpack.decode(data), str_keys=True, enc_hook=repr) if data else None
     except (msgspec.DecodeError, TypeError):  # for example, a dict whose keys are records

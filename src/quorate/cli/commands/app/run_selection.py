@@ -56,14 +56,25 @@ def _parse_time(context: click.Context, option: click.Parameter, text: str | Non
     return moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)
 
 
+def _take_one(context: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> str | None:
+    """By itself, click would drop all but the last condition, and so select more runs than the user has asked for."""
+    if len(set(texts)) > 1:
+        raise click.BadParameter("a filter has this condition only once: pass one value")
+    return texts[0] if texts else None
+
+
+def _condition(*names: str, metavar: str, help: str) -> Callable[[Any], Any]:
+    return click.option(*names, metavar=metavar, help=help, multiple=True, callback=_take_one)
+
+
 _AGE: Final = Seconds(min=0, max=AGE_SECONDS_MAX)
 filter_options = combine(
-    click.option("--stage", metavar="STAGE", help="Select the tasks that are delayed, waiting, executing or retrying."),
-    click.option("--queue", metavar="QUEUE", help="Select the tasks of this queue."),
-    click.option("--group", metavar="GROUP", help="Select the runs of this group."),
-    click.option("--reason", "--error", metavar="TEXT", help="Select the runs whose error contains this text."),
-    click.option("--line", metavar="FILE:NUMBER", help="Select the runs that are stuck at this line."),
-    click.option("--arguments", metavar="TEXT", help="Select the runs whose arguments contain this text."),
+    _condition("--stage", metavar="STAGE", help="Select the tasks that are delayed, waiting, executing or retrying."),
+    _condition("--queue", metavar="QUEUE", help="Select the tasks of this queue."),
+    _condition("--group", metavar="GROUP", help="Select the runs of this group."),
+    _condition("--reason", "--error", metavar="TEXT", help="Select the runs whose error contains this text."),
+    _condition("--line", metavar="FILE:NUMBER", help="Select the runs that are stuck at this line."),
+    _condition("--arguments", metavar="TEXT", help="Select the runs whose arguments contain this text."),
     click.option("--since", metavar="TIME", callback=_parse_time, help="Select the runs that started then or later."),
     click.option("--before", metavar="TIME", callback=_parse_time, help="Select the runs that started earlier."),
     click.option(
@@ -90,7 +101,7 @@ def make_filter(workflow: str | None, conditions: dict[str, Any], id: str | None
             raise InvalidArgument(f"{option} selects many runs: pass either an ID or a filter")
         if isinstance(value, float) and math.isnan(value):
             raise InvalidArgument(f"invalid {option} nan: expected an age, such as 90, 15m or 2h")
-        if value == "":  # probably a variable of the shell that is not set
+        if value == "" or (name == "arguments" and value.isspace()):  # probably a variable of the shell that is not set
             raise InvalidArgument(f"an empty {option} would select every run: pass a text, or leave the option out")
     if workflow == "":
         raise InvalidArgument("an empty WORKFLOW would select the runs of all: pass a name, or leave it out")
