@@ -28,8 +28,11 @@ class _Random(random.Random):
     def step(self, kind="step", **options):
         options |= self.maybe(0.4, seconds=[0.1, 0.5, 2], attempts=[1, 1, 2], plan=_FAILURE_PLANS)
         options |= self.maybe(0.15, timeout=[1.0], limit=[True], starts=[1, 2])
-        if kind == "undo" and options.get("seconds", 0) >= options.get("timeout", math.inf):
-            del options["timeout"]  # a compensation that can never succeed is retried forever
+        if options.get("seconds", 0) >= options.get("timeout", math.inf):  # no attempt can succeed
+            if kind == "undo":
+                del options["timeout"]  # a compensation would be retried forever
+            else:
+                options.setdefault("attempts", 2)  # with ten, runs behind a limit outlast the wait for progress
         return Node(kind, **options, **self.maybe(0.15 * (kind == "step"), on_exhausted=["stuck"]))
 
 
