@@ -71,7 +71,7 @@ def test_launcher_starts_its_benchmark_from_any_folder(script, name, tmp_path):
 
 
 def test_manual_names_every_script():
-    quoted = set(re.findall(r"<!-- table \d+ of (\S+) -->", MANUAL))
+    quoted = set(re.findall(r"<!-- table \d+ of (\S+) ", MANUAL))
     manual = MANUAL + "".join((TREE / file).read_text("utf-8") for file in quoted)
     scripts = {f"bench/{file.name}" for file in BENCH.glob("*.py") if not file.name.startswith(("test_", "__"))}
     assert "bench/call_cost.py" in LAUNCHERS
