@@ -45,7 +45,7 @@ FIGURES = {
     "postgres": [f"bench/app_stores.py {part} --rounds 9" for part in ("calls --seconds 1", "growth --keys 5000000")],
     "overload": ["-m bench overload --plot bench/results/overload.svg"],
     "delivery": ["-m bench delivery"],
-    "extensions": ["-m bench app-extensions", "-m bench console"],
+    "extensions": ["-m bench app-extensions", "-m bench console", "-m bench console --waiting 1000000"],
     "balance": ["-m bench balance"],
     "cluster": [
         f"-m bench {name}"
