@@ -238,6 +238,11 @@ STORIES = {
         [Event(0, "send", run="A/r1"), Event(0.73, "deploy"), Event(2, "end_session")],
         seed=909, commit_latency=0.05, latency=0.01, accounts={},
     ),
+    "the judge takes a request's own erased run for an earlier one": Story(
+        workflow(Node("step", seconds=0.5), retention=0.5),
+        [Event(0, "execute", run="A/r1"), Event(0.3, "isolate", seconds=7.0), Event(2, "kill")],
+        seed=2050, workers=1,
+    ),
 }  # fmt: skip
 
 

@@ -102,7 +102,13 @@ def _rule_broken_by_run_request(judge, request):
         return not statuses & ENDED and "RunEnded means that the run has ended"
     if isinstance(error, CallFailed) and error.type == "ResultErased":
         is_repetition = any(request.token in history.signals for history in histories)
-        return not is_repetition and "a request for a run is not refused for an earlier run"
+        # A start is sent again if a fault has lost its answer, and the run that it created may be erased by then.
+        is_own_run = is_start and any(
+            history.input == request.token and history.since >= request.began and history.until <= request.ended
+            and judge.stage.had_fault(history.since, request.ended)
+            for history in histories
+        )  # fmt: skip
+        return not (is_repetition or is_own_run) and "a request for a run is not refused for an earlier run"
     if is_start and isinstance(error, InvalidArgument) and all(history.input == request.token for history in histories):
         return "a start is refused only for another input"
     if request.action == "signal" and isinstance(error, InvalidArgument):
