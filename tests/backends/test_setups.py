@@ -172,7 +172,7 @@ def test_client_recovers_after_an_operator_empties_its_prefix(deployments, servi
 
 
 @pytest.mark.parametrize("service", SERVICES)
-def test_release_frees_the_lock_after_the_sessions_mark_is_gone(deployments, service):
+def test_release_frees_the_lock_after_the_sessions_sentinel_is_gone(deployments, service):
     deployment = deployments.new(service, "plain")
     with connect(deployment.url) as client, connect(deployment.url) as other:
         lock = client.lock("x")

@@ -91,11 +91,11 @@ def test_a_party_that_dies_has_left(one_node: quorate.Node, threads: quorate.Cli
 
 def test_lost_session_raises_session_lost(threads: quorate.Client) -> None:
     barrier = threads.barrier("b", 2, lease=2.0)
-    lane = threads._core.backend.pooled(2.0)
+    session = threads._core.backend.pooled(2.0)
 
     def end() -> None:
         assert until(lambda: barrier.waiting() == 1, 20)
-        assert lane.close(20).wait(20) is not None
+        assert session.close(20).wait(20) is not None
 
     results = run_concurrently(lambda: barrier.wait(60), end)
     assert isinstance(results[0], SessionLost)

@@ -72,11 +72,11 @@ def test_tokens_increase_over_deletion_snapshot_and_restore() -> None:
 def test_repeated_acquisition_returns_the_same_token(threads: quorate.Client) -> None:
     """A lock's identity is (session, acquisition), never a thread, and a repeated request is idempotent."""
     core = threads._core
-    lane = core.backend.pooled(60.0)
+    session = core.backend.pooled(60.0)
     command = commands.acquire(core.prefix + b"x", session=1, acquisition=1 << 60)
-    answers = [quorate.store.views.Result.decode(lane.submit(command, 20.0).wait()[1]) for _ in range(3)]
+    answers = [quorate.store.views.Result.decode(session.submit(command, 20.0).wait()[1]) for _ in range(3)]
     assert {answer.number for answer in answers} == {answers[0].revision}
-    lane.submit(commands.release(session=1, acquisition=1 << 60), 20.0).wait()
+    session.submit(commands.release(session=1, acquisition=1 << 60), 20.0).wait()
     lock = threads.lock("x")
     lock.acquire()
     # The grant does not belong to a thread.
@@ -206,14 +206,14 @@ def test_every_write_is_applied_once() -> None:
     with FlowRig() as rig:
         a = rig.client("a")
         grant = acquire(a)
-        (lane,) = a.lanes
+        (session,) = a.lanes
         release = rig.spawn(permits.release(lock_options(a), grant, 1.0), a)
-        lane.deliver()
+        session.deliver()
         rig.advance(1.5)  # the answer is late
         rig.settle()
         assert isinstance(release.error, quorate.Indeterminate)
         assert rig.store.reader.permit(b"lock").holders == 0  # type: ignore[union-attr]
-        again = bytearray(commands.release(session=lane.session, acquisition=grant.acquisition, number=2, mark=1))
+        again = bytearray(commands.release(session=session.session, acquisition=grant.acquisition, number=2, mark=1))
         assert rig.apply(bytes(again)).status in (Status.OK, Status.BELOW_MARK)  # the retained answer, or none
 
 

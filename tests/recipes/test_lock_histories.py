@@ -199,14 +199,14 @@ class Histories(RuleBasedStateMachine):
 
     @rule(number=users)
     def end_session(self, number: int) -> None:
-        lanes = [lane for lane in self.user(number).client.lanes if not lane.ended]
-        if lanes:
+        sessions = [session for session in self.user(number).client.lanes if not session.ended]
+        if sessions:
             held = self.permit()
-            if held is not None and held.holders and held.queue[0].session == lanes[0].session:
+            if held is not None and held.holders and held.queue[0].session == sessions[0].session:
                 self.force_release_all.add(
                     held.queue[0].token
                 )  # the holder does not know it yet, so only the token protects the resource
-            self.rig.end_session(lanes[0], SessionEnd.FORCED)
+            self.rig.end_session(sessions[0], SessionEnd.FORCED)
 
     # Invariants
 

@@ -41,9 +41,9 @@ def test_definition_is_written_once_and_compared_later() -> None:
 def test_withdrawal_is_repeated_while_the_queue_is_full(times: int) -> None:
     with FlowRig() as rig:
         client = rig.client()
-        lane: Any = client.backend.pooled(10.0)
-        rig.run(client.backend.write(commands.put("k", b"v", session=THIS_SESSION, owned=True), 5.0, lane), client)
-        submit, left = lane.submit, [times]
+        session: Any = client.backend.pooled(10.0)
+        rig.run(client.backend.write(commands.put("k", b"v", session=THIS_SESSION, owned=True), 5.0, session), client)
+        submit, left = session.submit, [times]
 
         def full(command: bytes, timeout: float) -> Any:
             if left[0]:
@@ -51,25 +51,25 @@ def test_withdrawal_is_repeated_while_the_queue_is_full(times: int) -> None:
                 raise Overloaded("no room")
             return submit(command, timeout)
 
-        lane.submit = full
-        take_back(client, lane, [], [commands.do_delete(b"k")])
+        session.submit = full
+        take_back(client, session, [], [commands.do_delete(b"k")])
         assert rig.store.reader.value("k") == b"v"
         rig.drive(lambda: rig.store.reader.value("k") is None, 10.0)
-        lane.lose("for a test")
-        take_back(client, lane, [], [commands.do_delete(b"k")])  # its session is over, and its keys are gone
+        session.lose("for a test")
+        take_back(client, session, [], [commands.do_delete(b"k")])  # its session is over, and its keys are gone
 
 
 def test_withdrawal_ends_with_the_session() -> None:
     with FlowRig() as rig:
         client = rig.client()
-        lane: Any = client.backend.pooled(10.0)
+        session: Any = client.backend.pooled(10.0)
         answers: list[Any] = [Overloaded("no room"), SessionLost("it is over")]
 
         def refuse(command: bytes, timeout: float) -> Any:
             raise answers.pop(0)
 
-        lane.submit = refuse
-        take_back(client, lane, [], [commands.do_delete(b"k")])
+        session.submit = refuse
+        take_back(client, session, [], [commands.do_delete(b"k")])
         rig.drive(lambda: not answers, 10.0)
         rig.settle()
         assert all(task.done for task in rig.tasks), "the withdrawal is still being retried"

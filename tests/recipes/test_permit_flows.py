@@ -96,9 +96,9 @@ def test_withdrawal_is_repeated_while_the_queue_is_full(monkeypatch: pytest.Monk
         acquire(a)
         waiting = start_acquiring(b)
         rig.settle()
-        (lane,) = b.lanes
+        (session,) = b.lanes
         refusals = iter([Overloaded("full"), Overloaded("full"), NotHappened("no")])
-        submit = lane.submit
+        submit = session.submit
 
         def crowded(command: bytes, timeout: float) -> Any:
             refusal = next(refusals, None)
@@ -106,11 +106,11 @@ def test_withdrawal_is_repeated_while_the_queue_is_full(monkeypatch: pytest.Monk
                 raise refusal
             answer = submit(command, timeout)
             if refusal is not None:
-                lane.line.remove(answer)
+                session.line.remove(answer)
                 answer.tell(error=refusal)
             return answer
 
-        monkeypatch.setattr(lane, "submit", crowded)
+        monkeypatch.setattr(session, "submit", crowded)
         waiting.cancel()
         rig.settle()
         assert holders_and_waiters(rig) == (1, 1)

@@ -30,8 +30,8 @@ class Locks:
         self.options = lock_options(self.context, lease=LEASE)
         self.name = self.options.name
 
-    def try_acquire(self, timeout: float = 20.0, lane: Any = None, **options: Any) -> Grant | None:
-        return run(permits.acquire(replace(self.options, **options), timeout, lane))
+    def try_acquire(self, timeout: float = 20.0, session: Any = None, **options: Any) -> Grant | None:
+        return run(permits.acquire(replace(self.options, **options), timeout, session))
 
     def acquire(self, timeout: float = 20.0, **options: Any) -> Grant:
         grant = self.try_acquire(timeout, **options)
@@ -133,11 +133,11 @@ def test_holder_gets_the_reason_of_a_forced_release(locks: Locks) -> None:
 
 @pytest.mark.native
 def test_holder_is_notified_when_its_session_ends(locks: Locks) -> None:
-    lane = run(locks.context.backend.open_session(LEASE, "", 20.0))
-    grant = locks.acquire(lane=lane)
+    session = run(locks.context.backend.open_session(LEASE, "", 20.0))
+    grant = locks.acquire(session=session)
     reasons: list[str] = []
     GrantWatcher(locks.context, grant, reasons.append).start()
-    locks.context.backend._engine().propose(commands.session_end(lane.session, SessionEnd.FORCED), 20.0).wait()  # type: ignore[attr-defined]
+    locks.context.backend._engine().propose(commands.session_end(session.session, SessionEnd.FORCED), 20.0).wait()  # type: ignore[attr-defined]
     until(lambda: reasons)
     assert not grant.held()
     assert len(reasons) == 1

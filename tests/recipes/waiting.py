@@ -79,9 +79,9 @@ def force_release_all(client: Any, name: str, reason: str) -> None:
 def end_session(client: Any, lease: float = 10.0) -> None:
     """Let the service end the session with this lease, as if it had not heard from the client."""
     backend = client._core.backend
-    lane = backend.pooled(lease)
-    until(lambda: lane.session)
+    session = backend.pooled(lease)
+    until(lambda: session.session)
     if hasattr(backend, "service"):
-        end_from_outside(lane._session)
+        end_from_outside(session._session)
     else:
-        backend._engine().propose(commands.session_end(lane.session, SessionEnd.FORCED), 20.0).wait()
+        backend._engine().propose(commands.session_end(session.session, SessionEnd.FORCED), 20.0).wait()

@@ -1,7 +1,7 @@
 """The components that the simulator's test cases call. Each write appends one *effect* to a component's stored list.
 
-An effect is a pair of unique labels. The *mark* identifies the request, and the *token* identifies one execution of the
-method for that request. So a request that takes effect twice shows up as two effects with the same mark.
+An effect is a pair of unique texts. The *label* identifies the request, and the *token* identifies one execution of the
+method for that request. So a request that takes effect twice shows up as two effects with the same label.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ def declare_accounts(
     """
 
     class AccountMethods:
-        """The methods of ``Account``, ``Bank`` and ``Branch``. The argument ``mark`` is the request's unique label."""
+        """The methods of ``Account``, ``Bank`` and ``Branch``. The argument ``label`` identifies the request."""
 
         schema = 1
 
@@ -45,52 +45,52 @@ def declare_accounts(
             pass
 
         @contextlib.contextmanager
-        def detect_overlap(self, mark):
-            """Report ``mark`` to ``witness`` if another call of this instance is already inside this block."""
+        def detect_overlap(self, label):
+            """Report ``label`` to ``witness`` if another call of this instance is already inside this block."""
             if self.running:
-                witness.overlapping_marks.append(mark)
+                witness.overlapping_labels.append(label)
             self.running += 1
             try:
                 yield
             finally:
                 self.running -= 1
 
-        async def store(self, mark, seconds=0.0, plan=()):
-            """Append the pair of ``mark`` and a new token to the stored list, and return the token.
+        async def store(self, label, seconds=0.0, plan=()):
+            """Append the pair of ``label`` and a new token to the stored list, and return the token.
 
-            ``plan`` lists how each execution with this ``mark`` behaves, for example "fail" or "crash".
+            ``plan`` lists how each execution with this ``label`` behaves, for example "fail" or "crash".
 
             ``self.effects`` changes before the write. If Quorate drops the write, it must also drop this instance.
             Otherwise the next call stores the dropped effect along with its own, and the checks notice that effect.
             """
-            token, behavior = witness.token("c"), witness.next_behavior(plan, mark)
+            token, behavior = witness.token("c"), witness.next_behavior(plan, label)
             witness.world.on_cue("call", f"Account/{self.key}", witness.world.current)
-            with self.detect_overlap(mark):
+            with self.detect_overlap(label):
                 if seconds:
                     await asyncio.sleep(seconds)
                 if behavior == "crash":
                     await witness.crash()
                 if behavior == "decline":
-                    raise Declined(mark)
-                self.effects = [*self.effects, (mark, token)]
+                    raise Declined(label)
+                self.effects = [*self.effects, (label, token)]
                 await self.state.put(self.effects)
                 if behavior == "fail":
-                    raise Broken(mark)
+                    raise Broken(label)
             return token
 
         @q.call(idempotent=True, retry=q.Retry(attempts=3, pause=0.3), timeout=20, retention=86_400)
         async def add(
-            self, mark: str, seconds: float = 0.0, plan: tuple[str, ...] = (), order: order_class | None = None
+            self, label: str, seconds: float = 0.0, plan: tuple[str, ...] = (), order: order_class | None = None
         ) -> str:
-            return await self.store(mark, seconds, plan)
+            return await self.store(label, seconds, plan)
 
         @q.call
-        async def add_plainly(self, mark: str, seconds: float = 0.0) -> str:
-            return await self.store(mark, seconds)
+        async def add_plainly(self, label: str, seconds: float = 0.0) -> str:
+            return await self.store(label, seconds)
 
         @q.cast(timeout=20)
-        async def add_later(self, mark: str, seconds: float = 0.0) -> None:
-            await self.store(mark, seconds)
+        async def add_later(self, label: str, seconds: float = 0.0) -> None:
+            await self.store(label, seconds)
 
         @q.read
         async def newest(self) -> str:
@@ -103,30 +103,30 @@ def declare_accounts(
                 yield effects[-1][1] if effects else ""
 
         @q.call(idempotent=True)
-        async def announce(self, mark: str) -> str:
-            self.feed.publish(mark)
-            return await self.store(mark)
+        async def announce(self, label: str) -> str:
+            self.feed.publish(label)
+            return await self.store(label)
 
         @q.call(idempotent=True)
-        async def nest(self, mark: str, to: str) -> str:
-            await Account.at(to).add(f"{mark} nested")
-            return await self.store(mark)
+        async def nest(self, label: str, to: str) -> str:
+            await Account.at(to).add(f"{label} nested")
+            return await self.store(label)
 
         @q.call(idempotent=True)
-        async def hold(self, mark: str, seconds: float, group: str | None, timeout: float | None) -> str:
+        async def hold(self, label: str, seconds: float, group: str | None, timeout: float | None) -> str:
             async with witness.hold_permit(names.get("pool"), group, 1, timeout):
-                return await self.store(mark, seconds)
+                return await self.store(label, seconds)
 
         # Messages
 
         @q.call(idempotent=True)
-        async def forward(self, mark: str, to: str, count: int, plan: tuple[str, ...]) -> str:
+        async def forward(self, label: str, to: str, count: int, plan: tuple[str, ...]) -> str:
             for number in range(count):
-                await self.send(Account.at(to).add, f"{mark} message {number}", plan=plan if number == 0 else ())
-            return await self.store(mark)
+                await self.send(Account.at(to).add, f"{label} message {number}", plan=plan if number == 0 else ())
+            return await self.store(label)
 
         @q.call(idempotent=True)
-        async def send_to_run(self, mark: str, how: str, workflow: str, id: str, value: str, options: dict) -> str:
+        async def send_to_run(self, label: str, how: str, workflow: str, id: str, value: str, options: dict) -> str:
             run, options = with_options(names[workflow], id, options)
             if how == "start":
                 await self.send(run.start, order_class(token=value), **options)
@@ -134,25 +134,25 @@ def declare_accounts(
                 await self.send(run.signal, names[workflow].go, value)
             else:
                 await self.send(run.cancel)
-            return await self.store(mark)
+            return await self.store(label)
 
         # Reminders
 
         @q.call(idempotent=True)
-        async def set_reminder(self, mark: str, seconds: float, is_absolute: bool) -> str:
-            witness.reminders.setdefault(mark, q.now().timestamp() + seconds)
-            witness.reminders[mark] = min(witness.reminders[mark], q.now().timestamp() + seconds)
+        async def set_reminder(self, label: str, seconds: float, is_absolute: bool) -> str:
+            witness.reminders.setdefault(label, q.now().timestamp() + seconds)
+            witness.reminders[label] = min(witness.reminders[label], q.now().timestamp() + seconds)
             if is_absolute:
-                await self.remind(mark, at=q.now() + timedelta(seconds=seconds))
+                await self.remind(label, at=q.now() + timedelta(seconds=seconds))
             else:
-                await self.remind(mark, after=seconds)
-            return await self.store(mark)
+                await self.remind(label, after=seconds)
+            return await self.store(label)
 
         @q.call(idempotent=True)
-        async def forget_reminders(self, mark: str) -> str:
+        async def forget_reminders(self, label: str) -> str:
             for name in list(witness.reminders):
                 await self.forget(name)
-            return await self.store(mark)
+            return await self.store(label)
 
         async def on_reminder(self, name):
             # Names look like "[k.13]". So about one reminder in ten fails at its first delivery.
@@ -163,13 +163,13 @@ def declare_accounts(
         # Maps and erasure
 
         @q.call(idempotent=True)
-        async def edit_map(self, mark: str, how: str, name: str) -> str:
+        async def edit_map(self, label: str, how: str, name: str) -> str:
             notes = self.state.map("notes", int)
             if how == "put":
                 await notes.put(name, await notes.get(name, default=0) + 1)
             else:
                 await (notes.delete(name) if how == "delete" else notes.clear())
-            return await self.store(mark)
+            return await self.store(label)
 
         @q.read
         async def list_map(self) -> list[tuple[str, int]]:
@@ -180,7 +180,7 @@ def declare_accounts(
             return items[::-1] if items[::-1] == list(zip(names, values, strict=True)) else [("they differ", 0)]
 
         @q.call(idempotent=True)
-        async def close(self, mark: str, erases: bool) -> str:
+        async def close(self, label: str, erases: bool) -> str:
             self.effects = []
             await (self.state.erase() if erases else self.state.delete())
             return ""

@@ -268,8 +268,10 @@ class Caller:
             options = {name: value for name, value in options.items() if value is not None}
             token = self._make_input(run, None).token if how == "start" else self._request.token
             self._request.value = token if token == SHARED_INPUT else token.replace("k", "m")
-            self._request.token = mark = self._stage.witness.token("k")
-            return await self._account(account).send_to_run(mark, how, *run.split("/", 1), self._request.value, options)
+            self._request.token = label = self._stage.witness.token("k")
+            return await self._account(account).send_to_run(
+                label, how, *run.split("/", 1), self._request.value, options
+            )
         return None
 
     async def transact(

@@ -30,23 +30,23 @@ async def enqueue(stage, names, request, run, count, options):
     name, id = run.split("/", 1)
     if name not in names:
         return
-    marks = [request.token] if count is None else [f"[{request.token[1:-1]}.{number}]" for number in range(count)]
+    labels = [request.token] if count is None else [f"[{request.token[1:-1]}.{number}]" for number in range(count)]
     receiver, world = run if count is None else f"{name}/", stage.world
     options = {option: value for option, value in options.items() if value is not None}
     # Each row counts as a transaction that commits at once. Until it is acknowledged, it may also never arrive.
-    writes = [types.SimpleNamespace(committed_at=world.now) for _ in marks]
+    writes = [types.SimpleNamespace(committed_at=world.now) for _ in labels]
     rows = [
         SentRow(
-            write, receiver, mark, world.now, request.process.wall_time(), options, is_enqueued=True, is_in_doubt=True
+            write, receiver, label, world.now, request.process.wall_time(), options, is_enqueued=True, is_in_doubt=True
         )
-        for write, mark in zip(writes, marks, strict=True)
+        for write, label in zip(writes, labels, strict=True)
     ]
     stage.sent_rows += rows
 
     def orders():
         for row in rows:
             row.wall_time = request.process.wall_time()
-            yield (names["Order"](token=row.mark),)
+            yield (names["Order"](token=row.label),)
 
     handle, stored_count = with_options(names[name], id if count is None else None, options)[0], len(rows)
     try:

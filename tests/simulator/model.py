@@ -661,7 +661,7 @@ class _FakeQuorate:
 
     def _account_reference(self, key):
         return types.SimpleNamespace(
-            add=lambda mark, **_: self._perform("call", "add", mark, target=f"Account/{key}"),
+            add=lambda label, **_: self._perform("call", "add", label, target=f"Account/{key}"),
             newest=lambda: self._perform("read", "newest", target=f"Account/{key}"),
         )
 

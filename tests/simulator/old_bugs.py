@@ -207,7 +207,7 @@ DEPLOYMENT_BUGS = (
         "Code without a patch runs the old step although the run has begun the step behind that patch.",
         "f5225562",
         (Edit(REPLAY, "self._load_patches().describe_missing_patch(entries)", '""'),),
-        WORKFLOW_TESTS + "test_patch_marks.py::test_old_code_is_stuck_until_the_step_behind_the_patch_has_an_outcome",
+        WORKFLOW_TESTS + "test_patch_anchors.py::test_old_code_is_stuck_until_the_step_behind_the_patch_has_an_outcome",
     ),
     Mutation(
         "patch-stays-known-after-rollback",
@@ -303,7 +303,7 @@ SLOT_MOVE_BUGS = (
         "9c7db4d6",
         (
             Edit(POISON, "[: self._started_counts[level] + 1]", "[:1]"),
-            Edit(POISON, "trial.mark = TrialMark(trial.mark.epoch, rounds=trial.mark.rounds)", "pass"),
+            Edit(POISON, "trial.note = TrialNote(trial.note.epoch, rounds=trial.note.rounds)", "pass"),
         ),
         WORKFLOW_TESTS + "test_deaths.py::test_step_that_kills_its_worker_is_found_and_the_others_lose_nothing",
     ),
@@ -368,7 +368,7 @@ RESUME_BUGS = (
         "patch-in-handler-blocks-resume",
         "A resumed run is stuck because it has called patched() in an except or finally block of its failure.",
         "09ce483b",
-        (Edit(REQUESTS_OF_RUNS, "marks.items() if mark.position < position}", "marks.items()}"),),
+        (Edit(REQUESTS_OF_RUNS, "anchors.items() if anchor.position < position}", "anchors.items()}"),),
         WORKFLOW_TESTS + "test_repair.py::test_patch_in_the_handler_of_a_failure_does_not_hold_up_the_resumed_run",
     ),
     Mutation(
@@ -476,7 +476,7 @@ RUN_REQUEST_BUGS = (
         "A late copy of a start that has been answered starts an erased run again.",
         "fb613ca2",
         (Edit(COMPONENT, "self.engine.retention.is_late_duplicate(context.call_id)", "False"),),
-        WORKFLOW_TESTS + "test_answers.py::test_late_copy_of_a_start_is_refused_after_its_run_has_left_no_mark",
+        WORKFLOW_TESTS + "test_answers.py::test_late_copy_of_a_start_is_refused_after_its_run_has_left_no_remnant",
     ),
     Mutation(
         "execute-misses-ended-run",

@@ -18,10 +18,10 @@ NAME = "shop"
 RELAY = f"outbox:{NAME}"
 """The name of Quorate's component that reads the outbox table and delivers its rows."""
 KNOBS = {
-    "database.lanes.PAGE_ROWS": 2,
+    "database.selection.PAGE_ROWS": 2,
     "delivery.relay.RECEIVER_MESSAGES_MAX": 2,
     "delivery.relay.RECEIVERS_MAX": 2,
-    "database.lanes.SEARCH_PAGES": 1,
+    "database.selection.SEARCH_PAGES": 1,
     "database.relay.PAGE_ROWS": 3,
 }
 """Constants of ``quorate.app`` that a story may override. With these low values, a few rows reach rare code paths."""
@@ -31,13 +31,13 @@ KNOBS = {
 class SentRow:
     """One row that a story has written to the outbox table.
 
-    ``mark`` is the row's unique label: the string that the called account stores, or the input of the run that the row
-    starts. ``at`` is the time of the ``send`` call.
+    ``label`` is unique to the row. It is the string that the called account stores, or the input of the run that the
+    row starts. ``at`` is the time of the ``send`` call.
     """
 
     transaction: Transaction
     receiver: str
-    mark: str
+    label: str
     at: float
     wall_time: float
     options: dict
@@ -60,14 +60,14 @@ async def transact(stage, names, request, accounts, plan, starts, signals, after
     """
     transaction, world = Transaction(stage.app_database, request.process), stage.world
 
-    def record_row(receiver, mark, **options):
-        stage.sent_rows.append(SentRow(transaction, receiver, mark, world.now, request.process.wall_time(), options))
-        return mark
+    def record_row(receiver, label, **options):
+        stage.sent_rows.append(SentRow(transaction, receiver, label, world.now, request.process.wall_time(), options))
+        return label
 
     with contextlib.suppress(ConnectionError):
         for number, key in enumerate(accounts if "Account" in names else ""):
-            mark = record_row(f"Account/{key}", f"{request.token} row {number}")
-            await names[NAME].send(transaction, names["Account"].at(key).add, mark, plan=plan if number == 0 else ())
+            label = record_row(f"Account/{key}", f"{request.token} row {number}")
+            await names[NAME].send(transaction, names["Account"].at(key).add, label, plan=plan if number == 0 else ())
         if starts is not None:
             workflow, id = starts.split("/", 1)
             options = {name: value for name, value in {"after": after, "deadline": deadline}.items() if value}

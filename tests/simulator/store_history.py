@@ -125,8 +125,8 @@ class RunHistory:
         return {write.status for write, until in zip(writes, ends, strict=True) if write.at <= end and until >= begin}
 
 
-Effect = collections.namedtuple("Effect", "at key mark token")
-"""One write to a component of ``accounts.py``. ``mark`` labels the request, and ``token`` the method's execution."""
+Effect = collections.namedtuple("Effect", "at key label token")
+"""One write to a component of ``accounts.py``. ``label`` names the request, and ``token`` the method's execution."""
 
 
 class StoreHistory:
@@ -196,10 +196,10 @@ class StoreHistory:
 
     def _record_account(self, name, rows, process):
         value = _read_head(rows).value or []
-        for mark, token in value:
-            if [mark, token] not in self.values.get(name, ()):
-                self.effects.append(Effect(self._world.now, name, mark, token))
-                self._world.note(f"stores the effect {mark!r} in {name}", process)
+        for label, token in value:
+            if [label, token] not in self.values.get(name, ()):
+                self.effects.append(Effect(self._world.now, name, label, token))
+                self._world.note(f"stores the effect {label!r} in {name}", process)
         self.values[name] = value
 
     @staticmethod

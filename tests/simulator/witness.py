@@ -116,7 +116,7 @@ class Witness(logging.Handler):
         """``reminders`` maps names to due times. ``delivered_reminders`` lists (name, simulated time, wall time)."""
         self.log_lines = []
         """The time, the process, the run and the text of each line that ``run()`` has logged."""
-        self.overlapping_marks = []
+        self.overlapping_labels = []
         """The unique label of each call that began while another call of the same component instance was running."""
         self._execution_counts = collections.Counter()
         self._tokens = itertools.count(1)

@@ -62,12 +62,12 @@ def test_a_client_without_an_answer_does_not_know_that_its_command_was_applied()
     with FlowRig() as rig:
         a = rig.client("a")
         task = acquire(a, timeout=1.0)
-        (lane,) = a.lanes
-        lane.deliver()
+        (session,) = a.lanes
+        session.deliver()
         assert holders_and_waiters(rig) == (1, 0)
-        lane.tell = lambda: None  # type: ignore[method-assign]
-        write = rig.spawn(a.backend.write(commands.put("k", b"v"), 1.0, lane), a)
-        lane.deliver()
+        session.tell = lambda: None  # type: ignore[method-assign]
+        write = rig.spawn(a.backend.write(commands.put("k", b"v"), 1.0, session), a)
+        session.deliver()
         rig.advance(2.0)
         write.resume()
         with pytest.raises(RequestTimeout):
@@ -149,9 +149,9 @@ def test_a_cancelled_acquisition_leaves_no_waiter() -> None:
 def test_a_disconnected_client_gets_no_quorum_and_writes_nothing() -> None:
     with FlowRig() as rig:
         a = rig.client("a")
-        lane = a.lane(10.0)
+        session = a.lane(10.0)
         a.cut()
-        write = rig.spawn(a.backend.write(commands.put("k", b"v"), 1.0, lane), a)
+        write = rig.spawn(a.backend.write(commands.put("k", b"v"), 1.0, session), a)
         rig.drive(lambda: write.done)
         assert isinstance(write.error, NoQuorum)
         a.heal()

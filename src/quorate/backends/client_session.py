@@ -231,8 +231,8 @@ class ServiceSession:
         background = self._link.background
         weakref.finalize(self, lambda: _end_soon(background, session)).atexit = False
         self._ttl = session.ttl
-        mark = None if self._use is Use.READING else self._layout.mark(session.id)
-        self.executor = executor = Executor(Transactions(session, mark, self._label), self._layout)
+        sentinel = None if self._use is Use.READING else self._layout.sentinel(session.id)
+        self.executor = executor = Executor(Transactions(session, sentinel, self._label), self._layout)
         if self.state != "opening":  # the session was closed meanwhile
             executor.transactions.loss = self.loss
             session.close()
@@ -241,7 +241,7 @@ class ServiceSession:
         self.readable.set(session)
         yield self._activated
         try:
-            yield from executor.transactions.commit([], [], math.inf)  # creates the mark
+            yield from executor.transactions.commit([], [], math.inf)  # creates the sentinel
         except QuorateError as error:
             self.opening.fail(error)
             self.lose(str(error))

@@ -26,7 +26,7 @@ CONFLICT_SECONDS: Final = 0.002
 
 @final
 class Executor:
-    """Runs the commands of one session. If the session has a mark, only one command may run at a time."""
+    """Runs the commands of one session. If the session has a sentinel, only one command may run at a time."""
 
     def __init__(self, transactions: Transactions, layout: Layout) -> None:
         self.transactions: Final = transactions

@@ -27,7 +27,7 @@ class Layout:
         self.revocations: Final = self.own + b"revoked/"
         self.absent: Final = self.own + b"absent"  # never written, and readable by every user of the namespace
 
-    def mark(self, session: int) -> bytes:
+    def sentinel(self, session: int) -> bytes:
         """Return the key that each transaction of a session changes; see `transactions.py`."""
         return b"%ssessions/%016x" % (self.own, session)
 

@@ -150,7 +150,8 @@ class Permits:
             return _result(Status.OK, done.revision, place.row.create_revision)
         revocation = yield from self._revocation(command.acquisition, until)
         if not revocation.exists:
-            yield from self._transactions.check_mark(until)  # the entry may still exist, and then the session must end
+            # The entry may still exist, and then the session must end.
+            yield from self._transactions.check_sentinel(until)
             return _result(Status.NOT_HELD)
         yield from self._transactions.commit([], [_deletion(revocation)], until)
         return _result(Status.REVOKED_BY_FORCE, number=place.row.create_revision, body=revocation.value)
@@ -180,8 +181,8 @@ class Permits:
         start = layout.revocations
         rows = (yield from transactions.range(start, prefix_end(start), until, limit=SWEEP_ROWS)).rows
         for row in rows:
-            mark = layout.mark(layout.revoked_session(row.key))
-            if not (yield from transactions.get([mark], until, fresh=True, stamped=False)).rows[0].exists:
+            sentinel = layout.sentinel(layout.revoked_session(row.key))
+            if not (yield from transactions.get([sentinel], until, fresh=True, stamped=False)).rows[0].exists:
                 yield from transactions.commit([row], [_deletion(row)], until)
 
     # Queries. They may run concurrently with a command.

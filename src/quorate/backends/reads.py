@@ -61,11 +61,11 @@ class Reads:
         return max((yield from self._read(lambda session: session.get((), fresh=True), timeout)).revision, floor)
 
     def session_view(self, session: int, timeout: float) -> Flow[SessionView | None]:
-        key = self._layout.mark(session)
-        (mark,) = (yield from self._read(lambda reader: reader.get([key], fresh=True), timeout)).rows
-        if not mark.exists:
+        key = self._layout.sentinel(session)
+        (sentinel,) = (yield from self._read(lambda reader: reader.get([key], fresh=True), timeout)).rows
+        if not sentinel.exists:
             return None
-        number, ttl_ms, label = mark.value.split(b" ", 2)
+        number, ttl_ms, label = sentinel.value.split(b" ", 2)
         return SessionView(session, int(float(ttl_ms)), 0, int(number), 0, b"", label)
 
     def permit(self, name: bytes, limit: int, timeout: float) -> Flow[Permit | None]:

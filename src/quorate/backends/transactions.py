@@ -1,8 +1,8 @@
 """Reads and transactions in one session of a service, repeated until they have an answer and applied exactly once.
 
-The session owns a row, its *mark*, which every transaction expects and changes. After a lost answer, the mark shows
-whether the transaction was committed, and prevents it from being committed later. The mark also stores the label of the
-client for operators. A session that only reads has no mark.
+The session owns a row, its *sentinel*, which every transaction expects and changes. After a lost answer, the sentinel
+shows whether the transaction was committed, and prevents it from being committed later. The sentinel also stores the
+label of the client for operators. A session that only reads has no sentinel.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, NotHappened, 
 __all__ = ["Transactions"]
 
 CONFLICTS_PER_CHECK: Final = 8
-"""After this many refused transactions in a row, the session checks whether its own mark is the reason."""
+"""After this many refused transactions in a row, the session checks whether its own sentinel is the reason."""
 
 
 @final
 class Transactions:
     """The requests of one session. Only one commit may run at a time.
 
-    ``mark`` is the key of the mark, or None for a session that only reads. In all methods, ``until`` is the time of
-    ``time.monotonic()`` after which a failed request is not repeated.
+    ``sentinel`` is the key of the sentinel, or None for a session that only reads. In all methods, ``until`` is the
+    time of ``time.monotonic()`` after which a failed request is not repeated.
     """
 
-    def __init__(self, session: Session, mark: bytes | None, label: str) -> None:
+    def __init__(self, session: Session, sentinel: bytes | None, label: str) -> None:
         self.session: Final = session
         self.loss: str | None = None  # why the client has given up the session; no request is sent after that
-        self._mark = KeyRow(mark or b"")
+        self._sentinel = KeyRow(sentinel or b"")
         self._description = b"%d %s" % (session.ttl * 1000, label.encode())
         self._number = 0  # the number of the latest transaction
         self._conflicts = 0  # refused transactions since the last committed one
@@ -75,8 +75,8 @@ class Transactions:
         self, expected: Sequence[KeyRow], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
     ) -> Flow[Committed]:
         """Commit a transaction exactly once. The result has ``revision`` 0 if an expected row has changed."""
-        if not self._mark.key:
-            return (yield from self._delete_without_mark(expected, writes))
+        if not self._sentinel.key:
+            return (yield from self._delete_without_sentinel(expected, writes))
         done = yield from self._commit(expected, writes, until, look)
         for write, row in zip(writes, done.rows, strict=False):
             if row.session and not write.owned and write.value is not None:
@@ -95,24 +95,24 @@ class Transactions:
         self, expected: Sequence[KeyRow], writes: Sequence[Write], until: float, look: tuple[bytes, bytes] | None = None
     ) -> Flow[Committed]:
         while True:
-            mark = self._next_mark()
+            sentinel = self._next_sentinel()
             try:
-                done: Committed = yield self._alive().commit([self._mark, *expected], [*writes, mark], look)
+                done: Committed = yield self._alive().commit([self._sentinel, *expected], [*writes, sentinel], look)
             except Indeterminate:
-                row = yield from self._settle(mark)
+                row = yield from self._settle(sentinel)
                 if row is not None:
                     return (yield from self._recover(row, writes))
                 if time.monotonic() >= until:
                     raise NoQuorum("the service has not received the request in time") from None
             except NoSpace:
                 # etcd may apply the transaction that fills it, and report the error nevertheless.
-                (row,) = (yield from self.get([mark.key], math.inf, fresh=True)).rows
-                if row.value == mark.value:
-                    self._mark = row
+                (row,) = (yield from self.get([sentinel.key], math.inf, fresh=True)).rows
+                if row.value == sentinel.value:
+                    self._sentinel = row
                     return (yield from self._recover(row, writes))
                 if not row.exists or any(write.value is not None for write in writes):
                     raise
-                return (yield from self._delete_without_mark([row, *expected], writes))
+                return (yield from self._delete_without_sentinel([row, *expected], writes))
             except REFUSED:
                 raise
             except NotHappened as error:
@@ -120,49 +120,50 @@ class Transactions:
                     raise NoQuorum(f"the service could not be reached in time: {error}") from error
             else:
                 if done.revision:
-                    self._mark, self._conflicts = done.rows[-1], 0
+                    self._sentinel, self._conflicts = done.rows[-1], 0
                     return Committed(done.revision, done.rows[:-1], done.seen)
-                if not expected:  # only the mark was expected
+                if not expected:  # only the sentinel was expected
                     raise SessionLost("the service has ended the session", outcome=NotHappened("nothing was done"))
                 self._conflicts += 1
                 if self._conflicts % CONFLICTS_PER_CHECK == 0:
-                    yield from self.check_mark(until)
+                    yield from self.check_sentinel(until)
                 return done
             yield Pause(RETRY_SECONDS)
 
-    def check_mark(self, until: float) -> Flow[None]:
-        """Raise SessionLost if the mark was deleted or restored from a backup. No transaction could succeed again."""
-        (mark,) = (yield from self.get([self._mark.key], until, fresh=True, stamped=False)).rows
-        if mark.value != self._mark.value:
+    def check_sentinel(self, until: float) -> Flow[None]:
+        """Raise SessionLost if the sentinel was deleted or restored from a backup. No transaction can succeed then."""
+        (sentinel,) = (yield from self.get([self._sentinel.key], until, fresh=True, stamped=False)).rows
+        if sentinel.value != self._sentinel.value:
             raise SessionLost("the service has ended the session", outcome=NotHappened("nothing was done"))
 
-    def _recover(self, mark: KeyRow, writes: Sequence[Write]) -> Flow[Committed]:
-        """Return the result of a transaction that its mark has shown to be committed."""
+    def _recover(self, sentinel: KeyRow, writes: Sequence[Write]) -> Flow[Committed]:
+        """Return the result of a transaction that its sentinel has shown to be committed."""
         keys = [write.key for write in writes if write.value is not None]
         fetched = yield from self.get(keys, math.inf, stamped=not all(write.unique for write in writes))
         rows = {row.key: row for row in fetched.rows}
-        return Committed(mark.mod_revision, tuple(rows.get(write.key, KeyRow(write.key)) for write in writes))
+        return Committed(sentinel.mod_revision, tuple(rows.get(write.key, KeyRow(write.key)) for write in writes))
 
-    def _delete_without_mark(self, expected: Sequence[KeyRow], writes: Sequence[Write]) -> Flow[Committed]:
+    def _delete_without_sentinel(self, expected: Sequence[KeyRow], writes: Sequence[Write]) -> Flow[Committed]:
         """Delete keys of a full service. The transaction is sent once, and a lost answer raises Indeterminate."""
         done: Committed = yield self._alive().commit(expected, writes)
         return done
 
-    def _next_mark(self) -> Write:
+    def _next_sentinel(self) -> Write:
         self._number += 1
         value = b"%d %s" % (self._number, self._description)
-        return Write(self._mark.key, value, owned=True, before=self._mark, unique=True)
+        return Write(self._sentinel.key, value, owned=True, before=self._sentinel, unique=True)
 
     def _settle(self, lost: Write) -> Flow[KeyRow | None]:
-        """Find out whether a transaction with a lost answer was committed. Return its mark, or None if it was not.
+        """Find out whether a transaction with a lost answer was committed. Return its sentinel, or None if it was not.
 
-        Reading the mark is not enough, because the transaction may still arrive. So this method changes the mark. If
-        that succeeds, the transaction can no longer be committed. If it fails, the transaction was committed before.
+        Reading the sentinel is not enough, because the transaction may still arrive. So this method changes the
+        sentinel. If that succeeds, the transaction can no longer be committed. If it fails, the transaction was
+        committed before.
         """
         while True:
-            mark = self._next_mark()
+            sentinel = self._next_sentinel()
             try:
-                done: Committed = yield self._alive().commit([self._mark], [mark])
+                done: Committed = yield self._alive().commit([self._sentinel], [sentinel])
             except (*REFUSED, LimitExceeded) as error:
                 raise Indeterminate(
                     f"the answer was lost, and the service refuses to check the outcome: {error}"
@@ -171,12 +172,12 @@ class Transactions:
                 yield Pause(RETRY_SECONDS)
                 continue
             if done.revision:
-                self._mark = done.rows[-1]
+                self._sentinel = done.rows[-1]
                 return None
             (row,) = (yield from self.get([lost.key], math.inf, fresh=True, stamped=False)).rows
             if not row.exists:
                 raise SessionLost(
                     "the service has ended the session", outcome=Indeterminate("it may have been applied")
                 )
-            self._mark = row
+            self._sentinel = row
             return row if row.value == lost.value else None

@@ -36,7 +36,7 @@ async def fill(rig, customer, count=3):
 @on_every_store
 @pytest.mark.parametrize("pipeline", [False, True])
 @in_event_loop
-async def test_erase_removes_the_contents_at_once_and_the_marks_later(store, pipeline):
+async def test_erase_removes_the_contents_at_once_and_the_remnants_later(store, pipeline):
     app, customer, events = declare(pipeline=pipeline)
     async with run_app(app, store=store) as rig:
         await fill(rig, customer, 250)

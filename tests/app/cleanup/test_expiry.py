@@ -70,7 +70,7 @@ async def test_reminders_and_messages_prevent_expiry(store):
 
 @on_every_store
 @in_event_loop
-async def test_value_expires_on_time_and_only_the_mark_of_its_call_stays(store):
+async def test_value_expires_on_time_and_only_the_remnant_of_its_call_stays(store):
     app, customer, _ = declare(expire=3600)
     async with run_app(app, store=store) as rig:
         assert await customer.at("anna", idempotency_key="request").move("street") == "street"

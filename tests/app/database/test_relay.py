@@ -19,7 +19,7 @@ from quorate.app.admin.connection import open_admin
 from quorate.app.admin.readers import WorkerReader
 from quorate.app.admin.state import Inspector
 from quorate.app.admin.status import read_health
-from quorate.app.database import lanes, relay
+from quorate.app.database import relay, selection
 from quorate.app.database.drivers import SqlPool, pool_of
 from quorate.app.stats.problems import read_problems
 from quorate.cli.commands.app import app as app_command
@@ -362,8 +362,8 @@ async def test_obstacle_that_a_crashed_relay_has_reported_ends_with_it(open_till
 
 @in_event_loop
 async def test_slow_receivers_hold_up_only_their_own_rows(open_till, monkeypatch):
-    monkeypatch.setattr(lanes, "PAGE_ROWS", 8)
-    monkeypatch.setattr(lanes, "SEARCH_PAGES", 2)
+    monkeypatch.setattr(selection, "PAGE_ROWS", 8)
+    monkeypatch.setattr(selection, "SEARCH_PAGES", 2)
     monkeypatch.setattr("quorate.app.delivery.relay.RECEIVER_MESSAGES_MAX", 4)
     monkeypatch.setattr("quorate.app.delivery.relay.COMPONENT_MESSAGES_MAX", 10)
     async with open_till() as till, till.run() as rig:

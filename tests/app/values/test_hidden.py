@@ -15,7 +15,7 @@ from quorate import InvalidArgument
 from quorate.app.admin.edits import restore_hidden_parts
 from quorate.app.http.results import json_encoder
 from quorate.app.model.extensions import Extensions
-from quorate.app.values import marks
+from quorate.app.values import flags
 from quorate.app.values.hidden import MASK, conceal
 from quorate.app.values.json import from_json, show, to_json
 
@@ -47,16 +47,16 @@ def test_generated_values_show_nothing_hidden_and_lose_nothing(first):
     ["", "a" * 31, "é" * 200, "a" * 65_535, b"", b"\xff" * 300, [], [1] * 16, {}, {"a": 1}, 0, -1, -(2**31), 2**63 - 1],
     ids=lambda value: repr(value)[:12],
 )
-def test_mark_keeps_the_meaning_and_is_never_written_by_chance(value):
+def test_flag_keeps_the_meaning_and_is_never_written_by_chance(value):
     data = msgspec.msgpack.encode(value)
-    assert not marks.is_secret(data)
-    assert marks.is_secret(marked := marks.mark_secret(data))
+    assert not flags.is_secret(data)
+    assert flags.is_secret(marked := flags.flag_secret(data))
     assert msgspec.msgpack.decode(marked) == value
 
 
 @pytest.mark.parametrize("value", [0.5, True, "a" * 65_536, -(2**31) - 1, 2**63], ids=lambda value: repr(value)[:12])
 def test_secret_without_a_longer_form_is_hidden_by_its_container(value):
-    assert not marks.is_secret(msgspec.msgpack.encode(value))
+    assert not flags.is_secret(msgspec.msgpack.encode(value))
     model = pydantic.create_model("Model", name=str, one=Secret[type(value)], many=list[Secret[type(value)]])
     data = codec.encode(sent := model(name=VISIBLE, one=value, many=[value]))
     assert show(data) == {"name": VISIBLE, "one": MASK, "many": MASK}

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.portable
 
 
 @in_world
-async def test_late_copy_of_a_start_is_refused_after_its_run_has_left_no_mark(world):
+async def test_late_copy_of_a_start_is_refused_after_its_run_has_left_no_remnant(world):
     def send(run, number):
         key = ("slow", number, number)
         call = Call(0, method.path, run.key, run.slot, 0, 3 * DAY, b"\x91\xc0", idempotency_key=key)

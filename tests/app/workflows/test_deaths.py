@@ -45,7 +45,7 @@ async def test_lost_session_counts_only_for_the_step_that_has_blocked_the_loop(w
     async def block(self):
         await until(lambda: world.gates["gate"].arrivals > len(blocks))
         blocks.append(detector := worker.engine.poison)
-        deadline = time.monotonic() + (PATIENCE if len(blocks) > 1 else 0.0)  # the first attempt has no mark
+        deadline = time.monotonic() + (PATIENCE if len(blocks) > 1 else 0.0)  # the first attempt has no trial note
         while not detector._blocker and time.monotonic() < deadline:
             time.sleep(0.01)
         time.sleep(0.5)

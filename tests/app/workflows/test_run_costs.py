@@ -77,7 +77,7 @@ async def test_quick_child_makes_its_parent_replay_nothing_and_read_no_rows(worl
 
 
 @in_world
-async def test_child_is_erased_by_one_commit_that_leaves_only_the_mark_of_its_start(world):
+async def test_child_is_erased_by_one_commit_that_leaves_only_the_remnant_of_its_start(world):
     async def parent(self, input):
         return await world.Flow.at("child").execute({"secret": "word"})
 
@@ -88,8 +88,8 @@ async def test_child_is_erased_by_one_commit_that_leaves_only_the_mark_of_its_st
     commits = tap_commits(world)
     await world.rig.clock.advance(2)
     [erasure] = [commit for commit in commits if commit.address.key == b"child" and commit.head is not None]
-    [mark] = [entry for entry in erasure.entries if entry.value is not None]
-    assert (erasure.head, mark.kind, b"secret" in mark.value) == (b"", "result", False)
+    [remnant] = [entry for entry in erasure.entries if entry.value is not None]
+    assert (erasure.head, remnant.kind, b"secret" in remnant.value) == (b"", "result", False)
     await world.rig.clock.advance(DAY)
     assert not await rows(world.rig.running)
 
@@ -339,7 +339,7 @@ async def test_late_copy_of_a_start_does_not_start_an_erased_run_again(world):
 
 
 @in_world
-async def test_run_whose_caller_has_gone_on_leaves_no_mark(world):
+async def test_run_whose_caller_has_gone_on_leaves_no_remnant(world):
     world.scripts.update(first=three_steps, second=wait_for_payment)
     await world.Flow.at("first", timeout=3 * DAY).execute(None)
     await world.Flow.at("second", timeout=PATIENCE).start(None)

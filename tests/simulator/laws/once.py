@@ -78,13 +78,13 @@ def _check_effects(judge):
 
     A run's call may be repeated after ``resume()`` has rewritten the journal, and in each new run with the same id.
     """
-    for mark, count in collections.Counter(effect.mark for effect in judge.store_history.effects).items():
-        histories = judge.store_history.histories_of(mark.partition(" ")[0])
+    for label, count in collections.Counter(effect.label for effect in judge.store_history.effects).items():
+        histories = judge.store_history.histories_of(label.partition(" ")[0])
         allowed = sum(1 + sum(segment.repair is not None for segment in history.segments) for history in histories) or 1
         if count > allowed:
-            yield Violation(LAW, "an effect is stored once", f"{mark!r} has taken effect {count} times")
-    for mark in judge.witness.overlapping_marks:
-        yield Violation(LAW, "calls of a key do not overlap", f"{mark!r} has run beside another call")
+            yield Violation(LAW, "an effect is stored once", f"{label!r} has taken effect {count} times")
+    for label in judge.witness.overlapping_labels:
+        yield Violation(LAW, "calls of a key do not overlap", f"{label!r} has run beside another call")
     for model in judge.matching_models():
         for operation in model.operations:
             if (
@@ -101,7 +101,7 @@ def _check_call(judge, model, operation):
     If a call could take effect after its error was stored, a compensation could run before the write that it undoes.
     """
     segment, entry = model.segment, operation.entry
-    effects = [effect for effect in judge.store_history.effects if effect.mark == operation.arguments[0]]
+    effects = [effect for effect in judge.store_history.effects if effect.label == operation.arguments[0]]
     is_stored = judge.may_miss_account_writes or any(effect.token == entry.value for effect in effects)
     if entry.error is None and entry.value and not is_stored:
         yield Violation(
@@ -117,8 +117,8 @@ def _check_call(judge, model, operation):
 def _check_messages(judge):
     if judge.first_idle_at is None or judge.may_miss_account_writes:
         return
-    effects, last_mark_by_pair = {effect.mark: effect for effect in judge.store_history.effects}, {}
-    order = {effect.mark: number for number, effect in enumerate(judge.store_history.effects)}
+    effects, last_label_by_pair = {effect.label: effect for effect in judge.store_history.effects}, {}
+    order = {effect.label: number for number, effect in enumerate(judge.store_history.effects)}
     undeliverable = b"".join(judge.store_history.given_up_messages)
     stored_requests = [request for request in judge.requests if request.token in effects]
     for request in sorted(stored_requests, key=lambda request: order[request.token]):
@@ -127,19 +127,21 @@ def _check_messages(judge):
         if request.options.get("method") != "forward":
             continue
         receiver, count, _ = request.options["arguments"]
-        for mark in (f"{request.token} message {number}" for number in range(count)):
-            if mark.encode() in undeliverable:
+        for label in (f"{request.token} message {number}" for number in range(count)):
+            if label.encode() in undeliverable:
                 continue
-            if mark not in effects:
-                yield Violation(LAW, "a message takes effect", f"{mark!r} was sent, and has no effect")
+            if label not in effects:
+                yield Violation(LAW, "a message takes effect", f"{label!r} was sent, and has no effect")
                 continue
             pair = effects[request.token].key, receiver
-            if order[mark] < order[last_mark_by_pair.get(pair, mark)]:
-                yield Violation(LAW, "messages keep their order", f"{mark!r} has overtaken {last_mark_by_pair[pair]!r}")
-            last_mark_by_pair[pair] = mark
+            if order[label] < order[last_label_by_pair.get(pair, label)]:
+                yield Violation(
+                    LAW, "messages keep their order", f"{label!r} has overtaken {last_label_by_pair[pair]!r}"
+                )
+            last_label_by_pair[pair] = label
     for effect in judge.store_history.effects:
-        if (sender := re.sub(r" message \d+$", "", effect.mark)) not in effects:
-            yield Violation(LAW, "a message belongs to its commit", f"{effect.mark!r} has no stored sender {sender!r}")
+        if (sender := re.sub(r" message \d+$", "", effect.label)) not in effects:
+            yield Violation(LAW, "a message belongs to its commit", f"{effect.label!r} has no stored sender {sender!r}")
 
 
 def _check_message_to_run(judge, request, sent_at, undeliverable):

@@ -14,17 +14,17 @@ def check(judge):
         histories = [
             history
             for history in store_history.histories
-            if history.input == row.mark and history.name.startswith(row.receiver)
+            if history.input == row.label and history.name.startswith(row.receiver)
         ]
-        effect_times = [effect.at for effect in store_history.effects if effect.mark == row.mark] + [
+        effect_times = [effect.at for effect in store_history.effects if effect.label == row.label] + [
             history.since for history in histories
         ]
-        text = f"{row.mark!r} for {row.receiver} has taken effect {len(effect_times)} times"
+        text = f"{row.label!r} for {row.receiver} has taken effect {len(effect_times)} times"
         may_be_missing = (
             row.is_in_doubt
             or judge.first_idle_at is None
             or judge.may_miss_account_writes
-            or row.mark.encode() in given_up_bytes
+            or row.label.encode() in given_up_bytes
         )
         if any(time < row.transaction.committed_at for time in effect_times):
             yield Violation(LAW, "a row that is not committed has no effect", text)
@@ -32,12 +32,12 @@ def check(judge):
             yield Violation(LAW, "a committed row takes effect once", text)
         for history in histories:
             yield from _check_times(judge, row, history)
-    order = {effect.mark: number for number, effect in enumerate(store_history.effects)}
-    rows = [row for row in judge.stage.sent_rows if row.mark in order and row.mark.encode() not in given_up_bytes]
+    order = {effect.label: number for number, effect in enumerate(store_history.effects)}
+    rows = [row for row in judge.stage.sent_rows if row.label in order and row.label.encode() not in given_up_bytes]
     for first, second in itertools.combinations(rows, 2):
         must_come_first = first.transaction is second.transaction or first.transaction.committed_at <= second.at
-        if must_come_first and first.receiver == second.receiver and order[first.mark] > order[second.mark]:
-            yield Violation(LAW, "rows keep their order", f"{second.mark!r} has overtaken {first.mark!r}")
+        if must_come_first and first.receiver == second.receiver and order[first.label] > order[second.label]:
+            yield Violation(LAW, "rows keep their order", f"{second.label!r} has overtaken {first.label!r}")
 
 
 def _check_times(judge, row, history):

@@ -126,20 +126,20 @@ def _check_log_lines(judge, model):
 def _check_calls(judge):
     """Check that a run makes only the calls that the model makes.
 
-    Each call stores a label, ``effect.mark``, that begins with the name of the calling run.
+    Each call stores a label, ``effect.label``, that begins with the name of the calling run.
     """
     for effect in judge.store_history.effects:
         segments = [
             segment
-            for history in judge.store_history.histories_of(effect.mark.split()[0])
+            for history in judge.store_history.histories_of(effect.label.split()[0])
             for segment in history.segments
         ]
         models = list(map(judge.model, segments))
         all_models_match = models and all(model and judge.find_difference(model) is None for model in models)
         if all_models_match and not any(
-            operation.arguments == (effect.mark,) for model in models for operation in model.operations
+            operation.arguments == (effect.label,) for model in models for operation in model.operations
         ):
-            yield Violation(LAW, "a run makes only the calls of the model", f"{effect.key} has got {effect.mark!r}")
+            yield Violation(LAW, "a run makes only the calls of the model", f"{effect.key} has got {effect.label!r}")
 
 
 def _check_attributes(judge):

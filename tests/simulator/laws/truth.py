@@ -68,8 +68,8 @@ def _has_unique_token(judge, request):
 
 def _rule_broken_by_call(judge, request):
     method = request.options.get("method", "add")
-    effects = [effect for effect in judge.store_history.effects if effect.mark.startswith(request.token)]
-    direct_effects = [effect for effect in effects if effect.mark == request.token]
+    effects = [effect for effect in judge.store_history.effects if effect.label.startswith(request.token)]
+    direct_effects = [effect for effect in effects if effect.label == request.token]
     is_stored = any(effect.token == request.result and effect.at <= request.ended for effect in direct_effects)
     if request.result and not (is_stored or judge.may_miss_account_writes):
         return "a result means that the call is stored"

@@ -45,10 +45,10 @@ async def wait_for_arrivals(
     admin, names = reader.admin, set(workflows)
     revision = (await admin.client.range(INCOMING, prefix_end(INCOMING), limit=1)).revision
     relays = _relays_of(admin)
-    marks = {relay: await _mark_outbox(admin, relay, names) for relay in relays if relay != RELAY}
+    last_rows = {relay: await _read_last_rows(admin, relay, names) for relay in relays if relay != RELAY}
 
     async def count_rows() -> int:
-        counts = [await _ask_outbox(admin, relay, "count_rows", mark) for relay, mark in marks.items() if mark]
+        counts = [await _ask_outbox(admin, relay, "count_rows", rows) for relay, rows in last_rows.items() if rows]
         return int(sum(counts)) + await _count_earlier_rows(admin, names, revision)
 
     await _wait_for_none(admin, count_rows, on_progress)
@@ -127,18 +127,18 @@ async def _count_earlier_rows(admin: Admin, workflows: Collection[str], revision
     return count
 
 
-async def _mark_outbox(admin: Admin, relay: str, workflows: Collection[str]) -> dict[str, int]:
+async def _read_last_rows(admin: Admin, relay: str, workflows: Collection[str]) -> dict[str, int]:
     """Return the number of the last row in an outbox table, for each of the workflows that has a row."""
     if not any(relay in worker.offers for worker in admin.table.workers.values()):
         return {}  # the app has dropped this database
     try:
-        marks: dict[str, int] = await _ask_outbox(admin, relay, "last_rows")
+        last_rows: dict[str, int] = await _ask_outbox(admin, relay, "last_rows")
     except Unsupported:
         raise Unsupported(
             f"nothing was canceled, because the worker of {relay} cannot tell whether earlier tasks are on their way: "
             "upgrade it to Quorate 0.6, or pass --no-wait"
         ) from None
-    return {name: number for name, number in marks.items() if name in workflows}
+    return {name: number for name, number in last_rows.items() if name in workflows}
 
 
 async def _ask_outbox(admin: Admin, relay: str, method: str, *arguments: object) -> Any:

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from quorate.app.values import marks
+from quorate.app.values import flags
 from quorate.app.values.hidden import MASK, conceal
 from quorate.errors import InvalidArgument
 
@@ -40,11 +40,11 @@ def find_kept_parts(edited: bytes, restored: bytes, path: str = "") -> list[str]
     """Return the paths, such as ``cards[0].number``, at which :func:`restore_hidden_parts` has replaced a mask."""
     if edited == restored or not has_masks(edited):
         return []
-    if marks.is_map(edited):
-        pairs = zip(marks.pairs_of(edited), marks.pairs_of(restored), strict=True)
+    if flags.is_map(edited):
+        pairs = zip(flags.pairs_of(edited), flags.pairs_of(restored), strict=True)
         parts = [(old, new, f"{path}.{msgspec.msgpack.decode(key)}") for (key, old), (_, new) in pairs]
-    elif marks.is_array(edited):
-        items = enumerate(zip(marks.items_of(edited), marks.items_of(restored), strict=True))
+    elif flags.is_array(edited):
+        items = enumerate(zip(flags.items_of(edited), flags.items_of(restored), strict=True))
         parts = [(old, new, f"{path}[{index}]") for index, (old, new) in items]
     else:
         return [path.removeprefix(".") or "the whole value"]
@@ -56,20 +56,20 @@ def _restore_hidden(new: bytes, stored: bytes | None) -> bytes:
         return _refuse_masks(new)
     if _is_unchanged(new, stored):
         return stored
-    if marks.is_secret(stored):
-        return marks.mark_secret(_refuse_masks(new)) or new
-    if marks.is_map(new) and marks.is_map(stored):
-        before = {_without_hiding_flags(key): (key, item) for key, item in marks.pairs_of(stored)}
-        return marks.build_map(
-            [_restore_field(item, *before.get(key, (key, None))) for key, item in marks.pairs_of(new)]
+    if flags.is_secret(stored):
+        return flags.flag_secret(_refuse_masks(new)) or new
+    if flags.is_map(new) and flags.is_map(stored):
+        before = {_without_hiding_flags(key): (key, item) for key, item in flags.pairs_of(stored)}
+        return flags.build_map(
+            [_restore_field(item, *before.get(key, (key, None))) for key, item in flags.pairs_of(new)]
         )
-    if marks.is_array(new) and marks.is_array(stored):
-        items, old_items = marks.items_of(new), marks.items_of(stored)
+    if flags.is_array(new) and flags.is_array(stored):
+        items, old_items = flags.items_of(new), flags.items_of(stored)
         if len(items) == len(old_items):
             # A changed item may have moved here from another position, so it must not get the secrets of the old item.
             # _refuse_masks() therefore rejects any mask in it. _restore_hidden() then has no masks to fill in, and
             # restores the flags that say which fields are secret or excluded.
-            return marks.build_array(
+            return flags.build_array(
                 old if _is_unchanged(item, old) else _restore_hidden(_refuse_masks(item), old)
                 for item, old in zip(items, old_items, strict=True)
             )
@@ -77,7 +77,7 @@ def _restore_hidden(new: bytes, stored: bytes | None) -> bytes:
 
 
 def _restore_field(new: bytes, key: bytes, stored: bytes | None) -> tuple[bytes, bytes]:
-    if stored is not None and (marks.is_excluded(key) or marks.is_name_of_secret(key)):
+    if stored is not None and (flags.is_excluded(key) or flags.is_name_of_secret(key)):
         return key, stored if new == _MASK else _refuse_masks(new)
     return key, _restore_hidden(new, stored)
 
@@ -87,12 +87,12 @@ def _is_unchanged(new: bytes, stored: bytes) -> bool:
 
 
 def _without_hiding_flags(data: bytes) -> bytes:
-    if marks.is_map(data):
-        return marks.build_map(
-            [(_without_hiding_flags(key), _without_hiding_flags(item)) for key, item in marks.pairs_of(data)]
+    if flags.is_map(data):
+        return flags.build_map(
+            [(_without_hiding_flags(key), _without_hiding_flags(item)) for key, item in flags.pairs_of(data)]
         )
-    if marks.is_array(data):
-        return marks.build_array(map(_without_hiding_flags, marks.items_of(data)))
+    if flags.is_array(data):
+        return flags.build_array(map(_without_hiding_flags, flags.items_of(data)))
     return msgspec.msgpack.encode(msgspec.msgpack.decode(data))
 
 

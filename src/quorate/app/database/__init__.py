@@ -2,12 +2,12 @@
 
 ::
 
-    drivers.py   one interface to the connections and pools of all drivers
-    breaker.py   cuts a connection that has stopped answering
-    tables.py    the SQL that creates Quorate's tables, and their declaration for Alembic
-    rows.py      a row of the outbox, and the statements that write and read it
-    lanes.py     chooses the rows that are relayed next, so that a blocked receiver delays no other
-    relay.py     the singleton that turns rows into messages, exactly once
-    marks.py     a step's transaction, and the row in quorate_marks that keeps the step from committing twice
-    database.py  the public class, which turns the arguments of ``send`` into a row
+    drivers.py    one interface to the connections and pools of all drivers
+    breaker.py    cuts a connection that has stopped answering
+    tables.py     the SQL that creates Quorate's tables, and their declaration for Alembic
+    rows.py       a row of the outbox, and the statements that write and read it
+    selection.py  chooses the rows that are relayed next, so that a blocked receiver delays no other
+    relay.py      the singleton that turns rows into messages, exactly once
+    marks.py      a step's transaction, and the row in quorate_marks that keeps the step from committing twice
+    database.py   the public class, which turns the arguments of ``send`` into a row
 """

@@ -22,9 +22,9 @@ from quorate.app.core.records.slots import Declaration
 from quorate.app.database import tables
 from quorate.app.database.breaker import Breaker
 from quorate.app.database.drivers import Script, SqlPool
-from quorate.app.database.lanes import PAGE_ROWS, RowSelection
 from quorate.app.database.marks import DatabaseMarks
 from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, app_column_value, decode_message
+from quorate.app.database.selection import PAGE_ROWS, RowSelection
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, STOP_SECONDS, Relay, Round
 from quorate.app.delivery.work import Absent

@@ -13,7 +13,7 @@ import msgspec
 from quorate.app.core._core import MESSAGE_SECONDS, BaseIncomingMessage, Changes, Line, TooLarge
 from quorate.app.core.records.messages import Receipt
 from quorate.app.core.records.wire import Call, SendAnswer
-from quorate.app.delivery.poison import PoisonDetector, Trial, TrialMark, worker_lost
+from quorate.app.delivery.poison import PoisonDetector, Trial, TrialNote, worker_lost
 from quorate.app.delivery.receipts import is_in_outbox, sweep_of
 from quorate.app.delivery.step_calls import StepCall
 from quorate.app.model.methods import Method
@@ -64,15 +64,15 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
     _lookup: _ReceiptLookup
 
     def _end_trial(self, key: KeyState, has_failed: bool) -> Awaitable[None] | None:
-        if has_failed and self._trial.mark.is_alone and self._poison.is_alive():  # the worker has survived the attempt
-            return self._remove_crash_mark(key)
+        if has_failed and self._trial.note.is_alone and self._poison.is_alive():  # the worker has survived the attempt
+            return self._remove_trial_note(key)
         self._release_turn()
         return None
 
-    async def _remove_crash_mark(self, key: KeyState) -> None:
+    async def _remove_trial_note(self, key: KeyState) -> None:
         try:
             with contextlib.suppress(QuorateError):
-                await self._store_crash_mark(key, key.slot.epoch, 0)
+                await self._store_trial_note(key, key.slot.epoch, 0)
         finally:
             self._release_turn()
 
@@ -165,25 +165,25 @@ class IncomingMessage(BaseIncomingMessage, Incoming):
 
     async def _begin_crash_trial(self, key: KeyState) -> None:
         """Note this attempt in the receipt, so that it is blamed if it crashes the worker; see ``poison.py``."""
-        stored = TrialMark(self._last.epoch, self._last.suspect == self._sequence)
+        stored = TrialNote(self._last.epoch, self._last.suspect == self._sequence)
         trial = self._poison.prepare(key.slot, f"{self._pair.decode()}/{self._sequence}", stored)
         self._set_deadline(MESSAGE_SECONDS)  # the preparation does not use up the time of the method
         if trial.verdict_at is not None:
             if trial.verdict_at > key.slot.storage.clock.now():
                 raise Overloaded("it was running when a worker lost its slots, and that worker may still be alive")
-            await self._store_crash_mark(key, self._last.epoch, 0)
+            await self._store_trial_note(key, self._last.epoch, 0)
             raise worker_lost(f"{key.shown}: {self.name}()")
         await trial.begin()
         self._trial, self._has_trial, self._turn_holders = trial, True, 1 if self.is_answered else 2
-        if (trial.mark.epoch, trial.mark.is_alone) != stored[:2]:
-            await self._store_crash_mark(key, trial.mark.epoch, self._sequence if trial.mark.is_alone else 0)
+        if (trial.note.epoch, trial.note.is_alone) != stored[:2]:
+            await self._store_trial_note(key, trial.note.epoch, self._sequence if trial.note.is_alone else 0)
         self._set_deadline(self.limit)
 
     def _set_deadline(self, seconds: float) -> None:
         self.deadline = time.monotonic() + seconds
         self._poison.deadlines.move(self, self.deadline)
 
-    async def _store_crash_mark(self, key: KeyState, epoch: int, suspect: int) -> None:
+    async def _store_trial_note(self, key: KeyState, epoch: int, suspect: int) -> None:
         await key.load()
         changes = Changes()
         self._add_receipt(key, changes, self._last.sequence, self._last.is_skipped, epoch, suspect)

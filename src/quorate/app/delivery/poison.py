@@ -1,18 +1,18 @@
 """Finds the message, reminder or step that blocks or kills its worker, without blaming those that ran beside it.
 
-A dead worker cannot report anything, so the evidence is a mark that is stored before the code runs. Ordinary work
+A dead worker cannot report anything, so the evidence is a note that is stored before the code runs. Ordinary work
 leaves none. Work that a worker has inherited from another owner goes through these stages, one for each death::
 
-    no mark ──▶ watched: marked, beside any other work ──▶ suspect: marked, in one group at a time ──▶ failed
-                   ▲                                         │   ▲
-                   └──── it has outlived its group ──────────┘   └── it died in a group with others: level + 1
+    no note ──▶ watched: noted, beside any other work ──▶ suspect: noted, in one group at a time ──▶ failed
+                   ▲                                        │   ▲
+                   └──── it has outlived its group ─────────┘   └── it died in a group with others: level + 1
 
 The suspects of the highest level run first. Their first group has one member, and each later one is larger than all
 before it together. So innocent work is soon back, each death at least halves the suspects, and only the death of a
 group of one counts as a failed attempt.
 
-A worker that loses its session and lives on says so when it joins again, which voids its marks. If its event loop was
-blocked, it does so only if it knows which attempt was to blame, and that mark stays.
+A worker that loses its session and lives on says so when it joins again, which voids its notes. If its event loop was
+blocked, it does so only if it knows which attempt was to blame, and that note stays.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from quorate.app.runtime.environment import Environment
 from quorate.app.state.key import SlotState
 from quorate.errors import CallFailed, Overloaded
 
-__all__ = ["TRIAL", "PoisonDetector", "Trial", "TrialMark", "worker_lost"]
+__all__ = ["TRIAL", "PoisonDetector", "Trial", "TrialNote", "worker_lost"]
 
 TRIAL: Final = b"trial/"
-"""The prefix of the name of a reminder's trial mark, which is stored like a result."""
+"""The prefix of the name of a reminder's trial note, which is stored like a result."""
 SUSPECT_WAIT_SECONDS: Final = 1.0
 """How long a suspect keeps its key waiting for its group."""
 GROUP_SECONDS: Final = 4.0
@@ -46,7 +46,7 @@ VERDICT_SECONDS: Final = 5.0
 SURVIVED_MAX: Final = 256
 
 
-class TrialMark(NamedTuple):
+class TrialNote(NamedTuple):
     """Stored before an attempt at inherited work runs, as evidence in case its worker dies.
 
     ``epoch`` is the slot's epoch when the attempt started, and ``is_alone`` says that no other suspect ran beside it.
@@ -74,15 +74,15 @@ def worker_lost(subject: str) -> CallFailed:
 
 @final
 class Trial:
-    """One attempt at inherited work. Store its ``mark`` before the code runs, and call :meth:`end` afterwards."""
+    """One attempt at inherited work. Store its ``note`` before the code runs, and call :meth:`end` afterwards."""
 
-    def __init__(self, detector: PoisonDetector, name: str, mark: TrialMark) -> None:
+    def __init__(self, detector: PoisonDetector, name: str, note: TrialNote) -> None:
         self.name: Final = name
-        self.mark = mark
+        self.note = note
         self.verdict_at: float | None = None
         """Set if the last attempt has killed its worker. From this time of the app's clock on, it counts as failed."""
         self.on_cleared: Callable[[], Awaitable[None]] | None = None
-        """Stores ``mark`` again while the code runs. Without it, a group of one lasts until its member has ended."""
+        """Stores ``note`` again while the code runs. Without it, a group of one lasts until its member has ended."""
         self.task: asyncio.Task[Any] | None = None
         self.turn: Final[asyncio.Future[None]] = asyncio.Future()
         self._detector = detector
@@ -124,30 +124,30 @@ class PoisonDetector:
         self._started_counts: Counter[int] = Counter()
         """For each level, how many suspects have been started. It is reset when no suspect runs or waits."""
         self._by_task: dict[asyncio.Task[Any] | None, Trial] = {}
-        self._marked_epochs: set[int] = set()
-        """The epochs in the trial marks that this worker has created during its current session."""
+        self._noted_epochs: set[int] = set()
+        """The epochs in the trial notes that this worker has created during its current session."""
         self._blocker = ""
 
-    def prepare(self, slot: SlotState, subject: str, mark: TrialMark) -> Trial:
-        """Return the trial of inherited work in a slot of this worker, given its stored mark."""
-        return self.prepare_at(slot.epoch, slot.since, subject, mark)
+    def prepare(self, slot: SlotState, subject: str, note: TrialNote) -> Trial:
+        """Return the trial of inherited work in a slot of this worker, given its stored note."""
+        return self.prepare_at(slot.epoch, slot.since, subject, note)
 
-    def prepare_at(self, epoch: int, since: float, subject: str, mark: TrialMark) -> Trial:
+    def prepare_at(self, epoch: int, since: float, subject: str, note: TrialNote) -> Trial:
         """Return the trial of work whose last worker has been gone since the time ``since``.
 
         ``epoch`` is a revision that stands for this worker's session: that of a claim, or that of its own row.
         """
-        if mark.cause and self._has_survived(mark.cause, subject):
-            mark = TrialMark(mark.epoch)
-        has_died = mark.epoch not in (0, epoch) and not self._has_survived(mark.epoch, subject)
-        level = max(mark.level, mark.is_alone)
-        new = TrialMark(epoch, False, level, mark.rounds, mark.cause)
+        if note.cause and self._has_survived(note.cause, subject):
+            note = TrialNote(note.epoch)
+        has_died = note.epoch not in (0, epoch) and not self._has_survived(note.epoch, subject)
+        level = max(note.level, note.is_alone)
+        new = TrialNote(epoch, False, level, note.rounds, note.cause)
         if has_died:
-            new = TrialMark(epoch, False, level + 1, mark.rounds + (not level), mark.cause or mark.epoch)
+            new = TrialNote(epoch, False, level + 1, note.rounds + (not level), note.cause or note.epoch)
         trial = Trial(self, f"{epoch}/{subject}", new)
-        if has_died and mark.is_alone:
+        if has_died and note.is_alone:
             trial.verdict_at = since + (0.0 if self._clock.is_manual else VERDICT_SECONDS)
-        self._marked_epochs.add(epoch)
+        self._noted_epochs.add(epoch)
         return trial
 
     # Groups
@@ -156,8 +156,8 @@ class PoisonDetector:
         """Let a trial wait for its group, unless it is only watched."""
         trial.task = asyncio.current_task()
         self._by_task[trial.task] = trial
-        if trial.mark.level:
-            self._waiting.setdefault(trial.mark.level, {})[trial] = None
+        if trial.note.level:
+            self._waiting.setdefault(trial.note.level, {})[trial] = None
             self._advance()
         else:
             trial.turn.set_result(None)
@@ -166,7 +166,7 @@ class PoisonDetector:
         """Forget a trial."""
         if self._by_task.get(trial.task) is trial:
             del self._by_task[trial.task]
-        self._waiting.get(trial.mark.level, {}).pop(trial, None)
+        self._waiting.get(trial.note.level, {}).pop(trial, None)
         self._group.pop(trial, None)
         self._advance()
 
@@ -189,18 +189,18 @@ class PoisonDetector:
         self._group |= dict.fromkeys(members)
         for trial in members:
             del waiting[trial]
-            trial.mark = trial.mark._replace(is_alone=len(members) == 1)
+            trial.note = trial.note._replace(is_alone=len(members) == 1)
             trial.turn.set_result(None)
-        doublings = max(max(trial.mark.rounds for trial in members) - 2, 0)
+        doublings = max(max(trial.note.rounds for trial in members) - 2, 0)
         self._timer = self._tasks.start(self._end_group(min(GROUP_SECONDS * 2**doublings, GROUP_SECONDS_MAX)))
 
     async def _end_group(self, seconds: float) -> None:
         """Clear the members that are still running after their time, as soon as other suspects wait."""
         await asyncio.sleep(seconds)
         await self._has_waiters.wait()
-        cleared = [trial for trial in self._group if trial.on_cleared is not None or not trial.mark.is_alone]
+        cleared = [trial for trial in self._group if trial.on_cleared is not None or not trial.note.is_alone]
         for trial in cleared:
-            trial.mark = TrialMark(trial.mark.epoch, rounds=trial.mark.rounds)
+            trial.note = TrialNote(trial.note.epoch, rounds=trial.note.rounds)
         # These writes go on if the group ends meanwhile. One that fails stops its attempt.
         writes = [self._tasks.start(_await(trial.on_cleared)) for trial in cleared if trial.on_cleared is not None]
         if writes:
@@ -222,8 +222,8 @@ class PoisonDetector:
 
     def testify(self, worker: Worker, *, was_blocked: bool) -> Worker:
         """After a lost session, return this worker's row with a report that the work it was running did not kill it."""
-        epochs, blocker = sorted(self._marked_epochs), self._blocker if was_blocked else ""
-        self._marked_epochs, self._blocker = set(), ""
+        epochs, blocker = sorted(self._noted_epochs), self._blocker if was_blocked else ""
+        self._noted_epochs, self._blocker = set(), ""
         if was_blocked and not blocker:
             return worker
         survived = (*worker.survived, *epochs)[-SURVIVED_MAX:]

@@ -15,7 +15,7 @@ from quorate.app.core._core import Changes
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.runs import NEXT_OWNER
 from quorate.app.delivery.fair_queue import QueuePolicy
-from quorate.app.delivery.poison import TRIAL, PoisonDetector, TrialMark, worker_lost
+from quorate.app.delivery.poison import TRIAL, PoisonDetector, TrialNote, worker_lost
 from quorate.app.delivery.work import Done, Failed, Later, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.model.component import Component
 from quorate.app.model.functions import resolve
@@ -37,11 +37,11 @@ LIMIT_SECONDS: Final = 30.0
 DEATH_PAUSE_SECONDS: Final = 10.0
 DEATH_PAUSE_SECONDS_MAX: Final = 3600.0
 """A reminder is retried forever, so one that crashes its worker needs long pauses."""
-MARK_SECONDS: Final = 86_400.0
-"""The mark of a trial is stored like a result, which workers of every version delete when it expires."""
+NOTE_SECONDS: Final = 86_400.0
+"""The note of a trial is stored like a result, which workers of every version delete when it expires."""
 
 
-class _Mark(msgspec.Struct, array_like=True, frozen=True):
+class _ReminderNote(msgspec.Struct, array_like=True, frozen=True):
     due: float | None
     epoch: int = 0
     is_alone: bool = False
@@ -110,35 +110,35 @@ class Reminders(WorkKind):
 async def begin_trial(
     key: KeyState, reminder: Entry, poison: PoisonDetector, stack: contextlib.AsyncExitStack
 ) -> Failed | Later | None:
-    """Mark a reminder that this worker has inherited; see ``poison.py``. Returns the verdict if it must not run now."""
+    """Store the trial note of an inherited reminder; see ``poison.py``. Returns the verdict if it must not run now."""
     name, epoch, now = TRIAL + reminder.name, key.slot.epoch, key.slot.storage.clock.now()
 
-    async def store(mark: _Mark | None) -> None:
-        value = None if mark is None else msgspec.msgpack.encode(mark)
-        changes = Changes(Entry("result", name, value, None if mark is None else now + MARK_SECONDS))
+    async def store(note: _ReminderNote | None) -> None:
+        value = None if note is None else msgspec.msgpack.encode(note)
+        changes = Changes(Entry("result", name, value, None if note is None else now + NOTE_SECONDS))
         changes.may_use_reserve = True
         await key.commit(changes)
 
-    async def remove_mark(kind: type[BaseException] | None, *_: object) -> None:
+    async def remove_note(kind: type[BaseException] | None, *_: object) -> None:
         if kind is not GeneratorExit and poison.is_alive():  # the worker has survived the attempt
             with contextlib.suppress(QuorateError):
                 await store(None)
 
     entry = await key.get("result", name)
-    mark = None if entry is None or entry.value is None else msgspec.msgpack.decode(entry.value, type=_Mark)
-    if mark is None or mark.due != reminder.due:
-        mark = _Mark(reminder.due)
-    trial = poison.prepare(key.slot, fingerprint(key.address.key, name), TrialMark(mark.epoch, mark.is_alone))
+    note = None if entry is None or entry.value is None else msgspec.msgpack.decode(entry.value, type=_ReminderNote)
+    if note is None or note.due != reminder.due:
+        note = _ReminderNote(reminder.due)
+    trial = poison.prepare(key.slot, fingerprint(key.address.key, name), TrialNote(note.epoch, note.is_alone))
     if trial.verdict_at is not None:
         if trial.verdict_at > now:
             return Later(trial.verdict_at)
-        pause = backoff(mark.deaths + 1, DEATH_PAUSE_SECONDS, DEATH_PAUSE_SECONDS_MAX)
-        mark = _Mark(mark.due, mark.epoch, False, mark.deaths + 1, now + pause)
-        await store(mark)
-    if mark.retry_at > now:
-        return Failed(describe_error(worker_lost(key.shown)), mark.deaths, mark.retry_at)
+        pause = backoff(note.deaths + 1, DEATH_PAUSE_SECONDS, DEATH_PAUSE_SECONDS_MAX)
+        note = _ReminderNote(note.due, note.epoch, False, note.deaths + 1, now + pause)
+        await store(note)
+    if note.retry_at > now:
+        return Failed(describe_error(worker_lost(key.shown)), note.deaths, note.retry_at)
     await trial.begin()
     stack.callback(trial.end)
-    stack.push_async_exit(remove_mark)
-    await store(_Mark(mark.due, epoch, trial.mark.is_alone, mark.deaths))
+    stack.push_async_exit(remove_note)
+    await store(_ReminderNote(note.due, epoch, trial.note.is_alone, note.deaths))
     return None

@@ -20,7 +20,7 @@ from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.index import indexes_of
 from quorate.app.model.members import members_of
-from quorate.app.model.methods import Method, get_mark
+from quorate.app.model.methods import Method, get_declaration
 from quorate.app.values.codec import custom_classes, with_base_classes
 from quorate.errors import ConfigError, InvalidArgument, Unsupported
 
@@ -152,7 +152,9 @@ class Definition(BaseDefinition):
 
     @functools.cached_property
     def _functions(self) -> dict[str, FunctionType]:
-        return {name: function for name, function in members_of(self.cls, FunctionType).items() if get_mark(function)}
+        return {
+            name: function for name, function in members_of(self.cls, FunctionType).items() if get_declaration(function)
+        }
 
     def _build_method(self, name: str) -> Method:
         method = Method(self.name, name, self._functions[name], self.extensions.codec)
@@ -194,8 +196,12 @@ class Definition(BaseDefinition):
         indexes = {name: index.version for name, index in self.indexes.items()}
         methods = tuple(self.methods)
         if self.is_workflow:  # a worker's row has this list for each task, and only the senders of messages need it
-            marks = {name: get_mark(self._functions[name]) for name in methods}
-            methods = tuple(name for name, mark in marks.items() if mark and mark.kind == "call" and mark.idempotent)
+            declarations = {name: get_declaration(self._functions[name]) for name in methods}
+            methods = tuple(
+                name
+                for name, declaration in declarations.items()
+                if declaration and declaration.kind == "call" and declaration.idempotent
+            )
         return Offer(methods, self.where, indexes=indexes)
 
     def encode_key(self, key: Any) -> bytes:

@@ -59,7 +59,7 @@ class Formats(Protocol):
 
     @property
     def is_finalized(self) -> bool:
-        """Whether the app has given up the way back to Quorate 0.3, so that format 4 may be written."""
+        """Whether the app can no longer roll back to Quorate 0.3, so that format 4 may be written."""
 
     @property
     def releases_receipts(self) -> bool:

@@ -67,7 +67,7 @@ class _RoundTripChecker:
         self._may_change = may_change(annotation)
         self._needs_no_comparison = not self._may_change and not has_untyped_parts(annotation)
         """Whether every value that decodes as this type is unchanged, so that no comparison is needed."""
-        self.add_marks: Final = create_marking_function(annotation)
+        self.add_flags: Final = create_marking_function(annotation)
         self._is_equality_enough = not has_defaultdict(annotation)
         self.classes: Final = [class_of(kind) for kind in members(annotation)]
         if self._needs_no_comparison and decoder is None:
@@ -87,8 +87,8 @@ class _RoundTripChecker:
         Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
         """
         decoded = self._decode(data)
-        if self.add_marks is not None:
-            data = self.add_marks(data, value)
+        if self.add_flags is not None:
+            data = self.add_flags(data, value)
         if self._needs_no_comparison:  # for dataclasses, comparing would take longer than decoding
             return data, True
         is_same = is_equal(value, decoded)
@@ -133,14 +133,14 @@ class Checks:
             try:
                 return checker.check(value, data)[0]
             except msgspec.DecodeError:  # send it anyway: the receiver's version of the type may be able to read it
-                return data if checker.add_marks is None else checker.add_marks(data, value)
+                return data if checker.add_flags is None else checker.add_flags(data, value)
 
         return encode
 
     def mark_encoded(self, data: bytes, annotation: Any) -> bytes:
         """Mark the secrets and excluded fields in ``data``, which was encoded before its type was known."""
         with contextlib.suppress(*DECODING_ERRORS):  # an unsupported type is reported elsewhere
-            if (marker := self._checker(annotation).add_marks) is not None:
+            if (marker := self._checker(annotation).add_flags) is not None:
                 return marker(data, UNKNOWN)
         return data
 

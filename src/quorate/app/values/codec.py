@@ -75,7 +75,7 @@ class Codec:
 
         The bytes of such arguments cannot be compared, so ``shapes.py`` decodes them and compares the values.
         """
-        self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_plain_with_marks).encode
+        self.encode: Final = msgspec.msgpack.Encoder(enc_hook=self._to_plain_with_flags).encode
         self.encode_validated: Final = msgspec.msgpack.Encoder(enc_hook=self._to_valid_plain).encode
         """Like ``encode``, but also validates models.
 
@@ -148,7 +148,7 @@ class Codec:
         self.named_classes[cls.__qualname__] = cls
         return cls.__qualname__
 
-    def _to_plain_with_marks(self, value: Any) -> Any:
+    def _to_plain_with_flags(self, value: Any) -> Any:
         """msgspec's ``enc_hook``: like :meth:`_to_plain`, but also mark a model's secrets and excluded fields."""
         plain = self._to_plain(value)
         return mark_dump(value, plain, self.encode) if hasattr(value, "__get_pydantic_core_schema__") else plain

@@ -298,7 +298,7 @@ class Exceptions:
             return b""
         if (failure := self._original_failure(error)) is not None:
             # The error was rebuilt from a reply, so reuse the received bytes. They mark which untyped values are
-            # secret, and encoding the decoded values again would lose those marks.
+            # secret, and encoding the decoded values again would lose those flags.
             return failure._declared
         args = tuple(map(_escape_surrogates, error.args))
         attributes = {name: _escape_surrogates(value) for name, value in self.attributes_of(error).items()}

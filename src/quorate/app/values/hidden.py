@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar, final, get_args
 
 import msgspec
 
-from quorate.app.values import marks
+from quorate.app.values import flags
 from quorate.app.values.annotations import (
     cached_by_annotation,
     class_of,
@@ -333,10 +333,10 @@ def _mark(data: bytes, node: _TypeNode, value: Any, is_in_dump: bool) -> bytes |
     whole container, instead. ``is_in_dump`` is true if pydantic's dump of a model produced ``data``.
     """
     cls = type(value)
-    if (cls in SCALARS and not node.is_secret) or marks.is_secret(data):
+    if (cls in SCALARS and not node.is_secret) or flags.is_secret(data):
         return data
     if (node.is_secret and data != _NONE) or _is_secret(cls):
-        return marks.mark_secret(data)
+        return flags.flag_secret(data)
     if value is not UNKNOWN and cls not in _CONTAINERS and _is_record(cls):
         if models.is_model(cls) and cls in node.classes and not is_in_dump:
             return data
@@ -345,13 +345,13 @@ def _mark(data: bytes, node: _TypeNode, value: Any, is_in_dump: bool) -> bytes |
             return _mark(data, node, value.root, is_in_dump)
     if cls in (list, tuple, set) and node.is_plain_array and SCALARS.issuperset(map(type, value)):
         return data
-    if marks.is_map(data):
-        marked = _mark_pairs(marks.pairs_of(data), node, value, is_in_dump)
-    elif marks.is_array(data):
-        marked = _mark_items(marks.items_of(data), node, value, is_in_dump)
+    if flags.is_map(data):
+        marked = _mark_pairs(flags.pairs_of(data), node, value, is_in_dump)
+    elif flags.is_array(data):
+        marked = _mark_items(flags.items_of(data), node, value, is_in_dump)
     else:  # a serializer may have turned an object with secrets into a string
         marked = None if _has_hidden_parts(value) else data
-    return marked or marks.mark_secret(data)
+    return marked or flags.flag_secret(data)
 
 
 def _mark_items(items: list[bytes], node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
@@ -362,10 +362,10 @@ def _mark_items(items: list[bytes], node: _TypeNode, value: Any, is_in_dump: boo
         inner = node.item(position)
         if (field := node.fields.get(position)) is not None:
             inner, part = field.node, getattr(value, field.name, part)
-        marked.append(marks.mark_secret(item) if node.is_undeclared(position) else _mark(item, inner, part, is_in_dump))
+        marked.append(flags.flag_secret(item) if node.is_undeclared(position) else _mark(item, inner, part, is_in_dump))
     if None in marked or (marked == items and UNKNOWN in values[:1] and not node.fields and _has_hidden_parts(value)):
         return None
-    return marks.build_array(filter(None, marked))
+    return flags.build_array(filter(None, marked))
 
 
 def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, is_in_dump: bool) -> bytes | None:
@@ -376,7 +376,7 @@ def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, i
     values_by_name = value if is_dict else getattr(value, "__pydantic_extra__", None) or {}
     marked = []
     for (key, item), part in zip(pairs, values_in_order, strict=True):
-        name = marks.name_of(key)
+        name = flags.name_of(key)
         field, part = node.fields.get(name), part if name is None else values_by_name.get(name, part)
         if field is not None and not is_dict:
             part = getattr(value, field.name, UNKNOWN)
@@ -384,18 +384,18 @@ def _mark_pairs(pairs: list[tuple[bytes, bytes]], node: _TypeNode, value: Any, i
         if node.is_undeclared(name) or (
             field is not None and any(_is_excluded_by(condition, part) for condition in field.conditions)
         ):
-            new_key, new_item = marks.mark_excluded(key), item
+            new_key, new_item = flags.flag_excluded(key), item
         elif field is None and part is UNKNOWN and is_in_dump and _has_hidden_parts(value):
             # A pydantic serializer has added this key, and may have copied a secret or an excluded field into it.
             return None
         elif (inner := _mark(item, node.item(1) if field is None else field.node, part, is_in_dump)) is not None:
             new_item = inner
         else:
-            new_key, new_item = key if marks.is_excluded(key) else marks.mark_name_of_secret(key), item
+            new_key, new_item = key if flags.is_excluded(key) else flags.flag_name_of_secret(key), item
         if new_key is None:
             return None
         marked.append((new_key, new_item))
-    return marks.build_map(marked)
+    return flags.build_map(marked)
 
 
 def _is_excluded_by(condition: Callable[[Any], Any] | None, value: Any) -> bool:
@@ -430,12 +430,12 @@ def conceal_encoded(data: bytes) -> bytes:
 
     Do not use this for an app's own state: a ``bytes`` field there may look like an encoded value by chance.
     """
-    if not marks.may_have_marks(data):
+    if not flags.may_have_flags(data):
         return data
-    if marks.is_array(data):
-        return marks.build_array(map(conceal_encoded, marks.items_of(data)))
-    if marks.is_map(data):
-        return marks.build_map([(key, conceal_encoded(item)) for key, item in marks.pairs_of(data)])
+    if flags.is_array(data):
+        return flags.build_array(map(conceal_encoded, flags.items_of(data)))
+    if flags.is_map(data):
+        return flags.build_map([(key, conceal_encoded(item)) for key, item in flags.pairs_of(data)])
     try:
         inner = msgspec.msgpack.decode(data, type=bytes)
         msgspec.msgpack.decode(inner, type=msgspec.Raw)
@@ -447,28 +447,28 @@ def conceal_encoded(data: bytes) -> bytes:
 def _conceal(data: bytes, node: _TypeNode | None, shows_names: bool, is_in_secret: bool) -> bytes:
     if node is None:
         return data
-    is_secret = is_in_secret or marks.is_secret(data)
+    is_secret = is_in_secret or flags.is_secret(data)
     if node.is_open and is_secret:
-        if node.accepts_mask or not (marks.is_map(data) or marks.is_array(data)):
+        if node.accepts_mask or not (flags.is_map(data) or flags.is_array(data)):
             return _MASK
-        return marks.build_map([(_MASK, _MASK)]) if marks.is_map(data) else marks.build_array([_MASK])
-    if (node.is_secret and not node.is_open) or not (is_secret or marks.may_have_marks(data)):
+        return flags.build_map([(_MASK, _MASK)]) if flags.is_map(data) else flags.build_array([_MASK])
+    if (node.is_secret and not node.is_open) or not (is_secret or flags.may_have_flags(data)):
         return data
-    if marks.is_array(data):
-        items = enumerate(marks.items_of(data))
-        return marks.build_array(
+    if flags.is_array(data):
+        items = enumerate(flags.items_of(data))
+        return flags.build_array(
             _conceal(item, _inner_node(node, position, position), shows_names, is_secret) for position, item in items
         )
-    if not marks.is_map(data):
+    if not flags.is_map(data):
         return data
     pairs = []
-    for key, item in marks.pairs_of(data):
-        inner = _inner_node(node, name := marks.name_of(key), 1)
-        if not (marks.is_excluded(key) and (node.is_open or (node.keeps_extras and name not in node.fields))):
-            pairs.append((key, _conceal(item, inner, shows_names, is_secret or marks.is_name_of_secret(key))))
+    for key, item in flags.pairs_of(data):
+        inner = _inner_node(node, name := flags.name_of(key), 1)
+        if not (flags.is_excluded(key) and (node.is_open or (node.keeps_extras and name not in node.fields))):
+            pairs.append((key, _conceal(item, inner, shows_names, is_secret or flags.is_name_of_secret(key))))
         elif shows_names:
             pairs.append((key, _MASK))
-    return marks.build_map(pairs)
+    return flags.build_map(pairs)
 
 
 def _inner_node(node: _TypeNode, key: Any, position: int) -> _TypeNode | None:

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from quorate.app.values import marks
+from quorate.app.values import flags
 from quorate.app.values.annotations import cached_by_annotation, class_of, fields_of, is_record, members, parts
 from quorate.app.values.fidelity import item_kinds
 
@@ -53,7 +53,7 @@ def _drop_surplus_items(data: bytes, kinds: list[Any]) -> bytes:
 
     This works on the encoded bytes, because decoding without a type would fail for a dict whose keys are structs.
     """
-    if not kinds or not (marks.is_map(data) or marks.is_array(data)):
+    if not kinds or not (flags.is_map(data) or flags.is_array(data)):
         return data
     fields: dict[Any, list[Any]] = {}
     for kind in kinds:
@@ -62,14 +62,14 @@ def _drop_surplus_items(data: bytes, kinds: list[Any]) -> bytes:
             if getattr(kind, "__pydantic_root_model__", False):
                 return _drop_surplus_items(data, inner)
             fields.setdefault(field.key, []).extend(inner)
-    if marks.is_array(data):
+    if flags.is_array(data):
         lengths = [len(fields_of(kind)) for kind in kinds if _is_named_tuple(kind)]
-        items = enumerate(marks.items_of(data)[: max(lengths, default=None)])
-        return marks.build_array(
+        items = enumerate(flags.items_of(data)[: max(lengths, default=None)])
+        return flags.build_array(
             _drop_surplus_items(item, fields.get(at) or item_kinds(kinds, at)) for at, item in items
         )
     keys, values = item_kinds(kinds, 0), item_kinds(kinds, 1)
-    return marks.build_map([
-        (_drop_surplus_items(key, keys), _drop_surplus_items(item, fields.get(marks.name_of(key), values)))
-        for key, item in marks.pairs_of(data)
+    return flags.build_map([
+        (_drop_surplus_items(key, keys), _drop_surplus_items(item, fields.get(flags.name_of(key), values)))
+        for key, item in flags.pairs_of(data)
     ])  # fmt: skip

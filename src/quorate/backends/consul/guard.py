@@ -143,9 +143,9 @@ class Guard:
         """See :class:`~quorate.backends.service.MarkingSession`."""
         delete = _operation("delete", marker.key)
         key = self._layout.guard(owner)
-        mark, guard = (yield from self._reader.get([self._layout.mark(owner), key], fresh=True)).rows
+        sentinel, guard = (yield from self._reader.get([self._layout.sentinel(owner), key], fresh=True)).rows
         # If the owner's session is alive, an operator has released the permit by force.
-        if not was_held or mark.exists:
+        if not was_held or sentinel.exists:
             return not (yield from self._transact([delete]))
         if guard.exists:
             # Consul checks the delay before it orders a write. An attempt would succeed if the companion ended in

@@ -19,7 +19,7 @@ from quorate.errors import Indeterminate, SessionLost
 __all__ = ["WRITES_MAX", "EtcdSession"]
 
 WRITES_MAX: Final = 127
-"""The maximum number of user writes per transaction. etcd allows 128 by default, and the session's mark takes one."""
+"""The maximum number of user writes per transaction. etcd allows 128 by default, and the sentinel takes one."""
 
 
 @final

@@ -71,8 +71,8 @@ class Postgres:
 
     async def _open(self, ttl: float, label: str, report: Callable[[str], None], use: Use) -> Session:
         lease = await self._supervisor.open(ttl, label, report, has_row=use is not Use.READING)
-        mark = self._layout.mark(lease.id)
-        return PostgresSession(lease, use, mark, self._thread, self._channel, self._supervisor, self._watcher)
+        sentinel = self._layout.sentinel(lease.id)
+        return PostgresSession(lease, use, sentinel, self._thread, self._channel, self._supervisor, self._watcher)
 
     def outlast(self, sessions: Iterable[int]) -> Reply[None]:
         """Wait until each session has proved to be alive or has been ended.

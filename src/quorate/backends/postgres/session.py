@@ -38,7 +38,7 @@ class PostgresSession:
         self,
         lease: Lease,
         use: Use,
-        mark: bytes,
+        sentinel: bytes,
         thread: LoopThread,
         channel: StatementChannel,
         supervisor: LeaseSupervisor,
@@ -50,7 +50,7 @@ class PostgresSession:
         self.doubts: Final = supervisor.doubts
         self._lease = lease
         self._use = use
-        self._mark = mark
+        self._sentinel = sentinel
         """The key that each transaction of this session changes."""
         self._thread = thread
         self._channel = channel
@@ -139,7 +139,7 @@ class PostgresSession:
             raise LimitExceeded(f"a value of {size} bytes is too large for PostgreSQL: the limit is {VALUE_BYTES_MAX}")
         owners = [self.id if write.owned else 0 for write in writes]
         guards = [row.key for row in expected], [row.mod_revision for row in expected]
-        hint = hint_of([key for key in keys if key != self._mark])
+        hint = hint_of([key for key in keys if key != self._sentinel])
 
         def arguments() -> tuple[object, ...]:
             self._check_alive()

@@ -36,7 +36,7 @@ class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
     shape: bytes = b""
 
     def without_contents(self) -> Result:
-        """Return the mark that keeps the call from running again, and nothing else."""
+        """Return the remnant that keeps the call from running again, and nothing else."""
         return Result(self.caller, self.number, self.expires, msgspec.Raw(b"\xc0"), self.lowest, incarnation=ERASED)
 
     def replay(self, call_id: CallId, incarnation: int = 0) -> msgspec.Raw:

@@ -53,7 +53,7 @@ class Receipt(msgspec.Struct, array_like=True, frozen=True, gc=False):
     is_skipped: bool = False
     epoch: int = 0
     suspect: int = 0
-    """The mark of a trial: the epoch in which the next message has started, and its number if it runs alone."""
+    """The note of a trial: the epoch in which the next message has started, and its number if it runs alone."""
     sender: tuple[str, Slot, bytes] | None = None
     """The address of the outbox, once a sweep is due that releases this receipt; see ``receipts.py``."""
 

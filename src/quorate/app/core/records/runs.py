@@ -12,8 +12,8 @@ import msgspec
 
 __all__ = [
     "BACKLOG", "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION",
-    "AttemptFailure", "AttemptToken", "Error", "FirstAttempt", "JournalEntry", "Kind", "PatchMark", "Repair", "RunHead",
-    "RunRecord", "Stage", "Status", "erasure_name", "is_erasure", "is_for_next_owner",
+    "AttemptFailure", "AttemptToken", "Error", "FirstAttempt", "JournalEntry", "Kind", "PatchAnchor", "Repair",
+    "RunHead", "RunRecord", "Stage", "Status", "erasure_name", "is_erasure", "is_for_next_owner",
 ]  # fmt: skip
 
 SCHEMA: Final = 1
@@ -121,7 +121,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
     """The most recent failures."""
     until: float | None = None
     """The time of the next attempt, or the end of the wait."""
-    # The next five fields detect a step that kills its workers; see ``TrialMark`` in delivery/poison.py. A step is a
+    # The next five fields detect a step that kills its workers; see ``TrialNote`` in delivery/poison.py. A step is a
     # "suspect" if a worker has died while running it.
     epoch: int = 0
     """The epoch of the run's slot when the attempt started. The epoch changes with each new owner of the slot."""
@@ -171,7 +171,7 @@ class JournalEntry(msgspec.Struct, omit_defaults=True, gc=False):
         return JournalEntry(self.kind, name, self.started, self.line, until=self.until, failures=self.failures[-1:])
 
 
-class PatchMark(msgspec.Struct, frozen=True, array_like=True):
+class PatchAnchor(msgspec.Struct, frozen=True, array_like=True):
     """Where ``patched()`` first returned True: the number of outcomes until then, and the next step's key, if any."""
 
     position: int
@@ -232,7 +232,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """When the run became stuck. Only ``status`` says whether it is still stuck."""
     shape: bytes = b""
     """Data for comparing the first input after its type has changed."""
-    patch_marks: dict[str, PatchMark] = msgspec.field(default_factory=dict)
+    patch_marks: dict[str, PatchAnchor] = msgspec.field(default_factory=dict)
+    """The anchor of each patch, by the name of the patch."""
     app_version: str = ""
     """The ``App(version=)`` of the code that last let the run wait."""
     has_ignored_cancel: bool = False

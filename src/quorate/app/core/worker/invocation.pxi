@@ -38,7 +38,7 @@ cdef class BaseInvocation(Context):
     * LOOKING_UP: a repeated call finds its first result.
     * RUNNING: the user's code. The writes of an idempotent call are collected.
     * RECORDING: the result joins those writes, and their commit is queued.
-    * CLEANING_UP: a message takes back the mark of its trial.
+    * CLEANING_UP: a message takes back the note of its trial.
     * COMMITTING: the key is free again, but the answer waits until all that the call has seen is durable.
 
     The key is busy from LOADING to CLEANING_UP. An interrupted invocation is answered at once, but it still passes

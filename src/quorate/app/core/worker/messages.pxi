@@ -63,7 +63,7 @@ cdef class BaseIncomingMessage(BaseInvocation):
             if not changes:
                 changes.add(Entry("received", self._pair, None))
             return None
-        epoch = state.key.slot.epoch if self.extra.inherited > 1 else 0  # the next message needs no commit for its mark
+        epoch = state.key.slot.epoch if self.extra.inherited > 1 else 0  # the next message needs no commit for its note
         self._add_receipt(state.key, changes, self._sequence, self._is_skipped, epoch, 0)
 
     cpdef _add_receipt(self, BaseKeyState key, Changes changes, sequence, is_skipped, epoch, suspect):

@@ -15,10 +15,10 @@ cdef class Outcomes:
     cdef readonly int64_t total
     cdef int64_t failed
     cdef object error
-    cdef object marks  # earlier values of `total` and `failed`, with their times
+    cdef object samples  # earlier values of `total` and `failed`, with their times
 
     def __cinit__(self):
-        self.error, self.marks = "", deque([(read_clock(), 0, 0)])
+        self.error, self.samples = "", deque([(read_clock(), 0, 0)])
 
     cpdef add_error(self, error):
         """Count the error of a call as a failure, unless it is an answer, the caller's fault, or a redirection."""
@@ -32,13 +32,13 @@ cdef class Outcomes:
 
     def mark(self, now):
         """Advance the window of :meth:`recent`."""
-        self.marks.append((now, self.total, self.failed))
-        while len(self.marks) > 1 and self.marks[1][0] <= now - OUTCOME_SECONDS:
-            self.marks.popleft()
+        self.samples.append((now, self.total, self.failed))
+        while len(self.samples) > 1 and self.samples[1][0] <= now - OUTCOME_SECONDS:
+            self.samples.popleft()
 
     def recent(self):
         """Return the calls in the window."""
-        _, total, failed = self.marks[0]
+        _, total, failed = self.samples[0]
         error = self.error.partition("\n")[0].encode(errors="backslashreplace").decode()
         total, failed = self.total - total, self.failed - failed
         return RecentCalls(max(total, failed), failed, error if failed else "")  # a call may be older than the window

@@ -197,15 +197,19 @@ class Continuity:
         self._settled_writes = max(self._settled_writes, unknown_writes)
 
     async def write(
-        self, procedure: Procedure, lane: str, arguments: Callable[[], tuple[object, ...]], arrays: tuple[str, ...] = ()
+        self,
+        procedure: Procedure,
+        pipeline: str,
+        arguments: Callable[[], tuple[object, ...]],
+        arrays: tuple[str, ...] = (),
     ) -> Any:
         """Call a stored procedure that writes, and return its result.
 
-        ``lane`` names a sequence of writes that never overlap. ``arguments`` is called again for each server that is
-        tried, so it can use the current ``fence``. ``arrays`` has one string for each argument: the element type if the
-        argument is an array in text form, and otherwise "".
+        ``pipeline`` names a sequence of writes that never overlap. ``arguments`` is called again for each server that
+        is tried, so it can use the current ``fence``. ``arrays`` has one string for each argument: the element type if
+        the argument is an array in text form, and otherwise "".
         """
-        writer, is_commit = f"{self._id} {lane}", procedure == "commit"
+        writer, is_commit = f"{self._id} {pipeline}", procedure == "commit"
         for _ in range(CHANGES_MAX):
             run = await self._current_server_run()
             number, unknown_writes = next(self._write_numbers), self._unknown_writes

@@ -24,7 +24,7 @@ from quorate.app.core.records.setbacks import FailedAttempt, PreventedAttempt
 from quorate.app.core.records.wire import STEP, Call, Extra
 from quorate.app.core.variables import current_headers
 from quorate.app.delivery.outbox import RETRY
-from quorate.app.delivery.poison import Trial, TrialMark, worker_lost
+from quorate.app.delivery.poison import Trial, TrialNote, worker_lost
 from quorate.app.delivery.step_calls import DIFFERENT, ERASED, SKIPPED, verdict_of
 from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
@@ -83,7 +83,7 @@ class Site:
         self.stored: StoredRun = stored  # type: ignore[assignment]
         self.value_max = value_max
 
-    def prepare_trial(self, step_id: str, mark: TrialMark) -> Trial:
+    def prepare_trial(self, step_id: str, note: TrialNote) -> Trial:
         """Return the trial of an attempt that is watched for a crash."""
         raise NotImplementedError
 
@@ -273,11 +273,11 @@ class Attempt(AttemptResult):
                 entry.ended = site.engine.now()
             self.has_result = entry.ended is not None or entry.until is not None or self.setback is not None
             if self._trial is not None or (entry.level and entry.ended is not None):
-                # The attempt has not crashed the worker. Clear the journal entry's crash mark, which would make the
+                # The attempt has not crashed the worker. Clear the journal entry's trial note, which would make the
                 # next owner suspect this step; see _needs_crash_trial().
                 self.end_crash_trial()
                 if not self.has_result:
-                    await self._store_crash_mark()
+                    await self._store_trial_note()
         except QuorateError as error:
             site.on_error(self, error)
         finally:
@@ -402,9 +402,9 @@ class Attempt(AttemptResult):
     def _needs_crash_trial(self) -> bool:
         """Return whether the step may have crashed a worker, so that this attempt has to be watched.
 
-        Before its code runs, a watched attempt (a *crash trial*) stores a *crash mark* in its journal entry: the fields
-        of a ``TrialMark``, which say that the attempt has started. If the worker dies, the run's next owner finds the
-        mark, and suspects the step. See ``delivery/poison.py``.
+        Before its code runs, a watched attempt (a *crash trial*) stores a *trial note* in its journal entry: the fields
+        of a ``TrialNote``, which say that the attempt has started. If the worker dies, the run's next owner finds the
+        note, and suspects the step. See ``delivery/poison.py``.
         """
         entry = self.entry
         return bool(self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds)
@@ -427,66 +427,66 @@ class Attempt(AttemptResult):
         self.entry.started = site.engine.now()
         return self._permit is None or self._permit.is_valid
 
-    def _set_crash_mark(self, mark: TrialMark) -> None:
-        """Copy ``mark`` to the journal entry. ``level`` counts the workers in a row that died running the step."""
+    def _set_trial_note(self, note: TrialNote) -> None:
+        """Copy ``note`` to the journal entry. ``level`` counts the workers in a row that died running the step."""
         entry = self.entry
-        entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause = mark
+        entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause = note
 
     async def _begin_crash_trial(self) -> bool:
         """Record this attempt in the journal, as evidence in case it kills the worker. Return whether it may run."""
         site, entry = self._site, self.entry
-        mark = TrialMark(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
-        trial = site.prepare_trial(self.step_id, mark)
+        note = TrialNote(entry.epoch, entry.is_alone, entry.level, entry.rounds, entry.cause)
+        trial = site.prepare_trial(self.step_id, note)
         if trial.verdict_at is not None and trial.verdict_at > site.engine.now():
             entry.until = trial.verdict_at
             return False
         if trial.verdict_at is not None:
             # The previous attempt is blamed for its worker's crash. Count it as failed, and keep suspecting the step.
-            self._set_crash_mark(trial.mark._replace(epoch=0, cause=0))
+            self._set_trial_note(trial.note._replace(epoch=0, cause=0))
             self._fail(worker_lost(self.step.name), self.step.policy.retry)
             return False
-        if mark.is_alone:
-            # The stored mark says that the previous attempt was running, with no other suspected step beside it. That
-            # attempt did not crash its worker, so replace the mark now. Otherwise this step would be blamed if another
+        if note.is_alone:
+            # The stored note says that the previous attempt was running, with no other suspected step beside it. That
+            # attempt did not crash its worker, so replace the note now. Otherwise this step would be blamed if another
             # step crashed this worker while this one waits in trial.begin().
-            self._set_crash_mark(trial.mark._replace(epoch=0))
-            await self._store_crash_mark_uninterrupted()
+            self._set_trial_note(trial.note._replace(epoch=0))
+            await self._store_trial_note_uninterrupted()
             if self.is_stopped or self._is_abandoned:
                 return False
         await trial.begin(is_patient=True)
         self._trial, trial.on_cleared = trial, self._store_end_of_suspicion
         try:
-            await self._store_crash_mark_uninterrupted()
+            await self._store_trial_note_uninterrupted()
         except BaseException:
             self.end_crash_trial()
             raise
         return not (self.is_stopped or self._is_abandoned or site.engine.is_stopping)
 
-    async def _store_crash_mark_uninterrupted(self) -> None:
+    async def _store_trial_note_uninterrupted(self) -> None:
         self._is_interruptible = False  # an interrupted write would force the worker to reload the run
-        await self._store_crash_mark()
+        await self._store_trial_note()
         self._is_interruptible = True
 
-    async def _store_crash_mark(self) -> None:
+    async def _store_trial_note(self) -> None:
         self.add_digest()
         if self._trial is not None:
-            self._set_crash_mark(self._trial.mark)
+            self._set_trial_note(self._trial.note)
         await self._site.store_entry(self)
 
     async def _store_end_of_suspicion(self) -> None:
         """Store that the step is no longer suspected of crashing workers, because it has run safely for a while."""
         try:
             if self._trial is not None:
-                await self._store_crash_mark()
+                await self._store_trial_note()
         except QuorateError as error:
             self._site.on_error(self, error)
 
     def end_crash_trial(self) -> None:
-        """Stop watching this attempt for a crash: clear the entry's ``TrialMark``, and let other suspect steps run."""
+        """Stop watching this attempt for a crash: clear the entry's ``TrialNote``, and let other suspect steps run."""
         if self._trial is not None:
             self._trial.end()
         self._trial = None
-        self._set_crash_mark(TrialMark())
+        self._set_trial_note(TrialNote())
 
     def _open_context(self) -> StepContext:
         """Enter the context of the step's code, and start its timeout."""

@@ -9,7 +9,7 @@ import msgspec
 
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
-from quorate.app.delivery.poison import Trial, TrialMark
+from quorate.app.delivery.poison import Trial, TrialNote
 from quorate.app.limits.client import Ticket
 from quorate.app.runtime.activation import Activation
 from quorate.app.workflows.attempts.admission import AttemptPermit, Lease
@@ -36,7 +36,7 @@ class EntryWriter(Protocol):
 class LeasedRun(Site):
     """A task that this worker has taken from another owner. ``send_entry`` has that owner store a journal entry.
 
-    ``epoch`` stands for this worker's session in crash marks.
+    ``epoch`` stands for this worker's session in trial notes.
     """
 
     def __init__(
@@ -47,9 +47,9 @@ class LeasedRun(Site):
         self._epoch, self._lost_at = epoch, lease.record.lost_at
         self._send_entry = send_entry
 
-    def prepare_trial(self, step_id: str, mark: TrialMark) -> Trial:
+    def prepare_trial(self, step_id: str, note: TrialNote) -> Trial:
         """See :class:`Site`."""
-        return self.engine.poison.prepare_at(self._epoch, self._lost_at, step_id, mark)
+        return self.engine.poison.prepare_at(self._epoch, self._lost_at, step_id, note)
 
     async def store_entry(self, attempt: Attempt) -> bool:
         """See :class:`Site`. If the attempt is not the current one, the owner refuses with an error."""
@@ -133,10 +133,10 @@ class RunningAttempts(Site):
         )
         attempt.task = self.engine.environment.tasks.start(attempt.run())
 
-    def prepare_trial(self, step_id: str, mark: TrialMark) -> Trial:
+    def prepare_trial(self, step_id: str, note: TrialNote) -> Trial:
         """See :class:`Site`."""
         slot = self.stored.state.key.slot
-        return self.engine.poison.prepare_at(slot.epoch, max(slot.since, self.stored.record.lost_at), step_id, mark)
+        return self.engine.poison.prepare_at(slot.epoch, max(slot.since, self.stored.record.lost_at), step_id, note)
 
     async def store_entry(self, attempt: Attempt) -> bool:
         """See :class:`Site`."""

@@ -342,10 +342,10 @@ def _return_to_backlog(run: RunState, open_step: OpenStep) -> None:
         if open_step.is_inherited:
             run.change(lost_at=run.now)
         if entry is not None:
-            # This voids the attempt's token. A crash mark stays only if its worker may have died.
+            # This voids the attempt's token. A trial note stays only if its worker may have died.
             may_have_crashed = open_step.is_inherited and entry.epoch != run.epoch
-            unmarked = entry if may_have_crashed else msgspec.structs.replace(entry, epoch=0)
-            commit.entries.append((open_step.key, unmarked, False))
+            voided = entry if may_have_crashed else msgspec.structs.replace(entry, epoch=0)
+            commit.entries.append((open_step.key, voided, False))
     if record.deadline is not None:
         commit.reminders += ((DEADLINE, None),)
     # An attempt that was lost keeps its position in the queue.

@@ -190,7 +190,7 @@ def plan_repair(
             msgspec.structs.replace(repair, position=position),
         )
         first_batch.record_changes["patch_marks"] = {
-            name: mark for name, mark in record.patch_marks.items() if mark.position < position
+            name: anchor for name, anchor in record.patch_marks.items() if anchor.position < position
         }
     if repair.from_step is None or format < TASKS_FORMAT:
         children = retries.children

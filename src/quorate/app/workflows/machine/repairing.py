@@ -110,17 +110,17 @@ def _finish_repair(last_key: str, entry: JournalEntry, run: RunState) -> None:
     ``entry`` is the last entry that stays in the journal, and ``last_key`` is its key.
     """
     record, repair = run.record, run.record.repairs[-1]
-    marks, last_position = record.patch_marks, repair.position - 1
+    anchors, last_position = record.patch_marks, repair.position - 1
     if repair.from_step is not None:
-        marks = {name: mark for name, mark in marks.items() if mark.position < last_position}
+        anchors = {name: anchor for name, anchor in anchors.items() if anchor.position < last_position}
         # Move q.now() forward to the time of resume(), so that a wait that timed out does not time out again at once.
         # If the run has queued for a limit since then, move q.now() to the present, so that the wait starts afresh.
         has_queued = bool(record.limit) and record.queued_at >= repair.at
         resumed = run.now if has_queued else repair.at
         run.write().replaced += ((last_key, msgspec.structs.replace(entry, resumed=resumed)),)
     run.change(
-        is_repairing=False, steps=entry.position, passed=min(record.passed, last_position - 1), patch_marks=marks,
-        patches=tuple(name for name in record.patches if name in marks or name not in record.patch_marks),
+        is_repairing=False, steps=entry.position, passed=min(record.passed, last_position - 1), patch_marks=anchors,
+        patches=tuple(name for name in record.patches if name in anchors or name not in record.patch_marks),
         known_patches=record.known_patches if repair.from_step is None else run.program.patches,
     )  # fmt: skip
     run.failing_steps = NO_FAILING_STEPS

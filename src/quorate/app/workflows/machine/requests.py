@@ -618,13 +618,13 @@ def _begin_repair(run: RunState, event: Resume) -> None:
     check_parents_notified(run)
     _move_deadline(run, event)
     record, position = run.record, event.position
-    marks = record.patch_marks
+    anchors = record.patch_marks
     # Forget the patched() calls that run() first made while handling the failure. The resumed run will not reach them.
     if event.from_step is None:
-        marks = {name: mark for name, mark in marks.items() if mark.position < position}
+        anchors = {name: anchor for name, anchor in anchors.items() if anchor.position < position}
     commit = run.change(
         repairs=_append_repair(run, event.from_step, position), is_repairing=True, generation=record.generation + 1,
-        status="running", ended=None, timer=None, reason="", line="", traceback="", patch_marks=marks,
+        status="running", ended=None, timer=None, reason="", line="", traceback="", patch_marks=anchors,
     )  # fmt: skip
     if record.ended is not None:
         commit.replaced += ((END, None),)

@@ -24,7 +24,7 @@ from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
-from quorate.app.values import marks
+from quorate.app.values import flags
 from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
@@ -543,14 +543,14 @@ class Runs(Component[str]):
 def _copy_secret_flags(input: bytes) -> bytes:
     """Return the encoded ``input``, with its parts flagged as secret as they were in the caller's request.
 
-    The flags are part of the encoded bytes; see ``values/marks.py``. This worker has decoded the input and encoded it
+    The flags are part of the encoded bytes; see ``values/flags.py``. This worker has decoded the input and encoded it
     again. Where the declared type is ``Any``, a secret is decoded as a plain value, so its flag was lost.
     """
     context = current.get()
     if not isinstance(context, Invocation):
         return input
     original = bytes((context.call_id and context.call_id.arguments) or context.call.arguments)
-    return marks.copy_marks(input, original if marks.is_secret(original) else marks.items_of(original)[0])
+    return flags.copy_flags(input, original if flags.is_secret(original) else flags.items_of(original)[0])
 
 
 def _is_message() -> bool:

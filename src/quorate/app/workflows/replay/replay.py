@@ -355,7 +355,7 @@ class Replay(BaseReplay):
             if self._timers is not None and self._timers.fire(key):
                 self._begun += 1
                 self._check_step_count(step)
-                self._load_patches().finish_marks_at(key)
+                self._load_patches().finish_anchors_at(key)
             # If the code has stopped awaiting the step, its future is done, so skip it. The exception is a step to
             # which _await_transaction() has given a new future.
             elif not (step.is_abandoned and step.future.done()):
@@ -472,7 +472,7 @@ class Replay(BaseReplay):
             # counters, so that their keys do not depend on which steps the fixed code began after the bug.
             step.target = f"undo/{step.target}"
         self._counts.clear()
-        self._load_patches().forget_marks()
+        self._load_patches().forget_anchors()
         self._start_main(self._end(Ending(error=Error("Canceled", text))))
 
     def _unload_tasks(self) -> Fault | None:

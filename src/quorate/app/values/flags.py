@@ -1,16 +1,16 @@
-"""Marks secrets and excluded fields in MessagePack data, so that they can be hidden without knowing any types.
+"""Flags secrets and excluded fields in MessagePack data, so that they can be hidden without knowing any types.
 
-MessagePack has several forms for most values, and msgspec always writes the shortest. To *mark* a value is to write it
+MessagePack has several forms for most values, and msgspec always writes the shortest. To *flag* a value is to write it
 in a longer form than it needs. That is still valid MessagePack, so every decoder, and every release of Quorate, reads a
-marked value like any other. The marks are:
+flagged value like any other. The flags are:
 
 * A secret string, bytes, array or map has a 32-bit length header. A secret integer is written as an int64.
 * The map key of an excluded field has a 32-bit length header.
 * A secret such as a float has no longer form, so its map key gets a 16-bit length header instead.
 
-Marks are stored, so their meaning must never change.
+Flags are stored, so their meaning must never change.
 
->>> data = mark_secret(msgspec.msgpack.encode("swordfish"))
+>>> data = flag_secret(msgspec.msgpack.encode("swordfish"))
 >>> msgspec.msgpack.decode(data), is_secret(data)
 ('swordfish', True)
 """
@@ -26,17 +26,17 @@ import msgspec
 __all__ = [
     "build_array",
     "build_map",
-    "copy_marks",
+    "copy_flags",
+    "flag_excluded",
+    "flag_name_of_secret",
+    "flag_secret",
     "is_array",
     "is_excluded",
     "is_map",
     "is_name_of_secret",
     "is_secret",
     "items_of",
-    "mark_excluded",
-    "mark_name_of_secret",
-    "mark_secret",
-    "may_have_marks",
+    "may_have_flags",
     "name_of",
     "pairs_of",
 ]  # fmt: skip
@@ -59,7 +59,7 @@ _HEADER_BY_FIRST_BYTE: Final = {
 The pair has the byte for the same type with a 32-bit length, and the number of length bytes that follow the first byte.
 """
 _SECRET: Final = re.compile(rb"[\xdb\xc6\xdd\xdf]\0\0|\xd3(?:[\0-\x7f]|\xff{4}[\x80-\xff])")
-"""Matches the start of a value that is marked as secret, that is, encoded in a longer form than it needs."""
+"""Matches the start of a value that is flagged as secret, that is, encoded in a longer form than it needs."""
 _ANY_MARK: Final = re.compile(_SECRET.pattern + rb"|\xda\0")
 
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -119,13 +119,13 @@ def build_map(pairs: list[tuple[bytes, bytes]]) -> bytes:
     return header + b"".join(map(b"".join, pairs))
 
 
-def may_have_marks(data: bytes) -> bool:
-    """Return whether an encoded value may have a part that is marked as secret or excluded. Only False is certain."""
+def may_have_flags(data: bytes) -> bool:
+    """Return whether an encoded value may have a part that is flagged as secret or excluded. Only False is certain."""
     return _ANY_MARK.search(data) is not None
 
 
-def mark_secret(data: bytes) -> bytes | None:
-    """Re-encode a value in its longest MessagePack form, which marks it as secret.
+def flag_secret(data: bytes) -> bytes | None:
+    """Re-encode a value in its longest MessagePack form, which flags it as secret.
 
     Returns None if the value has no form longer than its normal one, such as a float.
     """
@@ -137,52 +137,52 @@ def mark_secret(data: bytes) -> bytes | None:
 
 
 def is_secret(data: bytes) -> bool:
-    """Return whether an encoded value is marked as secret; see :func:`mark_secret`."""
+    """Return whether an encoded value is flagged as secret; see :func:`flag_secret`."""
     return _SECRET.match(data) is not None
 
 
-def mark_excluded(name: bytes) -> bytes | None:
-    """Re-encode the map key ``name`` so that it marks its field as excluded.
+def flag_excluded(name: bytes) -> bytes | None:
+    """Re-encode the map key ``name`` so that it flags its field as excluded.
 
-    Returns None if the key is not a string, or is too long to be marked.
+    Returns None if the key is not a string, or is too long to be flagged.
     """
-    return mark_secret(name) if _parse(name)[0] == _TEXT_32 else None
+    return flag_secret(name) if _parse(name)[0] == _TEXT_32 else None
 
 
 def is_excluded(name: bytes) -> bool:
-    """Return whether the encoded map key ``name`` marks its field as excluded."""
+    """Return whether the encoded map key ``name`` flags its field as excluded."""
     return name.startswith(_TEXT_32 + b"\0\0")
 
 
-def mark_name_of_secret(name: bytes) -> bytes | None:
-    """Re-encode the map key ``name`` so that it marks its value as secret.
+def flag_name_of_secret(name: bytes) -> bytes | None:
+    """Re-encode the map key ``name`` so that it flags its value as secret.
 
-    Returns None if the key is not a string, or is too long to be marked.
+    Returns None if the key is not a string, or is too long to be flagged.
     """
     type_byte, length, contents = _parse(name)
     return _TEXT_16 + length.to_bytes(2, "big") + contents if type_byte == _TEXT_32 and length < 1 << 8 else None
 
 
 def is_name_of_secret(name: bytes) -> bool:
-    """Return whether the encoded map key ``name`` marks its value as secret."""
+    """Return whether the encoded map key ``name`` flags its value as secret."""
     return name.startswith(_TEXT_16 + b"\0")
 
 
-def copy_marks(data: bytes, old_data: bytes) -> bytes:
-    """Return ``data`` with the marks for secrets and excluded fields copied from the matching parts of ``old_data``.
+def copy_flags(data: bytes, old_data: bytes) -> bytes:
+    """Return ``data`` with the flags for secrets and excluded fields copied from the matching parts of ``old_data``.
 
     ``old_data`` is an earlier encoding of the same value.
     """
-    if is_secret(data) or not may_have_marks(old_data):
+    if is_secret(data) or not may_have_flags(old_data):
         return data
     if is_secret(old_data):
-        return mark_secret(data) or data
+        return flag_secret(data) or data
     if is_array(data) and is_array(old_data) and len(items := items_of(data)) == len(old_items := items_of(old_data)):
-        return build_array(map(copy_marks, items, old_items))
+        return build_array(map(copy_flags, items, old_items))
     if not (is_map(data) and is_map(old_data)):
         return data
     by_name, pairs = {name_of(key) or key: (key, item) for key, item in pairs_of(old_data)}, []
     for key, item in pairs_of(data):
         old_key, old_item = by_name.get(name_of(key) or key, (key, item))
-        pairs.append((max(key, old_key, key=len), copy_marks(item, old_item)))
+        pairs.append((max(key, old_key, key=len), copy_flags(item, old_item)))
     return build_map(pairs)

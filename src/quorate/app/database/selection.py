@@ -1,8 +1,8 @@
 """Chooses the rows to relay next, so that an absent, slow or outdated receiver delays only its own rows.
 
 Each row of the outbox table is addressed to a *receiver*: one key or daemon of a component. The components are read
-round-robin, and a component that has no worker is not read at all. A component's rows (its *lane*) are read oldest
-first. If some of them have to wait, they are also read sorted by receiver, so that the next query can skip all
+round-robin, and a component that has no worker is not read at all. A component's rows are read oldest first.
+If some of them have to wait, they are also read sorted by receiver, so that the next query can skip all
 remaining rows of a blocked receiver. This second read is called the *search*.
 
 In both orders, a receiver's oldest row comes first. If a row has to wait, so do the later rows for its receiver.

@@ -7,7 +7,7 @@ import pytest
 
 from app.support.event_loop import in_event_loop
 from app.support.manual_run import ManualRun
-from quorate.app.core.records.runs import PatchMark
+from quorate.app.core.records.runs import PatchAnchor
 
 
 def versions(script):
@@ -59,7 +59,7 @@ async def test_old_code_is_stuck_until_the_step_behind_the_patch_has_an_outcome(
     old, new, cleaned = versions(script)
     with ManualRun(new) as run:
         run.finish("first")
-        assert (run.record.patches, run.record.patch_marks) == (("fix",), {"fix": PatchMark(1, "do#2")})
+        assert (run.record.patches, run.record.patch_marks) == (("fix",), {"fix": PatchAnchor(1, "do#2")})
         for code in (old, cleaned):
             run.reload(code)
             assert "does not call self.patched('fix')" in run.replay.fault.reason
@@ -88,12 +88,12 @@ async def test_step_of_an_unrelated_task_is_not_behind_the_patch():
 
     old, new, _ = versions(script)
     with ManualRun(new) as run:
-        assert run.record.patch_marks == {"fix": PatchMark(0, "")}
+        assert run.record.patch_marks == {"fix": PatchAnchor(0, "")}
         run.reload(old)
         assert run.outcome == "stuck"
         run.reload(new)
         run.finish("other")
-        assert run.record.patch_marks == {"fix": PatchMark(0, "do#2")}
+        assert run.record.patch_marks == {"fix": PatchAnchor(0, "do#2")}
         run.reload(old)
         assert run.outcome == "stuck"
 
@@ -134,7 +134,7 @@ async def test_patch_without_a_step_behind_it_counts_only_until_the_run_has_ende
 
 
 @in_event_loop
-async def test_patch_of_the_former_release_has_no_mark():
+async def test_patch_of_the_former_release_has_no_anchor():
     _, new, cleaned = versions(in_one_task)
     with ManualRun(new) as run:
         run.finish("first")
