@@ -8,6 +8,7 @@ Each round starts all systems anew, one after the other. A ratio is the median o
     --dbos                PostgreSQL, and `pip install dbos`
 
 The waiting runs and the features need PostgreSQL and asyncpg, and the features also OpenTelemetry's SDK.
+The part `production` measures runs as they are deployed, and `cost` the processor time of a plain run.
 """
 
 from __future__ import annotations
@@ -26,6 +27,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from common.commands import main as start
+from common.pythons import comparable_python
+from peers.durable import production
 from peers.durable.common import Run, System, until
 from peers.private_network import isolate_network
 
@@ -126,7 +129,7 @@ def print_results(rounds: list[list[Result]]) -> None:
 
 
 def main() -> None:
-    parts = ["peers", "sustained", "waiting", "long", "large", "commits", "production", "features"]
+    parts = ["peers", "sustained", "waiting", "long", "large", "commits", "production", "features", "cost"]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
     parser.add_argument("--temporal", metavar="PROGRAM", help="the same for temporal")
@@ -138,16 +141,26 @@ def main() -> None:
     parser.add_argument("--waiting", type=int, default=1_000_000, help="the larger number of waiting runs")
     parser.add_argument("--feature", default="", metavar="WORD", help="only the features whose names have this word")
     parser.add_argument("--stores", nargs="+", choices=STORES, default=STORES, help="on which features are measured")
+    parser.add_argument(
+        "--workloads", nargs="+", choices=production.ROWS, default=list(production.ROWS), help="of the part production"
+    )
+    parser.add_argument(
+        "--before", type=comparable_python, metavar="PYTHON", help="compare the cost with the build in this Python"
+    )
+    parser.add_argument("--take-turns", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    run = asyncio.run
+    with contextlib.suppress(ImportError):
+        run = importlib.import_module("uvloop").run
+    if options.take_turns:
+        run(importlib.import_module("peers.durable.cost").take_turns())
+        return
     if options.waiting <= 10_000:
         parser.error(f"invalid --waiting {options.waiting}: expected more than the 10,000 that it is compared with")
     peers = {name: program for name in ("restate", "dbos", "temporal") if (program := getattr(options, name))}
     if peers:
         isolate_network(as_root=False)  # PostgreSQL refuses a user who is mapped to root
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n", flush=True)
-    run = asyncio.run
-    with contextlib.suppress(ImportError):
-        run = importlib.import_module("uvloop").run
     if "peers" in options.only:
         systems = ({"quorate": ""} | peers).items()
         print_results([[run(measure(*system, options)) for system in systems] for _ in range(options.rounds)])
@@ -164,12 +177,16 @@ def main() -> None:
         run(importlib.import_module("peers.durable.commits").print_commits(load))
     if "production" in options.only:
         rivals = {"quorate": ""} | {name: program for name, program in peers.items() if name != "temporal"}
-        production = importlib.import_module("peers.durable.production")
-        rounds = ([run(production.measure(*system, load)) for system in rivals.items()] for _ in range(options.rounds))
-        production.print_production(list(map(dict, rounds)))
+        rounds = [
+            dict(run(production.measure(*system, load, options.workloads)) for system in rivals.items())
+            for _ in range(options.rounds)
+        ]
+        production.print_production(rounds, options.workloads)
     if "features" in options.only:
         features = importlib.import_module("peers.durable.features")
         run(features.print_features(3 * options.rounds, options.feature, options.stores))
+    if "cost" in options.only:
+        importlib.import_module("peers.durable.cost").print_cost(3 * options.rounds, options.before)
 
 
 if __name__ == "__main__":

@@ -59,7 +59,7 @@ SUBJECTS = {
         "workflows": ("workflows:main", "workflows, next to Restate, DBOS and Temporal"),
         "postgres-alone": ("peers.postgres_alone:main", "PostgreSQL alone, next to asyncpg, etcd, nodes and DBOS"),
         "limits": ("limits:main", "contended limits, long queues and outputs, next to a queue of DBOS"),
-        "tasks": ("components.tasks:main", "tasks next to Celery, Procrastinate and DBOS; the outbox; schedules"),
+        "tasks": ("components.tasks:main", "tasks next to five other queues; the outbox; schedules"),
         "threads": ("components.threads:main", "plain tasks in threads and in processes, and calls beside them"),
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },

@@ -35,7 +35,9 @@ FIGURES = {
     "settling": ["-m bench settling"],
     "stored-state": ["bench/peers/components.py --rounds 5"],
     "indexes": ["-m bench indexes cluster", "-m bench indexes postgres"],
-    "workflows": ["bench/workflows.py"],
+    "workflows": ["bench/workflows.py --only peers sustained waiting long large commits features"],
+    "deployed": ["-m bench workflows --only production"],
+    "run-cost": ["-m bench workflows --only cost"],
     "limits": ["bench/limits.py"],
     "tasks": ["-m bench tasks --only peers steps"],
     "outbox": ["-m bench tasks --only outbox"],
@@ -59,11 +61,13 @@ FIGURES = {
 }
 """The arguments of Python for each file in bench/results. The files that the manual quotes name their scripts."""
 OPTIONS = {
-    "before": {"call-cost"},
-    "restate": {"stored-state", "workflows", "http"},
+    "before": {"call-cost", "run-cost"},
+    "restate": {"stored-state", "workflows", "deployed", "http"},
     "temporal": {"workflows"},
-    "dbos": {"workflows", "limits", "tasks"},
+    "dbos": {"workflows", "deployed", "limits", "tasks"},
     "celery": {"tasks"},
+    "dramatiq": {"tasks"},
+    "pgqueuer": {"tasks"},
     "procrastinate": {"tasks"},
     "etcd": {"postgres-alone"},
 }
@@ -83,7 +87,8 @@ TIME = re.compile(r"\d[\d,.]* (?:µs|ms|s)\b")
 def measure(name: str, options: argparse.Namespace) -> None:
     """Run the commands of one result. A command that fails leaves the previous result in place."""
     sections = []
-    for arguments in FIGURES[name]:
+    for usual in FIGURES[name]:
+        arguments = f"{usual} {options.options}".strip()
         print(f"{time.strftime('%H:%M:%S')} python {arguments}", file=sys.stderr, flush=True)
         extra: list[str] = []
         for option, names in OPTIONS.items():
@@ -156,13 +161,18 @@ PAGES = {
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="*", choices=FIGURES, help="measure only these; none just copies the results")
-    parser.add_argument("--before", metavar="PYTHON", help="also measure the cost of calls with the release in it")
+    parser.add_argument(
+        "--before", metavar="PYTHON", help="also measure the cost of calls and runs with the release in it"
+    )
     parser.add_argument("--restate", metavar="PROGRAM", help="also measure this restate-server")
     parser.add_argument("--temporal", metavar="PROGRAM", help="also measure the development server of this temporal")
     parser.add_argument("--dbos", action="store_true", help="also measure DBOS")
     parser.add_argument("--celery", action="store_true", help="also measure Celery, with the redis-server on PATH")
+    parser.add_argument("--dramatiq", action="store_true", help="also measure Dramatiq, with the same")
+    parser.add_argument("--pgqueuer", action="store_true", help="also measure PgQueuer")
     parser.add_argument("--procrastinate", action="store_true", help="also measure Procrastinate")
     parser.add_argument("--etcd", metavar="PROGRAM", help="also measure this etcd beside PostgreSQL alone")
+    parser.add_argument("--options", default="", help="add these to each command, as in --options='--rounds 3'")
     options = parser.parse_args()
     failed = []
     for name in FIGURES if options.only is None else options.only:

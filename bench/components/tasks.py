@@ -1,6 +1,6 @@
-"""Tasks next to Celery, Procrastinate and DBOS, the outbox, transactional steps and schedules: `python -m bench tasks`.
+"""Tasks next to other queues, the outbox, transactional steps and schedules: `python -m bench tasks`.
 
-    peers       tasks a second, enqueued directly and in a transaction
+    peers       tasks a second: single ones, a backlog, and enqueued in a transaction
     steps       a transactional step over the same SQL in a plain step
     outbox      from a commit to its task, also beside a million waiting rows
     schedules   100,000 schedules
@@ -8,6 +8,8 @@
 The first three need PostgreSQL and asyncpg. With a peer, all run in a private network (`unshare`, `ip`):
 
     --celery          redis-server on PATH, and `pip install 'celery[redis]' hiredis`
+    --dramatiq        redis-server on PATH, and `pip install 'dramatiq[redis,gevent]' hiredis`
+    --pgqueuer        `pip install pgqueuer`
     --procrastinate   `pip install procrastinate 'psycopg[binary]'`
     --dbos            `pip install dbos`
 """
@@ -21,14 +23,15 @@ from common.output import machine
 from components.outbox import measure_outbox
 from components.schedules import measure_schedules
 from peers.private_network import isolate_network
+from peers.queues.candidates import KINDS, PEERS, WORKLOADS
 from peers.queues.common import run
 from peers.queues.rates import print_rates
 
-PEERS = ("celery", "procrastinate", "dbos")
+SYSTEMS = ("quorate", *PEERS)
 
 
 async def peers(options: argparse.Namespace) -> None:
-    await print_rates([peer for peer in PEERS if getattr(options, peer)], options.rounds, options.seconds)
+    await print_rates([peer for peer in PEERS if getattr(options, peer)], options)
 
 
 async def steps(options: argparse.Namespace) -> None:
@@ -52,6 +55,15 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=parts, default=list(parts))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.5, help="length of each measurement of a rate")
+    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS), help="of the part peers")
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=KINDS, help="of the task's function")
+    parser.add_argument(
+        "--trial", nargs="*", choices=SYSTEMS, default=SYSTEMS, metavar="SYSTEM",
+        help="whose style a trial chooses; the others use their first in peers/queues/candidates.py (default: all)",
+    )  # fmt: skip
+    parser.add_argument("--send", choices=("start", "enqueue"), help="use only Quorate's styles with this method")
+    parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="of Quorate, beside one Redis server")
+    parser.add_argument("--backlog", type=int, default=10_000, help="how many tasks two workers drain")
     parser.add_argument("--tasks", type=int, default=10_000, help="the backlog of the outbox, a multiple of 100")
     parser.add_argument("--rows", type=int, default=1_000_000, help="how many rows wait for a pool without workers")
     parser.add_argument("--schedules", type=int, default=100_000, help="how many schedules wait")

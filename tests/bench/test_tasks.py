@@ -1,6 +1,7 @@
 """`python -m bench tasks` drives real workers to the end of their tasks, and prints the tables of the manual."""
 
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -15,9 +16,32 @@ def heads(page):
     return re.findall(r"^(\|.*)\n\| --- ", page, re.M)
 
 
-@pytest.mark.slow
-def test_run_without_peers_prints_the_tables_of_the_stored_result():
-    command = [sys.executable, "-m", "bench", "tasks", "--only", "peers", "steps", "--rounds=1", "--seconds=0.3"]
-    result = subprocess.run(command, cwd=TREE, capture_output=True, text=True)
+def bench(*arguments):
+    result = subprocess.run([sys.executable, "-m", "bench", *arguments], cwd=TREE, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
-    assert heads(result.stdout) == heads((TREE / "bench/results/tasks.md").read_text("utf-8")) != []
+    return result.stdout
+
+
+def test_every_system_has_a_module_and_a_style_for_each_kind_of_function():
+    candidates = runpy.run_path(str(TREE / "bench/peers/queues/candidates.py"))
+    modules = set()
+    for workload in candidates["WORKLOADS"].values():
+        assert workload.candidates[0].module == "quorate"
+        for candidate in workload.candidates:
+            modules.add(candidate.module)
+            assert all(candidate.styles_for(kind, 2 if workload.has_backlog else None) for kind in candidate.kinds)
+    assert modules == {"quorate", *candidates["PEERS"]}
+    assert modules <= {file.stem for file in (TREE / "bench/peers/queues").iterdir()}
+
+
+@pytest.mark.slow
+def test_cost_of_a_run_is_compared_with_another_build():
+    page = bench("workflows", "--only", "cost", "--rounds=1", f"--before={sys.executable}")
+    assert re.findall(r"^\| (\w+ steps?) \| [\d,]+ \| [\d,]+ \| \d", page, re.M) == ["one step", "three steps"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_run_without_peers_prints_the_tables_of_the_stored_result():
+    page = bench("tasks", "--only", "peers", "steps", "--rounds=1", "--seconds=0.3", "--backlog=900", "--kinds=async")
+    assert heads(page) == heads((TREE / "bench/results/tasks.md").read_text("utf-8")) != []

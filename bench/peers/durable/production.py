@@ -6,7 +6,7 @@ import importlib
 import os
 import statistics
 import tempfile
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from unittest import mock
 
@@ -17,9 +17,9 @@ SECONDS = 3.0
 STEPS = 3
 CALLERS = 64
 CALLERS_OF_PARENTS = 16
-PLAIN = "three steps"
+PLAIN = "plain"
 ROWS = {
-    PLAIN: PLAIN,
+    PLAIN: "three steps",
     LIMITED: "the same with a limit on the run that never binds",
     PARENTS: f"a parent with {CHILDREN} children of three steps, {CALLERS_OF_PARENTS} callers",
 }
@@ -27,7 +27,7 @@ ROWS = {
 Load = Callable[[Run, int, int, float], Awaitable[tuple[float, float]]]
 
 
-async def measure(name: str, program: str, load: Load) -> tuple[str, dict[str, float]]:
+async def measure(name: str, program: str, load: Load, workloads: Sequence[str]) -> tuple[str, dict[str, float]]:
     """Return the name of a system, and the rate of each workload in its fastest style."""
     with tempfile.TemporaryDirectory() as folder, mock.patch.dict(os.environ, {RETENTION: str(RETENTION_SECONDS)}):
         async with importlib.import_module(f"peers.durable.{name}").serve(program, Path(folder)) as system:
@@ -40,20 +40,23 @@ async def measure(name: str, program: str, load: Load) -> tuple[str, dict[str, f
                     rates.append((await load(run, STEPS, callers, SECONDS))[0])
                 return max(rates)
 
-            rates = {PLAIN: await fastest(system.styles.values())}  # before a queue begins to poll
+            rates = {}
+            if PLAIN in workloads:
+                rates[PLAIN] = await fastest(system.styles.values())  # before a queue begins to poll
             for workload, styles in (await system.workloads()).items():
-                rates[workload] = await fastest(styles, CALLERS_OF_PARENTS if workload == PARENTS else CALLERS)
+                if workload in workloads:
+                    rates[workload] = await fastest(styles, CALLERS_OF_PARENTS if workload == PARENTS else CALLERS)
             return system.name, rates
 
 
-def print_production(results: list[dict[str, dict[str, float]]]) -> None:
+def print_production(results: list[dict[str, dict[str, float]]], workloads: Sequence[str]) -> None:
     """Print the medians of some rounds. A ratio is the median of the rounds' own ratios."""
     print(f"| {CALLERS} callers, runs a second | {' | '.join(results[0])} | Quorate / best peer |")
     print(f"|---|{'---:|' * (len(results[0]) + 1)}")
-    for workload, label in ROWS.items():
+    for workload in workloads:
         rates = [[system.get(workload, 0.0) for system in result.values()] for result in results]
         medians = [f"{statistics.median(column):,.0f}" if any(column) else "–" for column in zip(*rates, strict=True)]
         ratios = [ours / max(peers) for ours, *peers in rates if any(peers)]
         ratio = f"{statistics.median(ratios):.1f} ({min(ratios):.1f} to {max(ratios):.1f})" if ratios else "–"
-        print(f"| {label} | {' | '.join(medians)} | {ratio} |")
+        print(f"| {ROWS[workload]} | {' | '.join(medians)} | {ratio} |")
     print(flush=True)

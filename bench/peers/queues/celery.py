@@ -5,32 +5,20 @@ It stores no results, sends no events, and prefetches much, as its manual advise
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
-import subprocess
 import sys
 import warnings
 from collections.abc import AsyncIterator
-from concurrent.futures import ThreadPoolExecutor
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-import redis
 from celery import Celery
 
-from peers.durable.common import free_port, process, python, when_ready
-from peers.queues.common import SENDERS, Queue, count, fork
-
-SYNCS = {
-    "always": "the message, its delivery and its acknowledgement",
-    "everysec": "once a second, so a crash of the machine loses tasks",
-}
-
-
-def note(cents: int) -> None:
-    count()
+from peers.durable.common import python
+from peers.queues.common import SENDERS, Queue, fork, note
+from peers.queues.redis_server import CLEANS, SYNCS, start_redis
 
 
 def declare(url: str) -> Any:
@@ -46,29 +34,19 @@ def declare(url: str) -> Any:
 
 
 @contextlib.asynccontextmanager
-async def serve(folder: Path, *, fsync: str, workers: int, pool: str, concurrency: int = 1) -> AsyncIterator[Queue]:
-    port = free_port()
-    url = f"redis://127.0.0.1:{port}"
-    settings = {"bind": "127.0.0.1", "port": port, "dir": folder, "save": "", "appendonly": "yes", "appendfsync": fsync}
-    command = [str(part) for name, value in settings.items() for part in (f"--{name}", value)]
-    with (
-        process("redis-server", *command),
-        redis.Redis("127.0.0.1", port) as client,
-        ThreadPoolExecutor(SENDERS) as threads,
-    ):
-        await when_ready(lambda: asyncio.to_thread(client.ping))
-        task = declare(url)
+async def serve(
+    folder: Path, *, kind: str, fsync: str, workers: int, pool: str, concurrency: int = 1
+) -> AsyncIterator[Queue]:
+    assert kind == "plain", "Celery has no async tasks"
+    async with start_redis(folder, fsync) as server:
+        task = declare(server.url)
 
         async def is_drained() -> bool:
-            return not client.exists("celery", "unacked")
+            return not server.client.exists("celery", "unacked")
 
-        banner = subprocess.run(["redis-server", "--version"], capture_output=True, text=True, check=True).stdout
-        name = f"Celery {version('celery')}, Redis {banner.split('v=')[1].split()[0]} with `appendfsync {fsync}`"
-        with task.app, python(__name__, url, str(workers), pool, str(concurrency)):
-            yield Queue(
-                name, SYNCS[fsync], "the acknowledgement deletes the message; no result",
-                lambda: asyncio.wrap_future(threads.submit(task.delay, 500)), is_drained,
-            )  # fmt: skip
+        with task.app, python(__name__, server.url, str(workers), pool, str(concurrency)):
+            name = f"Celery {version('celery')}, {server.name}"
+            yield Queue(name, SYNCS[fsync], CLEANS, lambda: task.delay(500), is_drained, is_blocking=True)
 
 
 def work(app: Celery, workers: str, pool: str, concurrency: str) -> None:

@@ -7,7 +7,8 @@ import contextlib
 import functools
 import importlib
 import os
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple, TypeVar
 
 from quorate._system import die_with_parent
@@ -28,10 +29,12 @@ class Queue(NamedTuple):
     name: str
     syncs: str
     cleans: str
-    enqueue: Callable[[], Awaitable[object]]
-    """Returns when one more task is stored."""
+    enqueue: Callable[[], Any]
+    """Returns when one more task is stored. The result is awaited, unless ``is_blocking``."""
     is_drained: Callable[[], Awaitable[bool]]
     """Returns whether the system has stored the end of the tasks, after all of them have run."""
+    is_blocking: bool = False
+    """Whether ``enqueue`` is a plain function, so that each sender is a thread."""
 
 
 @functools.cache
@@ -39,9 +42,32 @@ def _counter() -> int:
     return os.open(os.environ[COUNTER], os.O_WRONLY | os.O_APPEND)
 
 
-def count() -> None:
+def note(cents: int) -> None:
     """The body of every task. Counting outside the systems spares them the cost of being asked for results."""
     os.write(_counter(), b".")
+
+
+async def note_async(cents: int) -> None:
+    note(cents)
+
+
+NOTES: dict[str, Callable[[int], Any]] = {"async": note_async, "plain": note}
+
+
+def open_pool(min_size: int = SENDERS) -> Any:
+    """Return a pool of asyncpg. Like that of psycopg, it sends no statement when a connection is returned."""
+
+    async def keep_settings(connection: object) -> None:
+        pass
+
+    create_pool = importlib.import_module("asyncpg").create_pool
+    return create_pool(os.environ[DATABASE], min_size=min_size, max_size=SENDERS, reset=keep_settings)
+
+
+async def in_threads(functions: Sequence[Callable[[], object]]) -> None:
+    """Call the functions, in as many threads as there are senders."""
+    with ThreadPoolExecutor(SENDERS) as threads:
+        await asyncio.gather(*(asyncio.wrap_future(threads.submit(function)) for function in functions))
 
 
 def fork(processes: int) -> int:

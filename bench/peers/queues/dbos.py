@@ -14,28 +14,19 @@ from collections.abc import AsyncIterator
 from importlib.metadata import version
 from pathlib import Path
 
-import asyncpg
 from dbos import DBOS
 
 from peers.durable.common import python, when_ready
-from peers.queues.common import DATABASE, ORDER, RETENTION_SECONDS, SENDERS, Queue, count, fork
+from peers.queues.common import DATABASE, NOTES, ORDER, RETENTION_SECONDS, Queue, fork, open_pool
 
 POLL_SECONDS = 0.02
 ENQUEUE = "SELECT dbos.enqueue_workflow('note', 'tasks', ARRAY['500'::json], app_version => '1')"
 UNFINISHED = "SELECT 1 FROM dbos.workflow_status WHERE status <> 'SUCCESS' LIMIT 1"
 
 
-def note(cents: int) -> None:
-    count()
-
-
-async def note_async(cents: int) -> None:
-    count()
-
-
 @contextlib.asynccontextmanager
 async def serve(folder: Path, *, workers: int, kind: str, concurrency: int) -> AsyncIterator[Queue]:
-    async with asyncpg.create_pool(os.environ[DATABASE], min_size=SENDERS, max_size=SENDERS) as pool:
+    async with open_pool() as pool:
 
         async def order() -> None:
             async with pool.acquire() as connection, connection.transaction():
@@ -56,7 +47,7 @@ async def serve(folder: Path, *, workers: int, kind: str, concurrency: int) -> A
 
 def work(workers: int, kind: str, concurrency: int) -> None:
     number = fork(workers)
-    DBOS.workflow(name="note")(note_async if kind == "async" else note)
+    DBOS.workflow(name="note")(NOTES[kind])
     config = {"name": "tasks", "system_database_url": os.environ[DATABASE], "executor_id": f"worker {number}"}
     DBOS(config=config | {"application_version": "1", "log_level": "ERROR", "enable_otlp": False})
     DBOS.launch()

@@ -1,4 +1,4 @@
-"""Procrastinate on PostgreSQL, with an async task. As a program, it is Procrastinate's workers.
+"""Procrastinate on PostgreSQL. As a program, it is Procrastinate's workers.
 
 Its pool is in autocommit mode and does not check connections, which saves three round trips for each statement. Workers
 poll often, which under load is cheaper than a notification for each job.
@@ -19,20 +19,16 @@ import procrastinate
 from psycopg_pool import AsyncConnectionPool
 
 from peers.durable.common import python
-from peers.queues.common import DATABASE, ORDER, SENDERS, Queue, count, fork, run
+from peers.queues.common import DATABASE, NOTES, ORDER, SENDERS, Queue, fork, run
 
 POLL_SECONDS = 0.02
 
 
-async def note(cents: int) -> None:
-    count()
-
-
 @contextlib.asynccontextmanager
-async def connect(connections: int) -> AsyncIterator[tuple[Any, Any]]:
+async def connect(connections: int, kind: str) -> AsyncIterator[tuple[Any, Any]]:
     """Yield an open app and its pool."""
     app = procrastinate.App(connector=procrastinate.PsycopgConnector())
-    app.task(name="note")(note)
+    app.task(name="note")(NOTES[kind])
     url, settings = os.environ[DATABASE], {"autocommit": True}
     async with AsyncConnectionPool(url, min_size=connections, kwargs=settings, open=False) as pool:
         await pool.wait()
@@ -41,8 +37,10 @@ async def connect(connections: int) -> AsyncIterator[tuple[Any, Any]]:
 
 
 @contextlib.asynccontextmanager
-async def serve(folder: Path, *, in_transaction: bool, workers: int, concurrency: int) -> AsyncIterator[Queue]:
-    async with connect(SENDERS) as (app, pool):
+async def serve(
+    folder: Path, *, kind: str, workers: int, concurrency: int, in_transaction: bool = False
+) -> AsyncIterator[Queue]:
+    async with connect(SENDERS, kind) as (app, pool):
         await app.schema_manager.apply_schema_async()
         task = app.tasks["note"]
 
@@ -55,7 +53,7 @@ async def serve(folder: Path, *, in_transaction: bool, workers: int, concurrency
             async with pool.connection() as connection:
                 return not await (await connection.execute("SELECT 1 FROM procrastinate_jobs LIMIT 1")).fetchall()
 
-        with python(__name__, str(workers), str(concurrency)):
+        with python(__name__, str(workers), str(concurrency), kind):
             yield Queue(
                 f"Procrastinate {version('procrastinate')}", "the job, its fetch and its end",
                 "the end deletes the job; no result", order if in_transaction else lambda: task.defer_async(cents=500),
@@ -63,8 +61,8 @@ async def serve(folder: Path, *, in_transaction: bool, workers: int, concurrency
             )  # fmt: skip
 
 
-async def work(concurrency: int) -> None:
-    async with connect(min(concurrency, 4)) as (app, _):
+async def work(concurrency: int, kind: str) -> None:
+    async with connect(min(concurrency, 4), kind) as (app, _):
         await app.run_worker_async(
             concurrency=concurrency, delete_jobs="successful", listen_notify=False,
             fetch_job_polling_interval=POLL_SECONDS,
@@ -74,4 +72,4 @@ async def work(concurrency: int) -> None:
 if __name__ == "__main__":
     logging.getLogger("procrastinate").setLevel(logging.ERROR)  # it warns of an app in the main module
     fork(int(sys.argv[1]))
-    run(work(int(sys.argv[2])))
+    run(work(int(sys.argv[2]), sys.argv[3]))

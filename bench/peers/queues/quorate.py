@@ -1,42 +1,43 @@
-"""Quorate, with one worker that has metrics and erases ended runs: on three nodes, or on PostgreSQL alone."""
+"""Quorate, with workers that have metrics and erase ended runs: on nodes, or on PostgreSQL alone.
+
+With ``send=start``, a backlog consists of runs, and waits in a paused queue. With ``send=enqueue``, it consists of
+incoming rows, and waits for the workers to start.
+"""
 
 from __future__ import annotations
 
-import collections
+import asyncio
 import contextlib
 import os
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-import asyncpg
-
 import quorate.app as q
 from peers.durable.common import PATIENCE, free_port, python, when_ready
-from peers.queues.common import DATABASE, ORDER, RETENTION_SECONDS, SENDERS, Queue, count
+from peers.queues.common import DATABASE, NOTES, ORDER, RETENTION_SECONDS, SENDERS, Queue, open_pool
 from quorate import __version__
 from quorate.testing import ProcessCluster
 
-on_nodes = q.App("tasks")
-on_postgres = q.App("shop")
-shop = on_postgres.database("shop")
+CONCURRENCY = 512
+
+direct = q.App("tasks")
+with_outbox = q.App("shop")
+shop = with_outbox.database("shop")
+default = direct.queue("default", concurrency=CONCURRENCY)
+with_outbox.queue("default", concurrency=CONCURRENCY)
+TASKS = {
+    (app, kind): app.task(retention=RETENTION_SECONDS)(function)
+    for app in (direct, with_outbox)
+    for kind, function in NOTES.items()
+}
 
 
-@on_postgres.lifespan
+@with_outbox.lifespan
 async def resources() -> AsyncIterator[dict[str, Any]]:
-    async with asyncpg.create_pool(os.environ[DATABASE], min_size=1, max_size=SENDERS) as pool:
+    async with open_pool(min_size=1) as pool:
         yield {"shop": pool}
-
-
-@on_nodes.task(retention=RETENTION_SECONDS)
-async def note(cents: int) -> None:
-    count()
-
-
-@on_postgres.task(retention=RETENTION_SECONDS)
-async def confirm(cents: int) -> None:
-    count()
 
 
 def worker(app: str, url: str) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
@@ -44,40 +45,62 @@ def worker(app: str, url: str) -> contextlib.AbstractContextManager[subprocess.P
     return python("quorate", "app", "run", app, *options)
 
 
-def _queue(start: Callable[[], Awaitable[Any]], where: str, syncs: str) -> Queue:
-    latest: collections.deque[Any] = collections.deque(maxlen=SENDERS)
+async def _wait_for_workers(workers: int) -> None:
+    async def count_workers() -> None:
+        assert len((await default.status()).workers) == workers
 
-    async def enqueue() -> None:
-        latest.append(await start())
+    await when_ready(count_workers)
 
-    async def is_drained() -> bool:
-        while latest:
-            with contextlib.suppress(q.NoSuchRun):  # it has been erased already
-                await latest.pop().result(timeout=PATIENCE, missing="raise")
-        return True
 
-    cleans = f"erases a run and its result after {RETENTION_SECONDS:g} s"
-    return Queue(f"Quorate {__version__}, {where}", syncs, cleans, enqueue, is_drained)
+async def _start_many(task: Any, count: int) -> None:
+    numbers = iter(range(count))
+
+    async def keep_starting() -> None:
+        for _ in numbers:
+            await task.at(timeout=PATIENCE).start(500)
+
+    await asyncio.gather(*(keep_starting() for _ in range(4 * SENDERS)))
 
 
 @contextlib.asynccontextmanager
-async def serve(folder: Path, *, in_transaction: bool) -> AsyncIterator[Queue]:
-    if not in_transaction:
-        with ProcessCluster(3, directory=folder / "nodes") as nodes, worker(f"{__name__}:on_nodes", nodes.url):
-            async with on_nodes.connect(nodes.url):
-                await when_ready(lambda: note.execute(0))
-                yield _queue(lambda: note.start(500), "three nodes", "the start and the end, on two of three nodes")
-        return
+async def serve(
+    folder: Path, *, kind: str, workers: int, send: str = "outbox", nodes: int = 0, backlog: int = 0
+) -> AsyncIterator[Queue]:
+    app, app_name = (with_outbox, "with_outbox") if send == "outbox" else (direct, "direct")
+    task, url = TASKS[app, kind], os.environ[DATABASE]
 
-    async def order() -> Any:
+    async def order() -> None:
         async with pool.acquire() as connection, connection.transaction():
             await connection.execute(ORDER)
-            return await shop.send(connection, confirm.start, 500)
+            await shop.send(connection, task.start, 500)
 
-    url = os.environ[DATABASE]
-    async with asyncpg.create_pool(url, min_size=SENDERS, max_size=SENDERS) as pool:
-        await shop.create_tables(pool)
-        with worker(f"{__name__}:on_postgres", url):
-            async with on_postgres.connect(url):
-                await when_ready(lambda: confirm.execute(0))
-                yield _queue(order, "PostgreSQL alone", "the row, its relay, the start and the end")
+    async def is_drained() -> bool:
+        return not [run async for run in app.runs(task, status="running")]
+
+    async with contextlib.AsyncExitStack() as stack:
+        if nodes:
+            url = stack.enter_context(ProcessCluster(nodes, directory=folder / "nodes")).url
+        if send == "outbox":
+            pool = await stack.enter_async_context(open_pool())
+            await shop.create_tables(pool)
+        await stack.enter_async_context(app.connect(url))
+        if backlog and send == "enqueue":
+            await task.aenqueue_many([(500,)] * backlog)
+        for _ in range(workers):
+            stack.enter_context(worker(f"{__name__}:{app_name}", url))
+        if not backlog:
+            await when_ready(lambda: task.execute(0))
+        elif send == "start":
+            await _wait_for_workers(workers)
+            await default.pause()
+            await _start_many(task, backlog)
+            await default.resume()
+        place = {0: "PostgreSQL alone", 1: "one node", 3: "three nodes"}[nodes]
+        syncs = "the start and the end" if send == "start" else "the row, its relay, the start and the end"
+        if backlog and send == "start":
+            syncs = "the start, the token of the attempt and the end"
+        enqueue = {"start": lambda: task.start(500), "enqueue": lambda: task.aenqueue(500), "outbox": order}[send]
+        yield Queue(
+            f"Quorate {__version__}, {place}", f"{syncs}, on two of three nodes" if nodes == 3 else syncs,
+            f"erases a run and its result after {RETENTION_SECONDS:g} s", enqueue, is_drained,
+        )  # fmt: skip

@@ -1,12 +1,13 @@
-"""The part `peers` of `python -m bench tasks`: empty tasks a second, from enqueue to completion.
+"""The part `peers` of `python -m bench tasks`: empty tasks a second, until the end of the last one is stored.
 
-One process enqueues single tasks, as requests do, and pauses while the backlog is full. The time ends when the system
-has stored the end of the last task. A short trial chooses each peer's style. Each round then starts all systems anew,
-one after the other, and a ratio is the median of the rounds' own ratios.
+One process enqueues single tasks, as requests do, and pauses while too many wait. A backlog is stored before two
+workers begin, and its time starts with the first task. A short trial chooses each system's style. Each round then
+starts all systems anew, one after the other, and a ratio is the median of the rounds' own ratios.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import importlib
@@ -14,57 +15,29 @@ import os
 import statistics
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from unittest import mock
 
 from common.output import table
 from peers.durable.common import PATIENCE, until
-from peers.queues.common import COUNTER, DATABASE, RETENTION_SECONDS, SENDERS, Queue
+from peers.queues.candidates import KINDS, WORKLOADS, Candidate, Style, Workload
+from peers.queues.common import COUNTER, DATABASE, RETENTION_SECONDS, SENDERS, Queue, in_threads
 from quorate.testing import PostgresServer
 
-BACKLOG = 300
+WAITING_MAX = 300
 WARM_UP_SECONDS = 0.5
-DIRECT, IN_TRANSACTION = "enqueued directly", "enqueued in a transaction"
-
-Style = dict[str, Any]
-"""Options of a system's ``serve``."""
-
-
-class Candidate(NamedTuple):
-    workload: str
-    module: str
-    options: Style
-    styles: Sequence[Style] = ({},)
-    erases_later: bool = False
+BACKLOG_WORKERS = 2
+TRIAL_SHARE = 1 / 3
 
 
 class Result(NamedTuple):
     queue: Queue
+    style: Style
     rate: float
-
-
-CELERY: list[Style] = [
-    {"pool": "solo", "workers": 2},
-    {"pool": "solo", "workers": 8},
-    {"pool": "prefork", "workers": 2, "concurrency": 2},
-]
-PROCRASTINATE: list[Style] = [{"workers": 2, "concurrency": 16}, {"workers": 6, "concurrency": 16}]
-DBOS: list[Style] = [
-    {"kind": "sync", "workers": 2, "concurrency": 64},
-    {"kind": "async", "workers": 2, "concurrency": 64},
-]
-CANDIDATES = [
-    Candidate(DIRECT, "quorate", {"in_transaction": False}, erases_later=True),
-    Candidate(DIRECT, "celery", {"fsync": "always"}, CELERY),
-    Candidate(DIRECT, "celery", {"fsync": "everysec"}, CELERY),
-    Candidate(DIRECT, "procrastinate", {"in_transaction": False}, PROCRASTINATE),
-    Candidate(IN_TRANSACTION, "quorate", {"in_transaction": True}, erases_later=True),
-    Candidate(IN_TRANSACTION, "procrastinate", {"in_transaction": True}, PROCRASTINATE),
-    Candidate(IN_TRANSACTION, "dbos", {}, DBOS),
-]
 
 
 def start_postgres() -> PostgresServer:
@@ -84,50 +57,109 @@ def new_database(server: PostgresServer) -> Iterator[str]:
         server.sql("DROP DATABASE shop WITH (FORCE)")
 
 
+async def wait_for_end(queue: Queue, counter: Path, total: int) -> None:
+    """Wait until so many tasks have run since the counter was empty, and the system has stored their ends."""
+    await until(lambda: counter.stat().st_size >= total)
+    deadline = time.perf_counter() + PATIENCE
+    while not await queue.is_drained():
+        assert time.perf_counter() < deadline, f"{queue.name} has not stored the end of its tasks"
+        await asyncio.sleep(0.01)
+    assert counter.stat().st_size == total, f"{queue.name} has run a task twice"
+
+
 async def load(queue: Queue, counter: Path, seconds: float) -> float:
     """Enqueue for some seconds, wait for the end of all tasks, and return the tasks a second."""
-    began, sent = time.perf_counter(), 0
-    earlier = counter.stat().st_size
-    has_room = asyncio.Event()
+    began, earlier = time.perf_counter(), counter.stat().st_size
+    sent: list[None] = []  # threads can append to a list, but not add to a number
+    room_for_tasks, room_for_threads = asyncio.Event(), threading.Event()
+    has_room = room_for_threads if queue.is_blocking else room_for_tasks
 
-    def backlog() -> int:
-        return sent - (counter.stat().st_size - earlier)
-
-    async def keep_sending() -> None:
-        nonlocal sent
-        while await has_room.wait() and time.perf_counter() < began + seconds:
-            sent += 1
+    async def send_in_task() -> None:
+        while await room_for_tasks.wait() and time.perf_counter() < began + seconds:
+            sent.append(None)
             await queue.enqueue()
 
-    senders = asyncio.gather(*(keep_sending() for _ in range(SENDERS)))
+    def send_in_thread() -> None:
+        while room_for_threads.wait(PATIENCE) and time.perf_counter() < began + seconds:
+            sent.append(None)
+            queue.enqueue()
+
+    jobs = [in_threads([send_in_thread] * SENDERS)] if queue.is_blocking else [send_in_task() for _ in range(SENDERS)]
+    senders = asyncio.gather(*jobs)
     while not senders.done():
-        if backlog() < BACKLOG or time.perf_counter() >= began + seconds:
+        if earlier + len(sent) - counter.stat().st_size < WAITING_MAX or time.perf_counter() >= began + seconds:
             has_room.set()
         else:
             has_room.clear()
         await asyncio.sleep(0.01)
     await senders
-    await until(lambda: backlog() <= 0)
-    while not await queue.is_drained():
-        assert time.perf_counter() < began + seconds + PATIENCE, f"{queue.name} has not stored the end of its tasks"
-        await asyncio.sleep(0.01)
-    assert backlog() == 0, f"{queue.name} has run a task twice"
-    return sent / (time.perf_counter() - began)
+    await wait_for_end(queue, counter, earlier + len(sent))
+    return len(sent) / (time.perf_counter() - began)
 
 
-async def measure(server: PostgresServer, candidate: Candidate, style: Style, seconds: float) -> Result:
-    serve = importlib.import_module(f"peers.queues.{candidate.module}").serve
-    with tempfile.TemporaryDirectory() as folder, new_database(server):
-        (counter := Path(folder, "counter")).touch()
-        os.environ[COUNTER] = str(counter)
-        async with serve(Path(folder), **candidate.options, **style) as queue:
-            earlier = counter.stat().st_size
-            await queue.enqueue()
-            await until(lambda: counter.stat().st_size > earlier)  # a worker has started
-            await load(queue, counter, RETENTION_SECONDS + 1 if candidate.erases_later else WARM_UP_SECONDS)
-            rate = await load(queue, counter, seconds)
-    print(f"{time.strftime('%X')} {candidate.workload}: {queue.name} {show(style)}: {rate:,.0f}", file=sys.stderr)
-    return Result(queue, rate)
+async def warm_up(queue: Queue, counter: Path, seconds: float) -> None:
+    earlier = counter.stat().st_size
+    await (asyncio.to_thread(queue.enqueue) if queue.is_blocking else queue.enqueue())
+    await until(lambda: counter.stat().st_size > earlier)  # a worker has started
+    await load(queue, counter, seconds)
+
+
+async def drain(queue: Queue, counter: Path, backlog: int) -> float:
+    """Return the tasks a second, from the first one on."""
+    await until(lambda: counter.stat().st_size)
+    began, earlier = time.perf_counter(), counter.stat().st_size
+    await wait_for_end(queue, counter, backlog)
+    return (backlog - earlier) / (time.perf_counter() - began)
+
+
+class Comparison:
+    """Measures the systems of one workload."""
+
+    def __init__(self, server: PostgresServer, workload: Workload, options: argparse.Namespace) -> None:
+        self._server = server
+        self._workload = workload
+        self._options = options
+
+    async def measure(self, candidates: Sequence[Candidate], kind: str) -> list[list[Result]]:
+        """Return the result of each round, for each candidate. The list is empty if it has no such functions."""
+        styles = [await self._choose_style(one, kind) if kind in one.kinds else None for one in candidates]
+        series: list[list[Result]] = [[] for _ in candidates]
+        for _ in range(self._options.rounds):
+            for candidate, style, results in zip(candidates, styles, series, strict=True):
+                if style is not None:
+                    results.append(await self._measure_once(candidate, kind, style, 1.0))
+        return series
+
+    async def _choose_style(self, candidate: Candidate, kind: str) -> Style:
+        styles = candidate.styles_for(kind, BACKLOG_WORKERS if self._workload.has_backlog else None)
+        if self._options.send and "send" in styles[0]:
+            styles = [style for style in styles if style["send"] == self._options.send]
+        if len(styles) == 1 or candidate.module not in self._options.trial:
+            return styles[0]
+        results = [await self._measure_once(candidate, kind, style, TRIAL_SHARE) for style in styles]
+        return max(results, key=lambda result: result.rate).style
+
+    async def _measure_once(self, candidate: Candidate, kind: str, style: Style, share: float) -> Result:
+        """Start a system, and measure it for a share of the usual time or backlog."""
+        serve = importlib.import_module(f"peers.queues.{candidate.module}").serve
+        settings, is_ours = candidate.options | style, candidate.module == "quorate"
+        if self._workload.has_backlog:
+            settings["backlog"] = round(share * self._options.backlog)
+        if self._workload.has_nodes and is_ours:
+            settings["nodes"] = self._options.nodes
+        with tempfile.TemporaryDirectory() as folder, new_database(self._server):
+            (counter := Path(folder, "counter")).touch()
+            os.environ[COUNTER] = str(counter)
+            async with serve(Path(folder), kind=kind, **settings) as queue:
+                if self._workload.has_backlog:
+                    rate = await drain(queue, counter, settings["backlog"])
+                else:
+                    # Quorate is measured only when it has begun to erase.
+                    await warm_up(queue, counter, RETENTION_SECONDS + 1 if is_ours else WARM_UP_SECONDS)
+                    rate = await load(queue, counter, share * self._options.seconds)
+        label = f"{self._workload.title}, {kind}: {queue.name} {show(style)}"
+        print(f"{time.strftime('%X')} {label}: {rate:,.0f}", file=sys.stderr)
+        return Result(queue, style, rate)
 
 
 def show(style: Style) -> str:
@@ -138,30 +170,37 @@ def spread(values: Sequence[float], form: str) -> str:
     return f"{statistics.median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
 
 
-async def print_rates(peers: Collection[str], rounds: int, seconds: float) -> None:
+def rate_cells(ours: list[Result], theirs: list[Result]) -> list[str]:
+    """Return the rate of a system, and Quorate's ratio to it."""
+    if not theirs:
+        return ["–", ""]
+    ratios = [our.rate / their.rate for our, their in zip(ours, theirs, strict=True)]
+    rate = statistics.median(result.rate for result in theirs)
+    return [f"{rate:,.0f}", "" if theirs is ours else spread(ratios, ".2f")]
+
+
+def setup_cells(results: list[Result]) -> list[str]:
+    """Describe a system from one result for each kind of function. Only what differs is named twice."""
+    descriptions = [(show(result.style), result.queue.syncs, result.queue.cleans) for result in results]
+    return [" / ".join(dict.fromkeys(texts)) for texts in zip(*descriptions, strict=True)]
+
+
+async def print_rates(peers: Collection[str], options: argparse.Namespace) -> None:
     """Print the rates of Quorate and of these peers, and how each was set up."""
-    candidates = [candidate for candidate in CANDIDATES if candidate.module in ("quorate", *peers)]
+    rows, setups = [], []
     with start_postgres() as server:
-
-        async def choose_style(candidate: Candidate) -> Style:
-            if len(candidate.styles) == 1:
-                return candidate.styles[0]
-            rates = [(await measure(server, candidate, style, seconds / 3)).rate for style in candidate.styles]
-            return candidate.styles[rates.index(max(rates))]
-
-        chosen = [(candidate, await choose_style(candidate)) for candidate in candidates]
-        results = []
-        for _ in range(rounds):
-            results += [[await measure(server, *choice, seconds) for choice in chosen]]
-    rows, setups, ours = [], [], list[float]()
-    for (candidate, style), series in zip(chosen, zip(*results, strict=True), strict=True):
-        queue, rates = series[0].queue, [result.rate for result in series]
-        if candidate.module == "quorate":
-            ours, ratio = rates, ""
-        else:
-            ratio = spread([our / their for our, their in zip(ours, rates, strict=True)], ".1f")
-        workload = candidate.workload if candidate.module == "quorate" else ""
-        rows.append([workload, queue.name, spread(rates, ",.0f"), ratio])
-        setups.append([workload, queue.name, show(style) or "workers=1", queue.syncs, queue.cleans])
-    print(table(["", "system", "tasks a second", "Quorate over it"], rows), end="\n\n")
-    print(table(["", "system", "fastest style", "what is synced", "clean-up"], setups), flush=True)
+        for workload in (WORKLOADS[name] for name in options.workloads):
+            comparison = Comparison(server, workload, options)
+            candidates = [one for one in workload.candidates if one.module in ("quorate", *peers)]
+            columns: list[list[list[Result]]] = [
+                await comparison.measure(candidates, kind) if kind in options.kinds else [[] for _ in candidates]
+                for kind in KINDS
+            ]
+            for number in range(len(candidates)):
+                if firsts := [column[number][0] for column in columns if column[number]]:
+                    names = ["" if number else workload.title, firsts[0].queue.name]
+                    rows.append(names + [cell for column in columns for cell in rate_cells(column[0], column[number])])
+                    setups.append(names + setup_cells(firsts))
+    head = ["tasks a second", "system", "`async`", "Quorate over it", "plain function", "Quorate over it"]
+    print(table(head, rows), end="\n\n")
+    print(table(["", "system", "style, `async` / plain", "what is synced", "clean-up"], setups), flush=True)
