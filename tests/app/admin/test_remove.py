@@ -1,14 +1,19 @@
 """`quorate app remove`."""
 
+import asyncio
+
 import pytest
 
 import quorate
+import quorate.aio
 import quorate.app as q
 from app.admin.conftest import on_every_store
 from app.support.apps import admin_app
 from app.support.apps.admin_app import Account
 from cli.running import until
-from quorate.app.admin.removal import Removal
+from quorate.app.admin.connection import open_admin
+from quorate.app.admin.removal import Removal, open_removal
+from quorate.app.admin.stopped import StoppedApp
 from quorate.app.sync import SyncRunning
 
 
@@ -81,3 +86,34 @@ def test_interrupted_removal_keeps_workers_out_until_it_is_repeated(stopped, url
     ):
         pass
     assert shell.json("remove bank Account --yes")["keys"] == 2
+
+
+@on_every_store
+@pytest.mark.parametrize("target", ["Account", ""])
+def test_overtaken_removal_spares_the_state_of_new_workers(stopped, url, store, shell, monkeypatch, target):
+    """The second of two removals finishes, and a worker writes again, while the first is held up."""
+    holder, method = (Removal, "_delete_rows") if target else (StoppedApp, "update")
+    original = getattr(holder, method)
+
+    def remove_and_start_anew():
+        async def remove():
+            async with (
+                quorate.aio.connect(url) as client,
+                open_admin(client, "bank") as admin,
+                open_removal(admin, store, target or None, None) as removal,
+            ):
+                await removal.run()
+
+        asyncio.run(remove())
+        with SyncRunning(lambda: admin_app.app.run(url, store=store)) as worker:
+            worker.call(Account.at("anna").credit(1))
+
+    async def held_up(self):
+        monkeypatch.setattr(holder, method, original)
+        await asyncio.to_thread(remove_and_start_anew)
+        await original(self)
+
+    monkeypatch.setattr(holder, method, held_up)
+    assert "another command" in shell.run(f"remove bank {target} --yes", "--store", store, code=1).stderr
+    with SyncRunning(lambda: admin_app.app.run(url, store=store)) as worker:
+        assert worker.call(Account.at("anna").credit(1)) == 2

@@ -2,6 +2,9 @@
 
 A removal first prevents new workers from declaring its target, then checks for running workers that do, and only then
 deletes. The declaration is deleted last, so an interrupted removal stays visible and can be repeated.
+
+Two removals may overlap. Once one of them has finished, workers may declare the target again. So a removal goes on only
+while the row that keeps those workers out, its *fence*, is unchanged.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import contextlib
 from collections import Counter
 from collections.abc import AsyncIterator
-from typing import TYPE_CHECKING, Final, final
+from typing import TYPE_CHECKING, Any, Final, final
 
 from msgspec.structs import replace
 
@@ -89,6 +92,8 @@ class Removal:
         self._catalog = catalog
         self._component = component if job is None else JOBS
         self._job = job
+        self._fence: tuple[str, int] | None = None
+        """The key and the revision of the row that keeps workers out."""
         self.untouched: Final = record.shown if record.is_custom else None
         self.target = f"the app {admin.name}"
         if job is not None:
@@ -141,11 +146,15 @@ class Removal:
 
     async def _remove_component(self, name: str) -> None:
         before = self._admin.declaration(name)
-        await self._declare(name, replace(before, kind=before.kind.removesuffix(REMOVING) + REMOVING))
+        self._fence = component_key(name), self._admin.table.declaration_revisions[name]
+        is_marked = before.kind.endswith(REMOVING)
+        if not is_marked:
+            await self._declare(name, replace(before, kind=before.kind + REMOVING))
         try:
             await self.check_undeclared()
         except Rejected:
-            await self._declare(name, before)
+            if not is_marked:
+                await self._declare(name, before)
             raise
         await self._delete_rows()
         if self._catalog is not None:
@@ -153,30 +162,53 @@ class Removal:
             await self._catalog.declare(
                 self._record.cluster, declarations_for_catalog(remaining, self._admin.table.format)
             )
-        await self._admin.client.delete_range(prefix=folder_of(name))
-        await self._admin.client.delete_range(prefix=f"{PLACES}{name}/")
-        await self._admin.client.delete(SCANS + name)
-        await self._admin.client.transaction().then(op.delete(PLANS + name), op.delete(component_key(name))).commit()
+        for prefix in (folder_of(name), f"{PLACES}{name}/"):
+            await self._check_fence()
+            await self._admin.client.delete_range(prefix=prefix)
+        await self._commit(op.delete(SCANS + name), op.delete(PLANS + name), op.delete(component_key(name)))
 
     async def _declare(self, name: str, declaration: Declaration) -> None:
         write = put_declaration(name, declaration, self._admin.table.marker_formats.get(name, 1))
-        await commit_with_reserve(self._admin.client.transaction().then(write))
+        self._fence = component_key(name), await self._commit(write)
+
+    def _conditions(self) -> list[op.Condition]:
+        return [] if self._fence is None else [op.mod_revision(self._fence[0]) == self._fence[1]]
+
+    async def _commit(self, *writes: op.Operation[Any]) -> int:
+        """Commit writes if the fence is unchanged, and return their revision."""
+        committed = await commit_with_reserve(self._admin.client.transaction().when(*self._conditions()).then(*writes))
+        if not committed:
+            raise self._overtaken()
+        return committed.revision
+
+    async def _check_fence(self) -> None:
+        """Raise Rejected if the fence has changed. This precedes each write that cannot have it as a condition."""
+        if self._fence is not None:
+            row = await self._admin.client.get(self._fence[0])
+            if row is None or row.mod_revision != self._fence[1]:
+                raise self._overtaken()
+
+    def _overtaken(self) -> Rejected:
+        return Rejected(f"another command or a worker has changed {self.target} meanwhile: check it, and try again")
 
     async def _remove_app(self) -> None:
         admin, catalog = self._admin, self._catalog
-        await (await StoppedApp.read(admin.cluster, admin.name)).begin("remove", {})
+        app = await StoppedApp.read(admin.cluster, admin.name)
+        await app.begin("remove", {})
+        self._fence = RECORD, app.revision
         if catalog is not None:
             await self._delete_rows()
             await catalog.declare(self._record.cluster, {})
             await catalog.assign(await self._record.find_registration(catalog), "", is_complete=True)
         first, second = sorted((SECRET, RECORD))  # deleted last, because a retry needs them
         for start, end in ((second + "\0", ""), (first + "\0", second), ("\0", first)):
+            await self._check_fence()
             await admin.client.delete_range(start, end)
-        await admin.client.transaction().then(op.delete(SECRET), op.delete(RECORD)).commit()
+        await self._commit(op.delete(SECRET), op.delete(RECORD))
 
     async def _open_store(self) -> BulkStore:
         if self._catalog is None:
-            return ClusterRows(self._admin.client, self._admin.table.declarations)
+            return ClusterRows(self._admin.client, self._admin.table.declarations, *self._conditions())
         return await self._record.open_rows(self._catalog)
 
     async def _rows(self, store: BulkStore) -> AsyncIterator[list[Row]]:
@@ -185,6 +217,9 @@ class Removal:
             yield [row for row in rows if self._component in (None, row.component) and key in (None, row.key)]
 
     async def _delete_rows(self) -> None:
+        await self._check_fence()
         store = await self._open_store()
         async for rows in self._rows(store):
+            await self._check_fence()
             await store.restore([replace(row, value=None) for row in rows])
+        await self._check_fence()

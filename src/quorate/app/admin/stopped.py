@@ -94,6 +94,11 @@ class StoppedApp:
         """Return the store that a URL or "cluster" means in the app's cluster."""
         return store_of(self.client, url)
 
+    @property
+    def revision(self) -> int:
+        """The revision of the record as this command has last read or written it."""
+        return self._revision
+
     def rows(self) -> ClusterRows:
         """Return the state in the cluster, which can be written until the record changes."""
         return ClusterRows(self.client, self.components, op.mod_revision(RECORD) == self._revision)
