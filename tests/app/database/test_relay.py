@@ -151,6 +151,16 @@ async def test_two_names_for_one_database_relay_each_row_once(open_till, monkeyp
             assert sorted(await anna.entries()) == ["first", "second"]
 
 
+@in_event_loop
+async def test_idle_relay_forgets_a_receiver_whose_delivery_it_has_missed(open_till):
+    async with open_till() as till, till.run() as rig:
+        await rig.settle()
+        idle_relay = rig.running.databases.relays["db"]
+        idle_relay._in_flight.add("Account", b"anna", 1)
+        await idle_relay.catch_up()
+        assert idle_relay._in_flight.receivers == {}
+
+
 @pytest.mark.parametrize("options", [{}, {"poolclass": sqlalchemy.StaticPool}])
 @in_event_loop
 async def test_engine_without_a_connection_for_each_transaction_is_refused(options):

@@ -304,11 +304,11 @@ class OutboxRelay(Relay):
             await databases.run(self._name, tables.warn_of_public_rights(self._pool.dialect, self._name))
             self._deleted_row_ids = []
         to_delete = [] if relayed_ids == self._deleted_row_ids else relayed_ids
+        await self._recount_in_flight()
         if not (to_delete or self._search_positions):  # the table was empty at the last poll
             has_rows = await databases.run(self._name, self._table.has_rows(), self._pool.reading())
             if not has_rows:
                 return None
-        await self._recount_in_flight()
         selection = RowSelection(
             self._table, self._in_flight.copy(), databases.find_obstacle, self._search_positions,
             int(min(store.entries_max, PAGE_ROWS)), min(store.value_max / 4, COMMIT_BYTES),

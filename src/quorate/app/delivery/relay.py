@@ -224,6 +224,7 @@ class Relay(Component[None]):
         """Rebuild ``_in_flight`` from the relay's undelivered messages, if its total no longer matches their count.
 
         The total can be wrong after the relay has moved, a commit has failed, or an operator has changed the messages.
+        A count also misses the deliveries that happen while it reads. So an idle round has to call this too.
         """
         unsent = self._key.latest.unsent
         if unsent == self._in_flight.totals.total() or (
