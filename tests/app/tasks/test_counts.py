@@ -150,6 +150,20 @@ def test_rates_survive_workers_that_are_silent_or_replaced():
     assert (trend.arrivals_per_second, trend.ends_per_second, trend.seconds_until_empty) == (10, 0, None)
 
 
+@in_event_loop
+async def test_ids_of_runs_do_not_outlast_their_count(monkeypatch):
+    monkeypatch.setattr(counter, "PAUSE_SECONDS", 0.05)
+    monkeypatch.setattr(counter, "LATE_SECONDS", 0.0)
+    attempts = [counts.RunningAttempt(1.0, "work", "order 17", "jobs", "a")]
+    census = Census(10, PROGRAMS, {}, [], {1: Activity({}, {"work": 1}, attempts)})
+    history = QueueHistory()
+    history.add(census, [1])
+    assert "order 17" not in repr(vars(history))
+    kept = counter.QueueCounter(Table(), lambda: asyncio.sleep(0, census))
+    assert (await kept.answer(CountQueues())).attempts == attempts
+    await until(lambda: "order 17" not in repr(vars(kept)))
+
+
 def test_history_is_bounded_and_covers_the_last_hour():
     history = QueueHistory()
     for second in range(1, 8000, 3):

@@ -48,11 +48,14 @@ class QueueCounter:
         self._paid_at = -math.inf
         """The time by which all counts so far will have taken ``SHARE_MAX``."""
         self._counting: asyncio.Task[None] | None = None
+        self._expiry: asyncio.TimerHandle | None = None
 
     def close(self) -> None:
         """End the count that is under way."""
         if self._counting is not None:
             self._counting.cancel()
+        if self._expiry is not None:
+            self._expiry.cancel()
 
     async def answer(self, request: CountQueues) -> Overview:
         """Return the last count, and begin the next one if it is due. Raises the errors of a count that it awaits."""
@@ -92,6 +95,14 @@ class QueueCounter:
         self._due_at = now + min(max(usual_pause, seconds / SHARE_MAX), PAUSE_SECONDS_MAX)
         self._paid_at = max(self._paid_at, began_at) + seconds / SHARE_MAX
         self._began_at, self._last_seconds = began_at, now - began_at
+        if self._expiry is not None:
+            self._expiry.cancel()
+        self._expiry = asyncio.get_running_loop().call_later(self._due_at + LATE_SECONDS - now, self._forget_attempts)
+
+    def _forget_attempts(self) -> None:
+        """Drop the ids of runs from a count that is too old to be used. The next count may never come."""
+        assert self._census is not None, "a count has succeeded"
+        self._census = self._census._replace(activities={})
 
     def _describe(self, request: CountQueues) -> Overview:
         census, age = self._census, time.monotonic() - self._began_at

@@ -218,7 +218,8 @@ class QueueHistory:
 
     def __init__(self) -> None:
         self._samples: dict[str, list[_Sample]] = {}
-        self._activities: dict[int, Activity] = {}
+        self._ended: dict[int, dict[str, int]] = {}
+        """By session: ``Activity.ended`` of the worker's last answer."""
         self._added_at = 0.0
 
     def add(self, census: Census, sessions: Iterable[int]) -> None:
@@ -235,14 +236,14 @@ class QueueHistory:
             if len(samples) > SAMPLES_MAX:  # drop the sample whose neighbors are closest
                 del samples[min(range(1, SAMPLES_MAX), key=lambda at: samples[at + 1].at - samples[at - 1].at)]
             self._samples[queue] = samples
-        known = self._activities | dict(census.activities)
-        self._activities = {session: known[session] for session in sessions if session in known}
+        known = self._ended | {session: activity.ended for session, activity in census.activities.items()}
+        self._ended = {session: known[session] for session in sessions if session in known}
 
     def _count_new_ends(self, queue: str, census: Census) -> int:
-        def ended(activity: Activity | None) -> int:
-            return 0 if activity is None else activity.ended.get(queue, 0)
-
-        return sum(max(ended(now) - ended(self._activities.get(one)), 0) for one, now in census.activities.items())
+        return sum(
+            max(activity.ended.get(queue, 0) - self._ended.get(session, {}).get(queue, 0), 0)
+            for session, activity in census.activities.items()
+        )
 
     def trend_of(self, queue: str) -> Trend:
         """Return the depths and the rates of a queue. Rates need two counts."""
