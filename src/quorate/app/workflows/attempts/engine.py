@@ -39,6 +39,8 @@ __all__ = ["Engine", "programs_of"]
 LOADING_RUNS_MAX: Final = 32
 """How many runs one worker reads and replays at a time."""
 FINISH_POLL_SECONDS: Final = 0.02
+REJOIN_SECONDS: Final = 2.0
+"""How long a stopping worker without peers keeps a result. A peer that has lost its session is back within this."""
 STOP_NOTICE_POLLS: Final = 50
 """Counting polls, and not time, gives a stalled event loop the chance to handle its own stop signal."""
 
@@ -222,12 +224,16 @@ class Engine:
 
     async def finish(self, deadline: float) -> None:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
+        had_peers_at = time.monotonic()
         while self.waits_for_attempts and self._is_alive() and time.monotonic() < deadline:
             detached, has_peers = self.detached.attempts.values(), len(self.table.workers) > 1
-            # A detached attempt is one whose run is elsewhere. If there are other workers, wait until the run's
-            # owner has fetched the result. If there are no other workers, wait only while the attempt runs, because a
+            if has_peers:
+                had_peers_at = time.monotonic()
+            # A detached attempt is one whose run is elsewhere. If there are other workers, or one may be rejoining,
+            # wait until the run's owner has fetched the result. Otherwise wait only while the attempt runs, because a
             # worker may join meanwhile and fetch the result.
-            must_wait = any(has_peers or not attempt.task.done() for attempt in detached)
+            expects_peer = time.monotonic() < had_peers_at + REJOIN_SECONDS
+            must_wait = any(expects_peer or not attempt.task.done() for attempt in detached)
             # A run that has just moved here may have an attempt in another worker that is stopping too. That worker
             # waits for its result to be fetched, so wait until the run is loaded here and has asked for it.
             may_collect = has_peers and self._is_loading_runs()
