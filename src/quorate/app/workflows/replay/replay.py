@@ -296,6 +296,9 @@ class Replay(BaseReplay):
         outcomes = items[open_count:]
         self._last_stored_position = outcomes[-1][1].position if outcomes else 0
         self._last_commit_position = _start_of_last_commit([entry for _, entry in outcomes])
+        repair = self._record.repairs[-1] if self._record.repairs else None
+        if repair is not None and (repair.status != "stuck" or repair.from_step is not None):
+            seen = max(seen, repair.position - 2)  # resume() has gone back to the outcome after this one
         self._replayed_up_to = min(
             max(self._last_commit_position - 1, self._record.passed, seen), self._last_stored_position
         )
