@@ -215,6 +215,12 @@ class Session(RigSession):
         self.lost_at = min(self.lost_at, self.rig.now, self.deadline)
         super().lose(why)
 
+    def close(self, timeout):
+        """End the session. If its deadline has passed since the last ``_renew()``, it counts as lost from then on."""
+        if self.state == "open" and self.rig.now >= self.deadline:
+            self.lost_at = min(self.lost_at, self.deadline)
+        return super().close(timeout)
+
     def extend_deadlines(self, seconds):
         """Extend the session's deadlines by ``seconds``, so that the session survives a clock jump of that length."""
         self.deadline, self.expires, self.most = self.deadline + seconds, self.expires + seconds, self.most + seconds

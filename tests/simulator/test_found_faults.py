@@ -243,6 +243,38 @@ STORIES = {
         [Event(0, "execute", run="A/r1"), Event(0.3, "isolate", seconds=7.0), Event(2, "kill")],
         seed=2050, workers=1,
     ),
+    "a removal that another one has overtaken deletes the component of new workers": Story(
+        workflow(Node("signal"), limit=True),
+        [START, Event(1, "remove", component="A"), Event(2, "remove", component="A"), Event(5, "start", run="A/r2")],
+        gate={"concurrency": 1}, commit_latency=0.15,
+    ),
+    "a resumed run logs the lines of its last commit again": Story(
+        workflow(Node("gather", *[[Node("step", seconds=1), Node("log")]] * 4), FAILS),
+        [START, Event(3, "resume", run="A/r1")],
+    ),
+    "a stopping worker drops a result while its only peer rejoins": Story(
+        workflow(Node("step", seconds=2.94)), [START, Event(0.5, "stop"), Event(3, "end_session")], commit_latency=0.15
+    ),
+    "the judge expects a rate that is rolled back and deployed again": Story(
+        workflow(Node("step"), Node("step", limit=True), Node("step", limit=True)),
+        [Event(0, "deploy"), Event(2, "deploy", version=1), Event(6, "start", run="A/r1"), Event(8, "deploy")],
+        pool={"concurrency": 20, "rate": (1, 1.0), "rate_since": 2},
+    ),
+    "the judge expects an owner while no worker runs": Story(
+        workflow(Node("signal"), limit=True), [START, Event(1, "remove", component="limit:gate")],
+        seed=7, gate={"concurrency": 1}, pool={"concurrency": 1}, stop_seconds=0.5, seconds=20.0,
+    ),
+    "the judge expects due times to start while no worker runs": Story(
+        workflow(Node("signal"), limit=True),
+        [START, Event(0, "schedule", how="set", every=1, missed="once"), Event(1, "remove", component="limit:gate")],
+        gate={"concurrency": 1}, schedules={}, stop_seconds=0.5, seconds=25.0,
+    ),
+    "the judge expects a permit while others use up the rate": Story(
+        workflow(Node("step", limit=True))
+        | {"B": Node("workflow", [Node("map", [Node("step", limit=True)], count=12, window=12)])},
+        [Event(0, "start", run="B/r2", priority=1), Event(1, "start", run="A/r1")],
+        pool={"rate": (1, 10.0)},
+    ),
 }  # fmt: skip
 
 

@@ -132,7 +132,9 @@ def find_missing_runs(judge):
         for due in range(first_due, int(schedule_history.faults_ended_at), every):
             until = due + every + slack
             had_fault_or_move = stage.had_fault(due - slack, until) or stage.had_slot_moves(due - slack, until)
-            may_be_missed = options.get("missed") != "all" and (had_fault_or_move or slack > 1.5)
+            # "After an outage only the last missed one runs" (docs/guide/tasks.md).
+            had_no_worker = not stage.had_serving_worker(due)
+            may_be_missed = options.get("missed") != "all" and (had_fault_or_move or had_no_worker or slack > 1.5)
             # overlap="skip" skips a due time while an earlier run is active. A run counts as active from its own due
             # time until the schedule learns that the run has ended.
             may_be_skipped = options.get("overlap", "skip") == "skip" and any(

@@ -112,6 +112,14 @@ def _was_always_declared(judge, limit):
     )
 
 
+def _was_one_running(workers, begin, end):
+    """Return whether at each time from ``begin`` to ``end``, one of ``workers`` was running."""
+    for worker in sorted(workers, key=lambda worker: worker.ready_at):
+        if worker.ready_at <= begin:
+            begin = max(begin, worker.died_at)
+    return begin > end
+
+
 def _check_bounds(judge, limit, holders):
     bounds = getattr(judge.story, limit)
     if limit == "gate" and not _was_always_declared(judge, limit):
@@ -136,6 +144,8 @@ def _check_bounds(judge, limit, holders):
         count, per = bounds["rate"]
         starts = sorted((holder for holder in holders if holder.requested_at >= since), key=lambda holder: holder.since)
         for first, last in zip(starts, starts[count:], strict=False):
+            if "rate_since" in bounds and not _was_one_running(declaring, first.requested_at - 2, last.since):
+                continue  # a rollback has taken the rate away
             if last.since - first.since < per - judge.stage.clock_spread:
                 text = f"{last.name} has begun {last.since - first.since:.3f} s after {first.name}"
                 yield Violation(LAW, "a rate holds", text)

@@ -74,7 +74,7 @@ class Placement:
         since = stage.world.now - FREE_SECONDS_MAX
         was_free_too_long = self._free_since.pop(slot_id, since) < since and not slot_id[0].startswith("limit:")
         had_fault_or_move = stage.had_fault(since, stage.world.now) or stage.had_slot_moves(since, stage.world.now)
-        if was_free_too_long and not had_fault_or_move:
+        if was_free_too_long and stage.had_serving_worker(since) and not had_fault_or_move:
             self._report("a free slot gets an owner", f"{slot_id} has had none for over {FREE_SECONDS_MAX:g} s")
         self.owners[slot_id] = name
         is_planned_owner = all(plan.owner(slot_id[1]) == name for plan in self.plans[slot_id[0]])

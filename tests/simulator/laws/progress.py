@@ -246,6 +246,9 @@ def _violation_if_step_is_due(judge, model, operation, name):
         return None
     if not any(_has_room(judge, worker, history, operation.name, running) for worker in judge.stage.live_workers()):
         return None
+    if uses_pool and "rate" in judge.story.pool:
+        # Each start of other work uses up the rate. It changes this text, and so the time limit begins anew.
+        text += f", and after {len(permits.holders_of_pool(judge))} starts at the rate"
     if uses_pool or "concurrency" in options:
         return Violation("permits", "no step waits while its permits are free", text)
     return Violation(LAW, "an open step is attempted", text)

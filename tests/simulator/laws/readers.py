@@ -4,7 +4,9 @@ It also checks that ``q.Retried`` retracts only the items of step attempts whose
 """
 
 import collections
+import itertools
 import math
+import operator
 
 from quorate.errors import CallFailed, Compacted, Indeterminate, NotHappened, RequestTimeout
 from simulator.laws.judge import Violation
@@ -64,13 +66,26 @@ def _has_read_to_end(request, history, numbers):
     )  # fmt: skip
 
 
+def _items_of_run(judge, model):
+    """Return the items of ``run()`` itself that must be stored, and those that may be.
+
+    One version may cancel a run at a bug, and a version without that bug may end it. "A run that is open while you
+    deploy that change may repeat or skip an item at that point in the code" (docs/reference/workflows.md).
+    """
+    items = earlier_items = model.emitted
+    if (cancel := model.segment.entries.get("cancel")) is not None and cancel.value:
+        earlier_items = judge.model_for_version(model.segment, cancel.write.process.version).emitted
+    common = len(list(itertools.takewhile(bool, map(operator.eq, items, earlier_items))))
+    return collections.Counter(items[:common]), collections.Counter(items[common:] + earlier_items[common:])
+
+
 def _check_stored_items(judge, model):
     history, items = model.segment.history, dict(model.segment.items)
     for retracted_numbers in [item for item in items.values() if isinstance(item, tuple)]:
         for number in retracted_numbers:
             items.pop(number, None)
     kept_items = collections.Counter(item for item in items.values() if not isinstance(item, tuple))
-    required_items, optional_items = collections.Counter(model.emitted), collections.Counter()
+    required_items, optional_items = _items_of_run(judge, model)
     for operation in (
         operation for operation in model.operations if operation.kind == "step" and operation.entry is not None
     ):
