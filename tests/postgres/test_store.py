@@ -23,11 +23,11 @@ def test_commits_that_arrive_together_share_a_transaction(postgres):
     assert postgres.sql("SELECT count(*), count(DISTINCT xmin::text) FROM grouped.quorate_heads") == "300|1"
 
 
-def test_many_commits_share_one_pipeline_but_a_slot_never_uses_two(postgres):
+def test_many_commits_share_one_writer_but_a_slot_never_uses_two(postgres):
     async def main():
         async with bare_store(postgres.store_url("grouped")) as store:
             await asyncio.gather(*(store.take(("Cart", slot), 1) for slot in range(20)))
-            slots = [1, 0, 2, 4, 6, *range(20)]  # slot 1 begins in the second pipeline, before the first one is busy
+            slots = [1, 0, 2, 4, 6, *range(20)]  # slot 1 begins in the second writer, before the first one is busy
             commits = [Commit(Address("Cart", slot, b"%d" % n), 1, 0, b"%d" % slot) for n, slot in enumerate(slots)]
             await asyncio.gather(*map(store.commit, commits))
 

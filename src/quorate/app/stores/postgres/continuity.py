@@ -199,17 +199,17 @@ class Continuity:
     async def write(
         self,
         procedure: Procedure,
-        pipeline: str,
+        writer_name: str,
         arguments: Callable[[], tuple[object, ...]],
         arrays: tuple[str, ...] = (),
     ) -> Any:
         """Call a stored procedure that writes, and return its result.
 
-        ``pipeline`` names a sequence of writes that never overlap. ``arguments`` is called again for each server that
-        is tried, so it can use the current ``fence``. ``arrays`` has one string for each argument: the element type if
-        the argument is an array in text form, and otherwise "".
+        ``writer_name`` names a sequence of writes that never overlap. ``arguments`` is called again for each server
+        that is tried, so it can use the current ``fence``. ``arrays`` has one string for each argument: the element
+        type if the argument is an array in text form, and otherwise "".
         """
-        writer, is_commit = f"{self._id} {pipeline}", procedure == "commit"
+        writer, is_commit = f"{self._id} {writer_name}", procedure == "commit"
         for _ in range(CHANGES_MAX):
             run = await self._current_server_run()
             number, unknown_writes = next(self._write_numbers), self._unknown_writes

@@ -87,7 +87,7 @@ class PostgresStore:
         self.continuity: Final = Continuity(database, app, cluster)
         self._database = database
         self._upkeep_lock = asyncio.Lock()
-        """Serializes seals and purges, which share a pipeline."""
+        """Serializes seals and purges, which share a writer."""
         self._purged_at = -math.inf
         """The ``now`` of the last purge, unless this store has left a tombstone since."""
         self._takes: Batcher[Mapping[SlotId, int], set[SlotId]] = Batcher(self._take_group)
@@ -299,7 +299,7 @@ class PostgresStore:
             return last[0]
         return self._commit_batchers[0 if self._commit_batchers[0].is_filling_group else hash(slot) % COMMIT_BATCHERS]
 
-    async def _commit_group(self, pipeline: str, commits: list[Commit]) -> list[int | Moved]:
+    async def _commit_group(self, writer_name: str, commits: list[Commit]) -> list[int | Moved]:
         now = time.time_ns() // 1000 * 2  # versions follow the clock, so they grow even if a key's row was purged
         heads: list[_Columns] = []
         results: list[int | Moved] = []
@@ -317,7 +317,7 @@ class PostgresStore:
             numbers = map(bigint_array, (self._fenced(components, slots, epochs), versions, new_versions))
             return text_array(components), text_array(slots), bytea_array(keys), *numbers, values, *entry_columns
 
-        accepted = await self.continuity.write("commit", pipeline, arguments, _HEAD_ARRAYS + entry_arrays)
+        accepted = await self.continuity.write("commit", writer_name, arguments, _HEAD_ARRAYS + entry_arrays)
         if b"" in values:
             self._purged_at = -math.inf  # a test's clock may be hours ahead of the time of this tombstone
         for index, is_accepted in zip(indexes, accepted, strict=True):
