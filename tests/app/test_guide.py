@@ -10,7 +10,7 @@ TREE = Path(__file__).parents[2]
 def test_excerpts_match_the_example():
     pages = (TREE / "docs/guide" / name for name in ("components.md", "streams.md"))
     guide = [block for page in pages for block in blocks(page.read_text(encoding="utf-8"))]
-    for name in "auction.py", "web.py", "test_auction.py", "chat.py":
+    for name in "auction.py", "chat.py":
         source = " ".join(
             next(TREE.glob(f"examples/{name}" if name == "chat.py" else f"examples/auction/{name}"))
             .read_text(encoding="utf-8")

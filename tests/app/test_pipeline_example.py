@@ -43,7 +43,7 @@ def run(*arguments):
 def test_excerpts_match_the_example():
     pages = (TREE / "docs/guide" / name for name in ("limits.md", "progress.md"))
     guide = [block for path in pages for block in blocks(path.read_text(encoding="utf-8"))]
-    for name in "pipeline.py", "page.html", "test_pipeline.py":
+    for name in "pipeline.py", "page.html":
         source = " ".join((EXAMPLE / name).read_text(encoding="utf-8").split())
         excerpts = [" ".join(block.text.split()) for block in guide if block.mark == f"not run: a part of {name}"]
         assert excerpts

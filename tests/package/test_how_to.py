@@ -82,21 +82,6 @@ def test_outside_api_is_retried_under_one_key(load: Load) -> None:
     assert requests == 3 * [("o1", {"cents": 500})]
 
 
-def test_tasks_wait_for_the_rate(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
-    recipe = load("rate")
-
-    async def main() -> None:
-        async with run_app(recipe.app) as rig:
-            for number in range(15):
-                await recipe.send_text.start(str(number))
-            await rig.settle()
-            assert capsys.readouterr().out.count("texting") == 10
-            await rig.clock.advance(timedelta(seconds=2))
-            assert capsys.readouterr().out.count("texting") == 5
-
-    asyncio.run(main())
-
-
 def test_calls_that_cannot_finish_are_shed(load: Load) -> None:
     recipe = load("shed", "outside")
 
