@@ -20,12 +20,14 @@ from quorate.app.workflows.journal.backlog import lane_of, level_of, order_of, s
 __all__ = ["QueueBacklog"]
 
 QUEUE_LANES: Final = 1024
+"""How many open lanes the tasks with a backlog share."""
 TASK_LANES_MIN: Final = 8
 TASK_LANES_MAX: Final = 128
-"""The tasks with a backlog share ``QUEUE_LANES`` open lanes. Each gets a number between these two."""
+"""A task's share of the open lanes is between ``TASK_LANES_MIN`` and this number."""
 LANE_OFFERS_MAX: Final = 8
+"""How many tasks of one lane may wait at a limit. The others stay in the store."""
 LIMIT_OFFERS_MAX: Final = 16
-"""How many tasks of one lane, and of all lanes, may wait at a limit. The others stay in the store."""
+"""How many tasks of all lanes together may wait at a limit."""
 FULL_GROUPS_MAX: Final = 1000
 """How many groups that have reached a limit's ``per_group`` can be passed over."""
 GROUP_LANES: Final = 3
@@ -116,7 +118,7 @@ class QueueBacklog:
             self._close(window.lanes[max(window.lanes)])
 
     def remove(self, row: TaskRow) -> None:
-        """Remove a row that is gone, also if it is offered."""
+        """Remove a row that is gone, even if it is offered."""
         if limit := self._offered.pop(row, ""):
             self._limits[limit].count(row, -1)
         if (window := self._windows.get(row.task)) and (lane := window.lanes.get(lane_of(row.name))):

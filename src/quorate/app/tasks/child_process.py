@@ -244,7 +244,7 @@ def _refuse_call(*_: object) -> NoReturn:
 
 
 def _call(function: Callable[[], Any]) -> Any:
-    """Return the result of a task's function. A fork that leaves the function exits, or it would answer the worker."""
+    """Return the result of a task's function. A fork exits when the function ends, so it never answers the worker."""
     child, exit_code = os.getpid(), 0
     try:
         result = function()

@@ -21,16 +21,18 @@ __all__ = ["QueueCounter"]
 SHARE_MAX: Final = 1 / 20
 """The share of all time that counts may take. Their wall time is measured, because it includes the store's work."""
 USUAL_SHARE: Final = 1 / 100
+"""The share of all time that counts take while their pause is between ``PAUSE_SECONDS_MIN`` and ``PAUSE_SECONDS``."""
 PAUSE_SECONDS_MIN: Final = 1.0
 PAUSE_SECONDS: Final = 5.0
-"""Between these two pauses, counts take the usual share. The pause is longer only to stay within ``SHARE_MAX``."""
+"""The pause between two counts is longer than this only to stay within ``SHARE_MAX``."""
 PAUSE_SECONDS_MAX: Final = 120.0
 LATE_SECONDS: Final = 5.0
 """A count that should have been replaced this long ago is not used, and the request waits for the next one."""
 SMALL_APP_TASKS: Final = 32
 SMALL_APP_RUNS: Final = 10_000
+"""An app with at most ``SMALL_APP_TASKS`` tasks and this many runs is counted whenever a request wants fresh counts."""
 BURST_SECONDS: Final = 5.0
-"""An app within the first two bounds is counted for each request that wants that, until this much time is overdrawn."""
+"""By how much time such fresh counts may exceed ``SHARE_MAX``."""
 
 
 @final
@@ -89,7 +91,7 @@ class QueueCounter:
         self._census = await self._count()
         self._history.add(self._census, [worker.session for worker in self._table.workers.values()])
         now = time.monotonic()
-        # A single slow count may be due to an outage.
+        # Use the faster of the last two counts, because a single slow one may be due to an outage.
         seconds = min(now - began_at, self._last_seconds, self._census.seconds_max)
         usual_pause = min(max(seconds / USUAL_SHARE, PAUSE_SECONDS_MIN), PAUSE_SECONDS)
         self._due_at = now + min(max(usual_pause, seconds / SHARE_MAX), PAUSE_SECONDS_MAX)

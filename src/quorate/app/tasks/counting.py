@@ -44,14 +44,16 @@ PAGE_MESSAGES: Final = 500
 PAGE_BYTES: Final = 1 << 20
 LANE_READS_MAX: Final = 4
 LANE_PAGE_ROWS: Final = 8
-"""The oldest wait is looked for in the lanes of a task with this many reads of this many rows."""
+"""The search for a task's oldest wait reads up to ``LANE_READS_MAX`` pages of this many rows from its lanes."""
 RUN_PAGES: Final = (8, 56, 192)
-"""If it has more lanes, the runs that started first are read too, in pages of these sizes."""
+"""If the task has more lanes, the search also reads the runs that started first, in pages of these sizes."""
 READ_SECONDS: Final = 200e-6
 ROW_SECONDS: Final = 0.3e-6
+"""A count's work is estimated as ``READ_SECONDS`` for each read, and this time for each counted row."""
 BUSY_TASK_READS: Final = 12
+"""How many further reads that estimate assumes for a task whose counts are not all zero."""
 MESSAGES_PER_READ: Final = 10
-"""For the estimate of a count's work: the cost of a read and of a counted row, and the equivalents of a read."""
+"""How many messages of a relay that estimate counts as one read."""
 
 _FAILED_RUNS: Final = index_prefix("by_status", 1) + encode_part("failed")
 _STUCK_RUNS: Final = index_prefix("by_status", 1) + encode_part("stuck")

@@ -95,7 +95,7 @@ class Activity(msgspec.Struct):
     ended: dict[str, int]
     """By queue: how many have ended since the worker's start."""
     executing: dict[str, int]
-    """By task."""
+    """By task: how many attempts are running."""
     attempts: list[RunningAttempt]
     """See :func:`longest_attempts`."""
 

@@ -197,7 +197,7 @@ class QueueDispatcher:
     # Between polls
 
     async def _keep_up(self) -> float:
-        """Do what needs no poll, and return the seconds until there may be more."""
+        """Do the work that no poll triggers, and return the seconds until more such work may be due."""
         async with self._lock:
             self._apply_roster()
             now = time.monotonic()

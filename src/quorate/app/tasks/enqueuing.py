@@ -128,7 +128,7 @@ class Enqueuer:
 
 
 def _runner_of(loop: asyncio.AbstractEventLoop) -> TaskRunner:
-    """Return the runner for a loop that has no client of the app. A new loop frees those of the closed ones."""
+    """Return the runner for a loop that has no client of the app. A new loop frees the runners of closed loops."""
     if loop not in _loop_runners:
         for closed in [other for other in list(_loop_runners) if other.is_closed()]:
             if (runner := _loop_runners.pop(closed, None)) is not None:

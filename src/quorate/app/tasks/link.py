@@ -190,7 +190,7 @@ class QueueLink:
                 )
 
     def _expects_grant(self, row: TaskRow) -> bool:
-        """Return whether a task has a limit, at which no task of its lane is known to wait."""
+        """Return whether the task has a limit that may grant at once, because no task of its lane waits there."""
         limits = self._parts.limits
         return row.task in limits and not any(
             execution.state == "limited"

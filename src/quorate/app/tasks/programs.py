@@ -59,7 +59,7 @@ class Programs(msgspec.Struct, frozen=True, omit_defaults=True):
         return Programs({name: one for name, one in self.entries.items() if name in table.declarations}, self.is_django)
 
     def updated(self, workers: Iterable[Worker]) -> Programs:
-        """Return these programs with those of some workers, of which the last one counts."""
+        """Return these programs updated with those of some workers. Where they differ, the last worker wins."""
         entries, is_django, versions = dict(self.entries), self.is_django, dict[int, Worker]()
         for worker in workers:  # workers with the same code share their offers
             versions.pop(id(worker.offers), None)

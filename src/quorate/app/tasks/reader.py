@@ -30,7 +30,7 @@ class BacklogReader:
         self._store = store
 
     async def perform(self, reads: Sequence[RangeRead]) -> None:
-        """Perform reads, a few at a time, and give each its rows. After an error, some have not got them."""
+        """Perform reads, a few at a time, and pass each its rows. After an error, some reads stay unfilled."""
         for batch in in_batches(reads, READS_AT_ONCE):
             for read, rows in zip(batch, await asyncio.gather(*map(self._read, batch)), strict=True):
                 read.fill(rows)

@@ -51,8 +51,9 @@ TASK_MESSAGES_MAX: Final = 1024
 BUSY_SECONDS: Final = 0.004
 """The pause after a round that has left no rows, so that the deletion of its rows does not delay their starts."""
 FULL_SECONDS: Final = 0.05
+"""The pause if all rows wait until earlier starts are delivered."""
 BLOCKED_SECONDS: Final = 0.5
-"""The pauses if all rows wait for earlier starts, or for a worker that can take them."""
+"""The pause if all rows wait for a worker that can take them."""
 
 _END: Final = prefix_end(INCOMING)
 _decode_row: Final = msgspec.msgpack.Decoder(IncomingRow).decode

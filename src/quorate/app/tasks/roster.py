@@ -37,7 +37,7 @@ class Roster:
         """The workers that have tasks. Each can dispatch any queue, because that needs no code of the app."""
 
     def dispatcher_of(self, queue: str) -> Worker:
-        """Return the dispatcher of a queue. This is rendezvous hashing, so few changes of workers move it."""
+        """Return the dispatcher of a queue. This is rendezvous hashing, so most changes of workers do not move it."""
         return max(
             self.members,
             key=lambda worker: (

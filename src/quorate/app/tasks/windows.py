@@ -123,7 +123,7 @@ class TaskWindow:
         return self.lanes[prefix]
 
     def note_hidden(self, prefix: bytes) -> None:
-        """Make sure that a scan will come to a lane that has rows, and is not open."""
+        """Note that a hidden lane has rows, so that a later scan opens it."""
         if prefix < (self._skipped or self._scan or _WAITING_END):
             if self._skipped is None or level_of(prefix) != level_of(self._skipped):
                 self._round_end = None
