@@ -1,4 +1,4 @@
-"""All that the console can change with one request. ``bulk.py`` has the actions on many runs."""
+"""The changes that the console makes with one request. ``bulk.py`` has the actions on many runs."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def _plan_for_run(apps: Apps, query: Query) -> Action:
 
 
 def _name_run(query: Query) -> str:
-    """A task of Django is named by its id alone, because its workflow is only the one of its queue."""
+    """A task of Django is named by its id alone, because its workflow just stands for its queue."""
     run = f"the run {text(query['id'].encode())}"
     return run if query["workflow"].startswith(DJANGO_PREFIX) else f"{run} of {query['workflow']}"
 

@@ -294,7 +294,7 @@ def select_reasons(status: Document, *, has_tasks: bool) -> list[Document]:
     reasons: list[Document] = status["health"]["reasons"]
     if not has_tasks:
         return reasons
-    if not status["workers"]:  # a banner says so once, and not for each task and queue
+    if not status["workers"]:  # one banner reports that, in place of a reason for each task and queue
         return [reason for reason in reasons if reason["kind"] not in ("no_owner", "no_worker", "queue_no_worker")]
     repeated = {("steps_failing", reason["component"]) for reason in reasons if reason["kind"] == "runs_failing"}
     return sorted(

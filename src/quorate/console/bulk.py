@@ -27,11 +27,11 @@ from quorate.console.query import Query
 from quorate.console.source import Source
 from quorate.errors import InvalidArgument, QuorateError
 
-__all__ = ["BULK_ACTIONS", "Bulk", "Bulks"]
+__all__ = ["BULK_ACTIONS", "BulkAction", "BulkActions"]
 
 BULK_ACTIONS: Final = {"cancel_all": "cancel", "resume_all": "resume"}
 KEPT_MAX: Final = 8
-"""Each holds the ids of its runs. A new one replaces the oldest that is not changing runs."""
+"""How many bulk actions are kept in memory. A new one replaces the oldest that is not changing runs."""
 REFUSALS_SHOWN: Final = 100
 WAIT_SECONDS: Final = 1.0
 """How long a request waits for the count or the changes. Its page then shows their progress."""
@@ -40,7 +40,7 @@ _log = logging.getLogger("quorate.console")
 
 
 @final
-class Bulk:
+class BulkAction:
     """One cancel or resume by a filter. It begins to count at once. Raises InvalidArgument for an invalid filter."""
 
     def __init__(self, source: Source, query: Query) -> None:
@@ -71,7 +71,7 @@ class Bulk:
 
     @property
     def title(self) -> str:
-        """What is to be done, as in "Resume 3 stuck runs of Checkout"."""
+        """The name of the action, as in "Resume 3 stuck runs of Checkout"."""
         filter, count = self.selection.filter, len(self.selection)
         runs = f"{count:,} {filter.stage or filter.status} run{'s' * (count != 1)}"
         return f"{self.verb.capitalize()} {runs} of {self.owner}"
@@ -140,26 +140,26 @@ class Bulk:
 
 
 @final
-class Bulks:
-    """The latest cancels and resumes by a filter."""
+class BulkActions:
+    """The latest bulk actions, by their ids."""
 
     def __init__(self) -> None:
-        self._bulks: dict[str, Bulk] = {}
+        self._bulks: dict[str, BulkAction] = {}
 
     @property
-    def changing(self) -> list[Bulk]:
-        """Those that are changing runs."""
+    def changing(self) -> list[BulkAction]:
+        """The bulk actions that are changing runs."""
         return [bulk for bulk in self._bulks.values() if bulk.state == "changing"]
 
-    def get(self, id: str) -> Bulk | None:
-        """Return one, unless it has been replaced."""
+    def get(self, id: str) -> BulkAction | None:
+        """Return a bulk action, or None if a newer one has replaced it."""
         return self._bulks.get(id)
 
-    async def begin(self, source: Source, query: Query) -> Bulk:
+    async def begin(self, source: Source, query: Query) -> BulkAction:
         """Begin to count the runs that a link selects. Raises InvalidArgument."""
         if len(self.changing) >= KEPT_MAX:
             raise InvalidArgument(f"{KEPT_MAX} cancels or resumes are under way: wait for one, or interrupt it")
-        bulk = Bulk(source, query)
+        bulk = BulkAction(source, query)
         self._bulks[bulk.id] = bulk
         if len(self._bulks) > KEPT_MAX:
             oldest = next(old for old in self._bulks.values() if old.state != "changing")
@@ -167,5 +167,5 @@ class Bulks:
         return bulk
 
     async def aclose(self) -> None:
-        """Interrupt all."""
+        """Interrupt all bulk actions."""
         await asyncio.gather(*(bulk.interrupt() for bulk in self._bulks.values()))

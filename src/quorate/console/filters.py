@@ -37,7 +37,7 @@ def read_filter(query: Query) -> RunFilter:
         except OverflowError:
             raise InvalidArgument(f"invalid age of {query['older']} minutes: expected a smaller number") from None
         before = limit if before is None else min(before, limit)
-    # Spaces at the ends of a typed name or error are a slip. In the other texts they can narrow the filter.
+    # Spaces at the ends of a typed name or error are a typing mistake. In the other texts they can narrow the filter.
     texts = {
         name: conditions.get(name, "").strip() if name in ("workflow", "reason", "line") else conditions.get(name, "")
         for name in TEXTS

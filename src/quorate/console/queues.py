@@ -25,10 +25,11 @@ __all__ = ["QueuePages"]
 WAIT_SECONDS: Final = 1.0
 """How long a page waits for a read that has no earlier outcome. It then says that the read is under way."""
 FAILURES_REST: Final = 50
+"""The groups of failures are reused for this many times as long as they took to read."""
 FAILURES_SECONDS_MIN: Final = 2.0
-"""The groups of failures are reused for this many times as long as they took to read, and at least for this time."""
+"""The groups of failures are reused for at least this long."""
 STALE_SECONDS: Final = 60.0
-"""A page also waits for the read that replaces older groups."""
+"""If the groups of failures are older than this, a page waits for the read that replaces them."""
 PAGE_TASKS: Final = 30
 COLUMNS: Final = {
     "name": "Task", "queue": "Queue", "incoming": "Incoming", "waiting": "Waiting", "oldest_wait": "Oldest wait",
@@ -82,14 +83,19 @@ class QueuePages:
             await asyncio.wait_for(self._read_attempts(figures["attempts"]), WAIT_SECONDS)
         return {
             "figures": figures, "groups": failures.value, "groups_error": failures.error, "groups_age": failures.age,
-            "attempts": [one | {"run": self._attempts.get((one["task"], one["id"]))} for one in figures["attempts"]],
+            "attempts": [
+                attempt | {"run": self._attempts.get((attempt["task"], attempt["id"]))}
+                for attempt in figures["attempts"]
+            ],
         }  # fmt: skip
 
     async def _read_failures(self, figures: Document) -> FailureReport:
         tasks = (task for queue in figures["queues"] for task in queue["tasks"])
-        sound = {task["name"] for task in tasks if not (task["failed"] or task["stuck"] or task["retrying"])}
+        tasks_without_failures = {
+            task["name"] for task in tasks if not (task["failed"] or task["stuck"] or task["retrying"])
+        }
         async with open_runs(self._admin, self._source.store) as reader:
-            return await group_failures(reader, skipped=sound)
+            return await group_failures(reader, skipped=tasks_without_failures)
 
     async def _read_attempts(self, attempts: list[Document]) -> None:
         runs = [(attempt["task"], attempt["id"]) for attempt in attempts]
@@ -140,17 +146,17 @@ def _describe(queue: Document) -> Document:
     """Return what is wrong with a queue, its chart, and the task that makes up most of its depth."""
     states = {"paused": queue["is_paused"], "no worker": queue["no_worker"], "behind": queue["is_behind"]}
     largest = max(queue["tasks"], key=lambda task: task["incoming"] + task["waiting"])
-    is_most = 2 * (largest["incoming"] + largest["waiting"]) > queue["depth"] and len(queue["tasks"]) > 1
+    has_majority = 2 * (largest["incoming"] + largest["waiting"]) > queue["depth"] and len(queue["tasks"]) > 1
     return {
         "states": [state for state, applies in states.items() if applies],
         "chart": _chart_of(queue["history"]),
-        "mostly": largest["name"] if is_most else None,
+        "mostly": largest["name"] if has_majority else None,
     }
 
 
 def _chart_of(history: list[Document]) -> Chart:
     """Draw the depths up to the last count. Counts are made at any interval, so the line has no gaps."""
     times = [seconds_of(sample["at"]) for sample in history]
-    shift = time.monotonic() - max(times, default=0.0)
-    samples = ((at + shift, sample["depth"]) for at, sample in zip(times, history, strict=True))
+    clock_offset = time.monotonic() - max(times, default=0.0)
+    samples = ((at + clock_offset, sample["depth"]) for at, sample in zip(times, history, strict=True))
     return chart(samples, seconds_max=math.inf, gap_seconds=math.inf)

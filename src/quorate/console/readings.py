@@ -25,7 +25,7 @@ class Reading(Generic[T]):
         self._ended_at = self._due_at = -math.inf
         self._task: asyncio.Task[None] | None = None
         self.is_expired = False
-        """Whether an action has changed things since the latest read began."""
+        """Whether an action since the start of the latest read may have made its outcome wrong."""
 
     @property
     def age(self) -> float:

@@ -42,7 +42,7 @@ OUTPUT_ITEMS: Final = 20
 COUNT_SECONDS: Final = 0.5
 """How long a page waits for the counts. It then shows the previous ones, with their age."""
 SEARCH_SECONDS: Final = 1.0
-"""The same for a list that reads many runs or many workflows."""
+"""How long a page waits for a list that reads many runs or many workflows."""
 REST: Final = 10
 """A count, search or report is reused for this many times as long as it took to read."""
 ENDED_REST: Final = 1000

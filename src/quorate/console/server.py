@@ -28,7 +28,7 @@ from quorate.app.admin.state import Document
 from quorate.app.stores.binding import CLUSTER
 from quorate.console.actions import Action, plan_action
 from quorate.console.apps import Apps
-from quorate.console.bulk import BULK_ACTIONS, Bulks
+from quorate.console.bulk import BULK_ACTIONS, BulkActions
 from quorate.console.cluster import Monitor, Survey
 from quorate.console.connections import BACKLOG, bounded_protocol
 from quorate.console.coordination import read_coordination
@@ -61,7 +61,7 @@ async def open_server(
     await monitor.sample()
     sampling = asyncio.create_task(monitor.run())
     try:
-        async with contextlib.aclosing(Apps(client, store)) as apps, contextlib.aclosing(Bulks()) as bulks:
+        async with contextlib.aclosing(Apps(client, store)) as apps, contextlib.aclosing(BulkActions()) as bulks:
             app = Guard(Console(client, monitor, apps, bulks, allow_actions).application(), token)
             yield uvicorn.Server(
                 uvicorn.Config(
@@ -79,7 +79,7 @@ async def open_server(
 class Console:
     """The endpoints."""
 
-    def __init__(self, client: Client, monitor: Monitor, apps: Apps, bulks: Bulks, allow_actions: bool) -> None:
+    def __init__(self, client: Client, monitor: Monitor, apps: Apps, bulks: BulkActions, allow_actions: bool) -> None:
         self._client = client
         self._monitor = monitor
         self._apps = apps

@@ -40,7 +40,7 @@ async def wait_for_arrivals(
 ) -> None:
     """Return when the earlier tasks of these workflows have runs. Raises Unreachable if they stop arriving.
 
-    ``on_progress`` gets about how many are left.
+    ``on_progress`` gets an estimate of how many tasks are left.
     """
     admin, names = reader.admin, set(workflows)
     revision = (await admin.client.range(INCOMING, prefix_end(INCOMING), limit=1)).revision
@@ -76,7 +76,7 @@ async def describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
 
 
 def _relays_of(admin: Admin) -> list[str]:
-    """Workers declare the relay of ``enqueue`` only after the first row, so the table may still lack it."""
+    """Return the app's relays, including that of ``enqueue`` even if no worker has declared it yet."""
     names = {name for name in admin.table.declarations if name.startswith(PREFIX)}
     return sorted(names | {RELAY} if admin.table.has_incoming else names)
 
@@ -114,7 +114,7 @@ async def _find_folders(admin: Admin, workflows: Collection[str]) -> list[bytes]
 async def _count_earlier_rows(admin: Admin, workflows: Collection[str], revision: int) -> int:
     """Return the number of rows of each task that still has a row from before a revision.
 
-    The names do not tell, because they follow the clocks of the senders.
+    The names of the rows do not show their order, because they follow the clocks of the senders.
     """
     count = 0
     for folder in await _find_folders(admin, workflows):

@@ -99,8 +99,8 @@ async def group_failures(
     for workflow in await reader.select_workflows(filter):
         for state in () if workflow in skipped else states:
             if state != "retrying" or await reader.queue_of(workflow) or not reader.admin.table.workers:
-                [span] = find_spans(reader, workflow, narrow := _in_state(filter, state))
-                sources.append(_Source(workflow, state, scan_span(reader, span, narrow, reverse=True)))
+                [span] = find_spans(reader, workflow, state_filter := _in_state(filter, state))
+                sources.append(_Source(workflow, state, scan_span(reader, span, state_filter, reverse=True)))
     groups: dict[tuple[str, str, State, str], FailureGroup] = {}
     scanned = 0
 
@@ -117,8 +117,8 @@ async def group_failures(
             _add(groups, row, source.state)
 
     # The sources take turns, so that one task with very many failures hides no other.
-    for neighbors in in_batches(sources, READS_AT_ONCE):
-        await asyncio.gather(*map(read_page, neighbors))
+    for batch in in_batches(sources, READS_AT_ONCE):
+        await asyncio.gather(*map(read_page, batch))
     while scanned < runs_max and (unread := [source for source in sources if not source.is_done]):
         for source in unread:
             if scanned < runs_max:
@@ -127,8 +127,8 @@ async def group_failures(
     largest = sorted(groups.values(), key=lambda group: (-group.count, group.task, group.failure))[:groups_max]
     for group in largest:
         group.is_lower_bound = (group.workflow, group.state) in partial
-    for some in in_batches(largest, READS_AT_ONCE):
-        await asyncio.gather(*(_add_traceback(reader, group) for group in some))
+    for group_batch in in_batches(largest, READS_AT_ONCE):
+        await asyncio.gather(*(_add_traceback(reader, group) for group in group_batch))
     return FailureReport(largest, len(groups) - len(largest), bool(partial), scanned)
 
 

@@ -76,9 +76,9 @@ async def read_queues(
         "notes": overview.gaps,
         "queues": [_describe_queue(status, overview.trends[status.name]) for status in queues],
         "attempts": [
-            {"task": one.task, "id": one.id, "queue": one.queue, "worker": one.worker,
-             "started": timestamp(one.started), "seconds": max(overview.at + overview.age - one.started, 0.0)}
-            for one in overview.attempts
+            {"task": attempt.task, "id": attempt.id, "queue": attempt.queue, "worker": attempt.worker,
+             "started": timestamp(attempt.started), "seconds": max(overview.at + overview.age - attempt.started, 0.0)}
+            for attempt in overview.attempts
         ],
     }  # fmt: skip
 

@@ -144,9 +144,9 @@ class AppRuns:
         elif filter.workflow:
             names = [name for name in known if name == filter.workflow]
         if filter.workflow and not names:
-            lack = "no worker hosts a workflow" if self.admin.table.workers else "there is no workflow or task"
+            problem = "no worker hosts a workflow" if self.admin.table.workers else "there is no workflow or task"
             raise InvalidArgument(
-                f"{lack} {filter.workflow!r}: expected one of {list_names(known, like=filter.workflow)}"
+                f"{problem} {filter.workflow!r}: expected one of {list_names(known, like=filter.workflow)}"
             )
         if not filter.queue:
             return names
@@ -168,7 +168,7 @@ class AppRuns:
     async def may_skip(self, workflow: str, filter: RunFilter) -> bool:
         """Return whether a search may leave out a workflow whose index is not complete.
 
-        One that has never had a worker has no runs, and must not hide those of the others.
+        A workflow that has never had a worker has no runs, and must not hide those of the others.
         """
         return filter.workflow != workflow and not await self.store.keys(workflow, b"", 1)
 
@@ -267,7 +267,7 @@ class AppRuns:
         return rows
 
     async def complete(self, rows: Sequence[RunRow]) -> list[RunRow]:
-        """Return the rows with what their records lack: where a task executes, and why no worker takes one."""
+        """Return the rows with what records lack: the worker of an executing task, and why a waiting one waits."""
         tasks = {(row.queue, row.workflow) for row in rows if row.stage == "waiting" and row.queue}
         reasons = {task: self._explain_wait(queue, task) for queue, task in tasks}
         rows = [
@@ -346,7 +346,7 @@ def _query_of(span: Span, reverse: bool) -> Query:
 
 
 def _decode(workflow: str, key: bytes, data: bytes, position: bytes) -> FoundRun | None:
-    """Return None for a run that has been erased."""
+    """Decode a stored run, or return None if it has been erased."""
     try:
         head = decode_head(data)
         return FoundRun(workflow, key, head, _decode_record(head.value[0]), position) if head.value else None

@@ -67,9 +67,9 @@ class RunFilter:
     status: str = ""
     """A status, or "open" for all runs that have not ended."""
     reason: str = ""
-    """Text that the reason or the error contains, or the error's whole :func:`failure_of`; in any case."""
+    """Text that the reason or the error contains, or the error's whole :func:`failure_of`. Case is ignored."""
     line: str = ""
-    """The whole line, as a status shows it."""
+    """The line of code at which the run is stuck, exactly as its status shows it."""
     since: datetime | None = None
     before: datetime | None = None
     """The run has started at or after ``since``, and before ``before``."""
@@ -79,7 +79,7 @@ class RunFilter:
     failure: str = ""
     """The whole :func:`failure_of` the error, as a group of failures has it."""
     arguments: str = ""
-    """Text that the arguments contain, in any case."""
+    """Text that the arguments contain. Case is ignored."""
 
     def __post_init__(self) -> None:
         if self.status not in ("", "open", *get_args(Status)):
@@ -129,7 +129,7 @@ class RunFilter:
             return True
         error = _error_of(record)
         failure, text = failure_of(error), self.reason.casefold()
-        has_text = text == failure.casefold() or any(text in one.casefold() for one in (record.reason, error))
+        has_text = text == failure.casefold() or text in record.reason.casefold() or text in error.casefold()
         return has_text and self.failure in ("", failure)
 
     def matches_call(self, task: str, arguments: str) -> bool:
@@ -138,7 +138,7 @@ class RunFilter:
 
 
 def failure_of(error: str) -> str:
-    """Return what an error has in common with its likes: its first line, without the numbers and ids in its text.
+    """Return the text by which errors are grouped: its first line, without the numbers and ids in its text.
 
     >>> failure_of("KeyError: order 4711 of anna@example.com"), failure_of("S3Error: HTTP 503 after 2.5 s")
     ('KeyError: order * of *', 'S3Error: HTTP 503 after * s')
@@ -187,7 +187,7 @@ def _format_value(value: Any) -> str:
 
 
 def make_row(workflow: str, id: str, record: RunRecord, queue: str | None, task: str, arguments: str) -> RunRow:
-    """Return the row of a run. That of an executing task still lacks its worker, and the start of its attempt."""
+    """Return the row of a run. For an executing task, the caller has to add the worker and the attempt's start."""
     status = WorkflowStatus.of(workflow, id, record)
     since, until = None, None
     if status.stage == "waiting":

@@ -72,9 +72,9 @@ class Selection:
 
     filter: RunFilter
     runs: dict[tuple[str, str], datetime] = field(default_factory=dict)
-    """When each has started, by workflow and id, in the order of a list."""
+    """The start time of each run, by workflow and id, in the order of a list."""
     counts: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """Their number by task, and by stage or status."""
+    """The number of runs by task, and by stage or status."""
     examples: list[RunRow] = field(default_factory=list)
     scanned: int = 0
 
@@ -157,10 +157,10 @@ async def _scan(
     spans = [span for workflow in workflows for span in find_spans(reader, workflow, filter)]
     if after is not None:
         spans = _resume(spans, after, reverse)
-    for neighbors in in_batches(spans[::-1] if reverse else spans, SPANS_AT_ONCE):
+    for span_batch in in_batches(spans[::-1] if reverse else spans, SPANS_AT_ONCE):
         # Most spans of an app with many tasks are empty, so several are tried at once.
-        has_runs = await asyncio.gather(*(_has_runs(reader, span, filter, len(spans)) for span in neighbors))
-        for span in (span for span, is_used in zip(neighbors, has_runs, strict=True) if is_used):
+        has_runs = await asyncio.gather(*(_has_runs(reader, span, filter, len(spans)) for span in span_batch))
+        for span in (span for span, is_used in zip(span_batch, has_runs, strict=True) if is_used):
             async for batch in scan_span(reader, span, filter, reverse=reverse, page_runs=page_runs):
                 yield span, batch
 

@@ -42,8 +42,9 @@ CountedRuns: TypeAlias = Mapping[tuple[str, str], datetime]
 """The runs of a selection. Their start times tell them from later runs with the same ids."""
 
 RESUMES_MAX: Final = 16
+"""How many requests to resume a run are under way at a time."""
 CANCELS_MAX: Final = 64
-"""How many such requests are under way at a time."""
+"""How many requests to cancel a run are under way at a time."""
 
 
 class Outcome(msgspec.Struct, frozen=True):
@@ -192,7 +193,7 @@ async def _change_each(
     admin: Admin, runs: CountedRuns, change: Callable[[str, str], Awaitable[None]],
     success: Literal["resumed", "canceled"], concurrency: int, on_outcome: Callable[[Outcome], None] | None,
 ) -> list[Outcome]:  # fmt: skip
-    """A refusal does not stop the other requests. The caller may cancel this, because each stands alone."""
+    """Send a request to each run. A refusal does not stop the others, and the caller may cancel at any time."""
     pending, control = iter(runs), control_runs(admin)
     outcomes: dict[tuple[str, str], Outcome] = {}
 

@@ -40,7 +40,7 @@ async def list_schedules(
 
 
 def _decode(data: bytes) -> dict[str, Any] | None:
-    """Return None for a deleted schedule, and for a key of the app's own component with that name."""
+    """Decode a schedule. Returns None if it was deleted, or if the app has its own component ``schedules``."""
     try:
         head = decode_head(data)
     except msgspec.DecodeError as error:

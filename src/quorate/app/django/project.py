@@ -57,7 +57,9 @@ def check_project(**kwargs: Any) -> list[Any]:
     try:
         project_app = find_configured_app()
         # Skip the backends that have errors, because Django's own check reports those.
-        backends = [backend for backend in find_backends() if not any(one.is_serious() for one in backend.check())]
+        backends = [
+            backend for backend in find_backends() if not any(message.is_serious() for message in backend.check())
+        ]
         app_aliases = [(backend.app, backend._task_app.database.name) for backend in backends]
         app_aliases += [] if project_app is None else [(project_app, "default")]
         names = [app.name for app, _ in app_aliases]

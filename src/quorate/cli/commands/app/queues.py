@@ -25,7 +25,7 @@ __all__ = ["queues"]
 
 COUNT_COLUMNS: Final = ("incoming", "delayed", "waiting", "executing", "retrying", "failed", "stuck")
 FRESH_SECONDS: Final = 1.0
-"""The age of older counts is printed."""
+"""If the counts are older than this, their age is printed."""
 
 
 @click.command()
@@ -114,15 +114,16 @@ def _show_queues(document: Document) -> None:
     out = console()
     rows = [
         [
-            visible(one["name"]), _describe_state(one), *_counts_of(one), str(len(one["workers"])),
-            _rate(one["arrivals_per_second"]), _rate(one["ends_per_second"]), _duration(one["seconds_until_empty"]),
+            visible(queue["name"]), _describe_state(queue), *_counts_of(queue), str(len(queue["workers"])),
+            _rate(queue["arrivals_per_second"]), _rate(queue["ends_per_second"]),
+            _duration(queue["seconds_until_empty"]),
         ]
-        for one in document["queues"]
+        for queue in document["queues"]
     ]  # fmt: skip
     columns = ["queue", "state", *COUNT_COLUMNS, "oldest", "workers", "in/s", "out/s", "empty in"]
     spare = ("in/s", "out/s", "stuck", "workers", "empty in", "delayed", "retrying")
     out.print(fitted(out, columns, rows, left=2, spare=spare) if rows else "no queues")
-    notes = [one["no_worker"] for one in document["queues"] if one["no_worker"]] + document["notes"]
+    notes = [queue["no_worker"] for queue in document["queues"] if queue["no_worker"]] + document["notes"]
     if rows and document["age"] > FRESH_SECONDS:
         notes.append(f"counted {_duration(document['age'])} ago")
     for note in notes:
@@ -131,12 +132,12 @@ def _show_queues(document: Document) -> None:
 
 def _show_tasks(tasks: list[Document], attempts: list[Document]) -> None:
     out = console()
-    rows = [[visible(one["name"]), "paused" if one["is_paused"] else "-", *_counts_of(one)] for one in tasks]
+    rows = [[visible(task["name"]), "paused" if task["is_paused"] else "-", *_counts_of(task)] for task in tasks]
     out.print(fitted(out, ["task", "state", *COUNT_COLUMNS, "oldest"], rows, left=2, spare=("stuck", "delayed")))
     if attempts:
         rows = [
-            [*(visible(one[field]) for field in ("task", "id", "worker", "started")), _duration(one["seconds"])]
-            for one in attempts
+            [*(visible(attempt[field]) for field in ("task", "id", "worker", "started")), _duration(attempt["seconds"])]
+            for attempt in attempts
         ]
         out.print(fitted(out, ["executing", "id", "worker", "started", "for"], rows, left=4, spare=("started",)))
 

@@ -207,14 +207,16 @@ def _resume_many(
     names: dict[tuple[str, str], tuple[str, str, str]] = {}
 
     def add_effects(effects: Effects) -> None:
-        repeats.update(names.setdefault((one.line, _method_name(one)), _describe_step(one)) for one in effects.repeated)
+        repeats.update(
+            names.setdefault((step.line, _method_name(step)), _describe_step(step)) for step in effects.repeated
+        )
         children.extend(_describe_children(effects))
 
     async def survey(progress: Progress) -> Selection:
         async with connect_runs(store, action="resume", **target) as reader:
             selection = await select_for_resume(reader, filter, on_progress=progress.show_selection)
             for workflow, ids in selection.ids_by_workflow().items():
-                # A task has no other step than the one that has failed.
+                # The only step of a task is the one that has failed.
                 if from_step is not None or (filter.status == "failed" and not await reader.queue_of(workflow)):
                     async for effects in read_effects(reader.admin, workflow, ids, from_step):
                         add_effects(effects)

@@ -1,4 +1,4 @@
-"""What the commands share that take many runs: the options of a filter, progress, and the question before a change."""
+"""Shared parts of the commands that take many runs: the options of a filter, progress, and confirmation."""
 
 from __future__ import annotations
 
@@ -36,8 +36,9 @@ LISTED_MAX: Final = 20
 """The most tasks or refusals that the text output lists. The JSON output has all runs."""
 EXAMPLES_SHOWN: Final = 3
 TERMINAL_SECONDS: Final = 0.2
+"""How often progress is shown on a terminal."""
 LOG_SECONDS: Final = 5.0
-"""How often progress is shown on a terminal, and elsewhere."""
+"""How often progress is shown if standard error is not a terminal."""
 AGE_SECONDS_MAX: Final = 1e10
 INTERRUPTED: Final = 130
 
@@ -101,7 +102,7 @@ def make_filter(workflow: str | None, conditions: dict[str, Any], id: str | None
             raise InvalidArgument(f"{option} selects many runs: pass either an ID or a filter")
         if isinstance(value, float) and math.isnan(value):
             raise InvalidArgument(f"invalid {option} nan: expected an age, such as 90, 15m or 2h")
-        if value == "" or (name == "arguments" and value.isspace()):  # probably a variable of the shell that is not set
+        if value == "" or (name == "arguments" and value.isspace()):  # probably an unset shell variable
             raise InvalidArgument(f"an empty {option} would select every run: pass a text, or leave the option out")
     if workflow == "":
         raise InvalidArgument("an empty WORKFLOW would select the runs of all: pass a name, or leave it out")
@@ -213,7 +214,7 @@ def report_outcomes(filter: RunFilter, outcomes: list[Outcome], success: str, as
     """Print what became of the runs, and end the command with exit code 1 unless each has the outcome ``success``."""
     from quorate.app.admin.runs import to_document
 
-    refused = [one for one in outcomes if one.outcome != success]
+    refused = [outcome for outcome in outcomes if outcome.outcome != success]
     changed = len(outcomes) - len(refused)
     noun = f"{filter.stage or filter.status} run"
     source = f" of {filter.workflow}" if filter.workflow else f" of the queue {filter.queue}" if filter.queue else ""
@@ -221,9 +222,9 @@ def report_outcomes(filter: RunFilter, outcomes: list[Outcome], success: str, as
         runs = to_document(outcomes)
         print_json({"done": not refused, "workflow": filter.workflow or None, success: changed, "runs": runs})
     elif outcomes:
-        for one in refused[:LISTED_MAX]:
-            verb = f"was not {success}" if one.outcome == "refused" else f"may have been {success}"
-            click.echo(visible(f"{one.id} {verb}: {one.error}"), err=True)
+        for outcome in refused[:LISTED_MAX]:
+            verb = f"was not {success}" if outcome.outcome == "refused" else f"may have been {success}"
+            click.echo(visible(f"{outcome.id} {verb}: {outcome.error}"), err=True)
         if len(refused) > LISTED_MAX:
             click.echo(f"and {len(refused) - LISTED_MAX:,} more", err=True)
         click.echo(visible(f"{success} {changed:,} of {counted(len(outcomes), noun)}{source}{suffix}"))

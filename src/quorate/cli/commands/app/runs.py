@@ -121,8 +121,8 @@ async def _describe_incoming(reader: AppRuns, filter: RunFilter) -> str:
     """Return a note if the list may lack tasks because no worker has made runs of them."""
     from quorate.app.admin.arrivals import describe_arrivals
 
-    is_concerned = not (reader.admin.table.workers or {"queued", "running"}.isdisjoint(filter.statuses))
-    return await describe_arrivals(reader, filter) if is_concerned else ""
+    may_lack_tasks = not (reader.admin.table.workers or {"queued", "running"}.isdisjoint(filter.statuses))
+    return await describe_arrivals(reader, filter) if may_lack_tasks else ""
 
 
 @runs.command()

@@ -91,7 +91,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             return
         if self._called_from_command_line:
             gc.set_threshold(*GC_THRESHOLDS)
-        grow_pools([one.threads or THREADS for one in apps.values()])
+        grow_pools([plan.threads or THREADS for plan in apps.values()])
         run_apps(apps, settings.http, forces_exit=self._called_from_command_line)
 
     def _find_program(self, given: dict[str, Any]) -> tuple[str, ...]:
@@ -140,8 +140,10 @@ def plan_workers(settings: WorkerSettings) -> dict[App, WorkerSettings]:
     own_queues = set() if project_app is None else project_app.queues.keys()
     chosen = {name for text in settings.queues for name in text.replace(",", " ").split() or [text]}
     if unknown := chosen - queues - own_queues:
-        also = f", and QUORATE_APP has {', '.join(sorted(own_queues))}" if own_queues else ""
-        raise ConfigError(f"unknown queue {min(unknown)!r}: TASKS has {', '.join(sorted(queues)) or 'none'}{also}")
+        app_queues = f", and QUORATE_APP has {', '.join(sorted(own_queues))}" if own_queues else ""
+        raise ConfigError(
+            f"unknown queue {min(unknown)!r}: TASKS has {', '.join(sorted(queues)) or 'none'}{app_queues}"
+        )
     plans, threads = {}, []
     for task_app in task_apps:
         for problem in task_app.import_tasks():
