@@ -20,7 +20,7 @@ from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.index import indexes_of
 from quorate.app.model.members import members_of
-from quorate.app.model.methods import Method, get_declaration
+from quorate.app.model.methods import Method, get_method_options
 from quorate.app.values.codec import custom_classes, with_base_classes
 from quorate.errors import ConfigError, InvalidArgument, Unsupported
 
@@ -153,7 +153,9 @@ class Definition(BaseDefinition):
     @functools.cached_property
     def _functions(self) -> dict[str, FunctionType]:
         return {
-            name: function for name, function in members_of(self.cls, FunctionType).items() if get_declaration(function)
+            name: function
+            for name, function in members_of(self.cls, FunctionType).items()
+            if get_method_options(function)
         }
 
     def _build_method(self, name: str) -> Method:
@@ -196,11 +198,9 @@ class Definition(BaseDefinition):
         indexes = {name: index.version for name, index in self.indexes.items()}
         methods = tuple(self.methods)
         if self.is_workflow:  # a worker's row has this list for each task, and only the senders of messages need it
-            declarations = {name: get_declaration(self._functions[name]) for name in methods}
+            by_name = {name: get_method_options(self._functions[name]) for name in methods}
             methods = tuple(
-                name
-                for name, declaration in declarations.items()
-                if declaration and declaration.kind == "call" and declaration.idempotent
+                name for name, options in by_name.items() if options and options.kind == "call" and options.idempotent
             )
         return Offer(methods, self.where, indexes=indexes)
 

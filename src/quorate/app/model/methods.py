@@ -47,7 +47,7 @@ from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceed
 from quorate.mapping import models
 
 __all__ = [
-    "Kind", "Method", "call", "cast", "get_declaration", "read", "starts_run", "stream", "tolerates_duplicates",
+    "Kind", "Method", "call", "cast", "get_method_options", "read", "starts_run", "stream", "tolerates_duplicates",
     "types_of", "without_parameters",
 ]  # fmt: skip
 
@@ -57,14 +57,14 @@ Kind: TypeAlias = Literal["call", "read", "cast", "stream"]
 
 CAST_SECONDS: Final = 600.0
 RETENTION_SECONDS: Final = 24 * 3600.0
-_DECLARATION_ATTRIBUTE: Final = "__quorate_method__"
+_OPTIONS_ATTRIBUTE: Final = "__quorate_method__"
 _STARTS_RUN_ATTRIBUTE: Final = "__quorate_starts_run__"
 _TOLERATES_DUPLICATES_ATTRIBUTE: Final = "__quorate_tolerates_duplicates__"
 
 _log = logging.getLogger("quorate.app")
 
 
-class Declaration(NamedTuple):
+class MethodOptions(NamedTuple):
     """The kind and options that a decorator attaches to a method."""
 
     kind: Kind
@@ -84,19 +84,19 @@ class Decorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 
 
-def _declare(function: Callable[..., Any], declaration: Declaration) -> Any:
-    kind = declaration.kind
+def _declare(function: Callable[..., Any], options: MethodOptions) -> Any:
+    kind = options.kind
     if not inspect.isfunction(function):
         raise ConfigError(f"@{kind} decorates a method, not {function!r}: write it directly above `async def`")
     if kind != "stream" and not inspect.iscoroutinefunction(function):
         if inspect.isasyncgenfunction(function):
             raise ConfigError(f"{function.__qualname__} yields values: decorate it with @stream instead of @{kind}")
-        function, declaration = _as_coroutine_function(function), declaration._replace(uses_thread=True)
+        function, options = _as_coroutine_function(function), options._replace(uses_thread=True)
     elif kind != "stream" and hasattr(function, "__wrapped__"):  # a decorator may return the coroutine unawaited
         function = _as_coroutine_function(function)
     elif kind == "stream" and not inspect.isasyncgenfunction(inspect.unwrap(function, stop=inspect.isasyncgenfunction)):
         raise ConfigError(f"{function.__qualname__} does not yield: a @stream is an `async def` with `yield`")
-    setattr(function, _DECLARATION_ATTRIBUTE, declaration)
+    setattr(function, _OPTIONS_ATTRIBUTE, options)
     return function
 
 
@@ -153,8 +153,8 @@ def call(
             "does not have the error's class: remove on=, and catch the other errors in the method"
         )
     limit = None if timeout is None else to_seconds(timeout, "timeout")
-    declaration = Declaration("call", idempotent, limit, to_seconds(retention, "retention"), retry)
-    return functools.partial(_declare, declaration=declaration) if function is None else _declare(function, declaration)
+    options = MethodOptions("call", idempotent, limit, to_seconds(retention, "retention"), retry)
+    return functools.partial(_declare, options=options) if function is None else _declare(function, options)
 
 
 @overload
@@ -166,7 +166,7 @@ def read(function: Callable[..., Any], /) -> Any:
 
     ``function`` is the method. A plain ``def`` runs in a thread. Raises ConfigError if the method yields.
     """
-    return _declare(function, Declaration("read", True))
+    return _declare(function, MethodOptions("read", True))
 
 
 @overload
@@ -183,8 +183,8 @@ def cast(function: Callable[..., Any] | None = None, /, *, timeout: Duration = C
 
     Raises ConfigError if the method yields, and InvalidArgument for an invalid duration.
     """
-    declaration = Declaration("cast", timeout=to_seconds(timeout, "timeout"))
-    return functools.partial(_declare, declaration=declaration) if function is None else _declare(function, declaration)
+    options = MethodOptions("cast", timeout=to_seconds(timeout, "timeout"))
+    return functools.partial(_declare, options=options) if function is None else _declare(function, options)
 
 
 def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncIterator[R]]:
@@ -193,7 +193,7 @@ def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncItera
     ``function`` is an ``async def`` with ``yield``. It waits for slow callers. Raises ConfigError for any other
     function.
     """
-    marked: Callable[P, AsyncIterator[R]] = _declare(function, Declaration("stream"))
+    marked: Callable[P, AsyncIterator[R]] = _declare(function, MethodOptions("stream"))
     return marked
 
 
@@ -218,17 +218,17 @@ def without_parameters(function: Callable[..., Any], names: Container[str]) -> A
     return wrapper
 
 
-def get_declaration(function: object) -> Declaration | None:
-    """Return the declaration of a method; None if other processes cannot call it."""
-    declaration: Declaration | None = getattr(function, _DECLARATION_ATTRIBUTE, None)
-    return declaration
+def get_method_options(function: object) -> MethodOptions | None:
+    """Return the options of a method; None if other processes cannot call it."""
+    options: MethodOptions | None = getattr(function, _OPTIONS_ATTRIBUTE, None)
+    return options
 
 
 def types_of(shown: str, function: Callable[..., Any], codec: Codec, sent: int | None = None) -> FunctionTypes:
     """Return the types of a marked function, with its first ``sent`` parameters or all. Raises ConfigError."""
-    declaration, parameters = get_declaration(function), list(inspect.signature(function).parameters.values())
+    options, parameters = get_method_options(function), list(inspect.signature(function).parameters.values())
     parameters = parameters[1:] if parameters and parameters[0].name == "self" else parameters
-    is_stream = declaration is not None and declaration.kind == "stream"
+    is_stream = options is not None and options.kind == "stream"
     return FunctionTypes(shown, function, parameters[:sent], codec, is_stream=is_stream)
 
 
@@ -259,14 +259,14 @@ class Method(BaseMethod):
         self, component: str, name: str, function: Callable[..., Any], codec: Codec, *, sent: int | None = None,
         types: FunctionTypes | None = None,
     ) -> None:  # fmt: skip
-        declaration = get_declaration(function)
-        assert declaration is not None, "only marked functions are methods"
+        options = get_method_options(function)
+        assert options is not None, "only marked functions are methods"
         self.component = component
         self.name = (
             "start" if hasattr(function, _STARTS_RUN_ATTRIBUTE) else name
         )  # middleware sees one way to start a run
         self.tolerates_duplicates = hasattr(function, _TOLERATES_DUPLICATES_ATTRIBUTE)
-        self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = declaration
+        self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = options
         self.encode: Final = codec.encode
         self.codec: Final = codec
         self.is_read = self.kind == "read"

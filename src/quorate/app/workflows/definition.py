@@ -13,7 +13,7 @@ from quorate.app.limits.limit import Limit
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.index import Index
 from quorate.app.model.members import members_of
-from quorate.app.model.methods import call, get_declaration, read, starts_run, types_of
+from quorate.app.model.methods import call, get_method_options, read, starts_run, types_of
 from quorate.app.workflows.handle import Signal, WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.operations.answers import scope_of_signal
@@ -144,7 +144,7 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
     for name, member in members_of(cls, FunctionType).items():
         if hasattr(member, POLICY) and name in _INVALID_STEP_NAMES:
             raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
-        if get_declaration(member) is not None:
+        if get_method_options(member) is not None:
             raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
     for name in _WORKFLOW_NAMES:
         if isinstance(getattr(cls, name, None), (Signal, Output)):
