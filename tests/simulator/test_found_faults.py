@@ -252,6 +252,23 @@ STORIES = {
         workflow(Node("gather", *[[Node("step", seconds=1), Node("log")]] * 4), FAILS),
         [START, Event(3, "resume", run="A/r1")],
     ),
+    "a row that a failed commit has announced is reported as gone, and then written": Story(
+        {name: Node("workflow", []) for name in "ABC"}
+        | {"T": Node("task", []), "U": Node("task", [Node("step", plan=("retry later",))])},
+        [
+            Event(0.47, "execute", run="U/q4"), Event(1, "pause_queue"), Event(1, "start", run="B/r8"),
+            Event(1, "take_store_down", seconds=7.0),
+        ],
+        seed=4429, workers=3, store="database", queues={"concurrency": 2},
+    ),
+    "a worker whose session has passed its deadline is judged as if it had one": Story(
+        workflow(Node("sleep"), Node("step", seconds=0.3), slots=2),
+        [
+            Event(0, "block", seconds=4.7, cue="attempt ends"), Event(0.08, "start", run="A/r1"), Event(0.88, "deploy"),
+            Event(4, "stop"),
+        ],
+        seed=2529,
+    ),
     "a stopping worker drops a result while its only peer rejoins": Story(
         workflow(Node("step", seconds=2.94)), [START, Event(0.5, "stop"), Event(3, "end_session")], commit_latency=0.15
     ),

@@ -26,6 +26,7 @@ __all__ = [
     "TIMED_FOLDERS",
     "WAITING",
     "due_until",
+    "is_next_row",
     "lane_of",
     "level_of",
     "order_of",
@@ -55,6 +56,13 @@ def rows_of(record: RunRecord | None) -> tuple[bytes, ...]:
         lane = DELAYED if record.stage == "delayed" else RETRYING
     row = lane + _pack_tail(record.due, record.ticket)
     return (row,) if record.deadline is None else (row, _DEADLINES + _pack_tail(record.deadline, record.ticket))
+
+
+def is_next_row(record: RunRecord | None, name: bytes) -> bool:
+    """Return whether a task will have this row among the waiting ones once its delay or pause has passed."""
+    if record is None or record.stage not in ("delayed", "retrying"):
+        return False
+    return order_of(name) == _pack_tail(record.due, record.ticket)
 
 
 def _pack_tail(seconds: float, ticket: int) -> bytes:

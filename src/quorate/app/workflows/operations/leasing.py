@@ -8,7 +8,7 @@ from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry
 from quorate.app.model.methods import call, read, stream
 from quorate.app.runtime.invocation import Refused
 from quorate.app.workflows.attempts.admission import Lease
-from quorate.app.workflows.journal.backlog import rows_of
+from quorate.app.workflows.journal.backlog import is_next_row, rows_of
 from quorate.app.workflows.journal.commit import NO_ROWS
 from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.machine import events
@@ -36,9 +36,24 @@ class TaskRuns(Runs):
         Returns None if that worker has nothing to do: the task has left the backlog, or its owner makes the attempt.
         """
         try:
-            return await self._take(runner) if await self._has_row(row) else None
+            has_row = await self._has_row(row) or await self._reach_row(row)
+            return await self._take(runner) if has_row else None
         except QuorateError as error:
             raise Refused(error) from None
+
+    async def _reach_row(self, row: bytes) -> bool:
+        """Write a row that the run lacks, if it is the one that follows its delay or pause. Return whether it exists.
+
+        The dispatcher has heard of that row from a commit that has failed. If the sender reported it as gone, the
+        dispatcher would forget it although a later commit writes it.
+        """
+        if not is_next_row(self._driver.stored.record, row):
+            return False
+        await self._driver.request(events.TimePassed())
+        has_row = await self._has_row(row)
+        if is_next_row(self._driver.stored.record, row):
+            raise Rejected(f"{self._activation} is not due yet: try again")
+        return has_row
 
     async def _take(self, runner: AttemptToken) -> Lease | None:
         driver, engine, program = self._driver, self.engine, self.__quorate_program__
