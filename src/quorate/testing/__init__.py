@@ -2,6 +2,7 @@
 
 - :func:`run_app`: your app in the test's process, with fakes and a clock to advance. It needs msgspec.
 - :func:`run_app_sync`: the same for tests that are not ``async``.
+- :func:`run_inline`: tasks run inside ``enqueue``, without a worker.
 - :func:`explore`: a test of your workflows, repeated with each fault at each step. It needs msgspec.
 - :class:`ProcessCluster`: real nodes, one process each, to kill, pause and start again.
 - :class:`SimCluster`: the Raft core in simulated time, driven by one seed, with your state machine.
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from quorate.testing.findings import Finding as Finding
     from quorate.testing.flows import FlowClient, FlowRig, FlowTask
     from quorate.testing.history import NEVER, History, Operation
+    from quorate.testing.inline import run_inline as run_inline
     from quorate.testing.linearizability import MUTEX, REGISTER, Model, Verdict, check
     from quorate.testing.postgres import PgBouncer, PostgresServer
     from quorate.testing.processes import ProcessCluster
@@ -93,6 +95,7 @@ _NEED_MSGSPEC = {
     "replay": "workflows",
     "run_app": "apps",
     "run_app_sync": "sync_apps",
+    "run_inline": "inline",
 }
 """These names are not in ``__all__``, so that ``import *`` works without msgspec."""
 

@@ -82,13 +82,15 @@ class Enqueuer:
         self.app: Final = app
         self.numbers: Final = itertools.count()
         """Keeps the order of the rows that this process writes within one tick of its clock."""
+        self.substitute: Destination | None = None
+        """Takes the rows in a test that runs its tasks inline."""
         self._connections = connections
         self._namespace = f".quorate/app/{app}/"
 
     def store(self, rows: Rows, timeout: float | None) -> None:
         """See :class:`Destination`."""
-        if (worker := _workers.get((self.app, os.getpid()))) is not None:
-            worker.store(rows, timeout)
+        if (other := self.substitute or _workers.get((self.app, os.getpid()))) is not None:
+            other.store(rows, timeout)
         else:
             client = self._find_client()
             _thread_runner.run(store_rows(self._connect() if client is None else client._core, rows, timeout))
@@ -96,8 +98,8 @@ class Enqueuer:
     async def astore(self, rows: Rows, timeout: float | None) -> None:
         """See :class:`Destination`."""
         loop = asyncio.get_running_loop()
-        if (worker := _workers.get((self.app, os.getpid()))) is not None:
-            await worker.astore(rows, timeout)
+        if (other := self.substitute or _workers.get((self.app, os.getpid()))) is not None:
+            await other.astore(rows, timeout)
         elif (client := self._find_client()) is not None and client._runner._loop is loop:
             await store_with_client(client, rows, timeout)
         else:

@@ -31,6 +31,7 @@ from quorate.app.core._core import Step, StepContext, new_message, new_message_i
 from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.variables import direct_call_id
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import Context, current
 from quorate.app.model.function_types import FunctionTypes
@@ -55,7 +56,7 @@ from quorate.mapping import models
 
 __all__ = [
     "AsyncTask", "PlainTask", "Task", "TaskDecorator", "TaskDefaults", "TaskHandle", "TaskOptions",
-    "TransactionalTaskDecorator", "workflow_of",
+    "TransactionalTaskDecorator", "call_directly", "workflow_of",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -122,6 +123,7 @@ class Task(Generic[P, R]):
                 f"the task {name} has process=True, so it can take neither a resource nor transaction=: open what it "
                 "needs inside the function"
             )
+        self._has_connection: Final = has_connection
         self._in_process: Final = in_process
         self._grace_seconds: Final = grace_seconds
         injected_names = [parameters[0].name, *self._resource_names] if has_connection else self._resource_names
@@ -188,7 +190,7 @@ class Task(Generic[P, R]):
 
     def __call__(self, /, *arguments: Any, **named: Any) -> Any:
         """Call the function."""
-        return self.function(*arguments, **named)
+        return call_directly(self.function, *arguments, **named)
 
     def input(self, /, *arguments: P.args, **named: P.kwargs) -> Any:
         """Pack ``arguments`` and ``named`` into the input of :attr:`workflow`. For errors, see :meth:`start`."""
@@ -291,6 +293,25 @@ class Task(Generic[P, R]):
 
     def __repr__(self) -> str:
         return f"<Task {self.workflow.__name__}>"
+
+
+def call_directly(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+    """Call a task's function without a worker, so that ``q.step_id()`` and ``q.attempt()`` still work in it."""
+    token = direct_call_id.set(id := new_message_id())
+    try:
+        result = function(*arguments, **named)
+    finally:
+        direct_call_id.reset(token)
+    return _await_directly(result, id) if inspect.iscoroutine(result) else result
+
+
+async def _await_directly(coroutine: Coroutine[Any, Any, T], id: str) -> T:
+    outer_id = direct_call_id.get()
+    direct_call_id.set(id)
+    try:
+        return await coroutine
+    finally:
+        direct_call_id.set(outer_id)  # reset() would raise if the garbage collector closed this in another context
 
 
 def workflow_of(target: Any) -> Any:

@@ -22,6 +22,7 @@ from typing import (
 )
 
 from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
+from quorate.app.core.variables import direct_call_id
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call
@@ -296,22 +297,27 @@ def step(
 def step_id() -> str:
     """Return the id of the running step, which is the same in each attempt: pass it on as an idempotency key.
 
-    Raises ConfigError outside of a step.
+    A direct call of a task, outside of any step, gets a random id. Raises ConfigError outside of a step or a task.
     """
-    return compute_step_id(*_current_step("q.step_id()").step)
+    running = _current_step("q.step_id()")
+    return running if isinstance(running, str) else compute_step_id(*running.step)
 
 
 def attempt() -> int:
     """Return the number of the running attempt at a step. The first attempt is number 1.
 
     Some attempts do not count, such as one that raises RetryAfter. The next attempt then has the same number. Raises
-    ConfigError outside of a step.
+    ConfigError outside of a step or a task.
     """
-    return _current_step("q.attempt()").attempt
+    running = _current_step("q.attempt()")
+    return 1 if isinstance(running, str) else running.attempt
 
 
-def _current_step(action: str) -> StepContext:
+def _current_step(action: str) -> StepContext | str:
+    """Return the context of the running step, or else the id of a task's direct call."""
     context = current.get()
-    if not isinstance(context, StepContext):
-        raise ConfigError(f"{action} works only inside a method that is marked with @q.step")
-    return context
+    if isinstance(context, StepContext):
+        return context
+    if (id := direct_call_id.get()) is None or isinstance(context, RunContext):  # a replay would get another id
+        raise ConfigError(f"{action} works only inside a task, or a method that is marked with @q.step")
+    return id
