@@ -353,6 +353,11 @@ class App:
             task: Task[Any, Any] = Task(
                 function, name, self.extensions.codec, step_decorator, has_connection, in_process, grace_seconds, queue
             )
+            if (taken := task.workflow.__name__) in self.definitions:
+                raise ConfigError(
+                    f"the app {self.name} has a component {taken} already: pass another name= for the task "
+                    f"{function.__module__}.{function.__qualname__}"
+                )
             task._enqueuer = self._enqueuer
             queue._task_names[task] = declare_workflow(task.workflow).__name__
             task.workflow.__quorate__.default_slots = None if has_slots else default_slots

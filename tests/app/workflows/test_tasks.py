@@ -124,7 +124,8 @@ def test_wrong_declarations_are_refused():
 
     for function, text in [
         (method, "takes self"), (lines, "a function that returns"),
-        (Bucket, "a function that returns"), (resize.function, "has a component resize already"),
+        (Bucket, "a function that returns"),
+        (resize.function, r"has a component resize already: pass another name= for the task .*test_tasks\..*resize$"),
     ]:  # fmt: skip
         with pytest.raises(ConfigError, match=text):
             app.task(function)
