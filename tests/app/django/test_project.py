@@ -124,6 +124,18 @@ def test_workers_take_their_queues_and_run_the_own_app(project):
             assert shell("reader.return_value[1] == mail.return_value") == "True"
 
 
+def test_own_task_is_enqueued_at_the_url_of_the_project_except_in_tests(project):
+    project.configure('INSTALLED_APPS += ["quorate.app.django"]\nQUORATE_APP = "shop.flows:app"')
+    make_immediate(project)
+    project.manage("migrate")
+    with project.shell() as shell, project.worker("--processes=1"):
+        until(lambda: shell("flows.store_in_child.at('1').enqueue('enqueued')") == "'1'", PATIENCE)
+        until(lambda: shell("Group.objects.filter(name='enqueued').count()") == "1", PATIENCE)
+        assert shell("flows.q.App('other').task(name='stray')(lambda: None).enqueue()") == "ConfigError"
+        shell("__import__('django.test.utils').test.utils.setup_test_environment()")
+        assert shell("flows.store_in_child.enqueue('from a test')") == "ConfigError"
+
+
 def test_supervisor_serves_probes_and_reloads_its_workers_and_commands_find_them(project):
     project.configure(f'{TWO_SETTINGS}QUORATE_APP = "shop.flows:app"')
     make_immediate(project)

@@ -8,7 +8,8 @@ import importlib
 from django.apps import AppConfig
 from django.core import checks
 
-from quorate.app.django.project import check_project
+from quorate.app.django.project import check_project, find_url_for_enqueue
+from quorate.app.tasks.enqueuing import url_finders
 
 __all__ = ["QuorateConfig"]
 
@@ -20,10 +21,11 @@ class QuorateConfig(AppConfig):  # type: ignore[misc]
     label = "quorate"
 
     def ready(self) -> None:
-        """Register Quorate's system checks, and Django's checks of task backends.
+        """Tell ``enqueue`` the project's URL, and register Quorate's checks and Django's checks of task backends.
 
         Django registers its checks only when its task API is imported, so this method imports that API.
         """
+        url_finders.add(find_url_for_enqueue)
         checks.register(check_project)
         with contextlib.suppress(ImportError):  # if the settings have TASKS, check_project() reports the missing API
             importlib.import_module("quorate.app.django.task_api")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import pkgutil
+import sys
 from typing import Any
 
 from django.conf import settings
@@ -16,7 +17,7 @@ from quorate.app.django.pools import THREADS, count_connections, find_small_pool
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError
 
-__all__ = ["check_project", "find_aliases", "find_backends", "find_configured_app"]
+__all__ = ["check_project", "find_aliases", "find_backends", "find_configured_app", "find_url_for_enqueue"]
 
 
 def find_backends() -> list[Any]:
@@ -43,6 +44,18 @@ def find_configured_app() -> App | None:
     app._is_django = True
     manage_connections(app)  # the app may use the ORM without declaring a database
     return app
+
+
+def find_url_for_enqueue(app_name: str) -> str | None:
+    """Return the URL of the project's workers if an app is ``QUORATE_APP``, and else None. Raises ConfigError.
+
+    A test gets None. Its tasks must not reach the real workers, and an open connection would keep Django from dropping
+    the test's database.
+    """
+    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # Django has no public API for this
+    if hasattr(test_state, "saved_data") or (app := find_configured_app()) is None:
+        return None
+    return url() if app.name == app_name else None
 
 
 def find_aliases() -> dict[App, str]:

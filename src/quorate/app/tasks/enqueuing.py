@@ -32,7 +32,7 @@ from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError, Indeterminate, InvalidArgument, LimitExceeded, QuorateError
 from quorate.recipes.context import TaskRunner, ThreadRunner
 
-__all__ = ["Destination", "Enqueuer", "Enqueuing", "enqueue_through", "store_with_client"]
+__all__ = ["Destination", "Enqueuer", "Enqueuing", "enqueue_through", "store_with_client", "url_finders"]
 
 BATCH_ROWS: Final = 1016
 BATCH_BYTES: Final = 1 << 20
@@ -41,10 +41,12 @@ BATCH_BYTES: Final = 1 << 20
 _encode: Final = msgspec.msgpack.Encoder().encode
 _thread_runner: Final = ThreadRunner()
 _clients: Final[dict[str, Client]] = {}
-"""The client for each value of QUORATE_URL. All apps share it, and it connects again after a fork."""
+"""The client for each URL. All apps share it, and it connects again after a fork."""
 _workers: Final[dict[tuple[str, int], Destination]] = {}
 """In a child of ``process=True``, the way through its worker, by app and process id. A fork cannot share it."""
 _loop_runners: Final[dict[asyncio.AbstractEventLoop, TaskRunner]] = {}
+url_finders: Final[set[Callable[[str], str | None]]] = set()
+"""Functions of frameworks that take the name of an app, and return its URL if their settings have it."""
 
 
 class Destination(Protocol):
@@ -119,10 +121,12 @@ class Enqueuer:
         return newest
 
     def _connect(self) -> Core:
-        if not (url := os.environ.get(VARIABLE, "").strip()):
+        configured = next(filter(None, (find(self.app) for find in url_finders)), None)
+        if not (url := configured or os.environ.get(VARIABLE, "").strip()):
             raise ConfigError(
                 f"cannot enqueue a task of the app {self.app} without a URL: set {VARIABLE} to that of the cluster or "
-                "the database, or connect with app.connect_sync(url)"
+                "the database, or connect with app.connect_sync(url). In a test, use quorate.testing.run_app_sync(app) "
+                "or run_inline(app)"
             )
         if url not in _clients and _clients.setdefault(url, client := connect(url)) is not client:
             client.close()  # another thread was faster
