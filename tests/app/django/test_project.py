@@ -114,6 +114,9 @@ def test_workers_take_their_queues_and_run_the_own_app(project):
         until(lambda: shell("Group.objects.filter(name='receipt for vase').count()") == "1", PATIENCE)
         shell("flows.shop.send_sync(connection, flows.store_in_child.start, 'child')")
         until(lambda: shell("Group.objects.filter(name='child').count()") == "1", PATIENCE)
+        shell("flows.note_whether_collector_scans_the_program.enqueue()")
+        until(lambda: shell("Group.objects.filter(name__in=['scanned', 'frozen']).count()") == "1", PATIENCE)
+        assert shell("Group.objects.filter(name='frozen').exists()") == "True"
         assert shell("mail.refresh() or mail.attempts") == "0"
         with project.worker("--queue=mail", "--name=mailer", "--processes=1", "--child-tasks=1") as mailer:
             wait_for_status(shell, "mail", "SUCCESSFUL")

@@ -1,5 +1,7 @@
 """The project's own app."""
 
+import gc
+
 from django.contrib.auth.models import Group
 from django.core import mail
 
@@ -44,6 +46,12 @@ def look_around_in_child() -> tuple[list[str], bool]:
     """Return the names of the groups, and whether mail stays in memory."""
     tasks.store.enqueue("from the child")
     return [group.name for group in Group.objects.filter(name="from the test")], hasattr(mail, "outbox")
+
+
+@app.task
+def note_whether_collector_scans_the_program() -> None:
+    is_scanned = any(one is seen_by_job for one in gc.get_objects())
+    Group.objects.create(name="scanned" if is_scanned else "frozen")
 
 
 @app.singleton

@@ -127,6 +127,9 @@ def run_apps(apps: Mapping[App, WorkerSettings], http: str | None, *, forces_exi
         with contextlib.suppress(ImportError):  # /metrics says what to install
             for app in apps:
                 app.enable_metrics(importlib.import_module("prometheus_client").REGISTRY)
+    if forces_exit:  # the process belongs to the worker
+        # A large program has half a million objects. Each full collection would scan them while it holds the GIL.
+        gc.freeze()
     _run(_work(apps, http, forces_exit))
 
 
