@@ -8,6 +8,7 @@ never *activated*, and so writes nothing.
 from __future__ import annotations
 
 import contextlib
+import copy
 import itertools
 import logging
 import math
@@ -19,7 +20,8 @@ from collections.abc import Callable
 from typing import Final, final
 
 from quorate._system import lease_clock
-from quorate.backends.command import Command, Operation, decode, encode_result
+from quorate.backends.batch import CommandBatch
+from quorate.backends.command import Command, decode, encode_result
 from quorate.backends.executor import Executor
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link, weakly
@@ -35,9 +37,6 @@ from quorate.store.views import Result, ResultFlag, Status
 
 __all__ = ["ServiceSession"]
 
-PUTS_AT_ONCE: Final = 50
-PUT_BYTES_AT_ONCE: Final = 256 << 10
-"""The maximum number and total size of the puts that are batched into one transaction."""
 CHECK_SECONDS: Final = 1.0
 """The longest time between two checks of the deadline. One timer is not enough: it pauses while the machine sleeps."""
 
@@ -48,11 +47,6 @@ _log = logging.getLogger("quorate.backends")
 def _end_soon(background: BackgroundLoop, session: Session) -> None:
     with contextlib.suppress(QuorateError):  # the client is closed, and so are its sessions
         background.call(session.close)
-
-
-def _is_plain_put(command: Command) -> bool:
-    """Return whether a command needs no reads, so that a transaction can have several such commands."""
-    return command.operation is Operation.PUT and command.fence is None
 
 
 @final
@@ -342,55 +336,41 @@ class ServiceSession:
             self._closing.set(None)
 
     def _next_batch(self) -> dict[Request, Command]:
-        """Return the next request, and following plain puts of other keys that fit into the same transaction.
-
-        This way, many concurrent writers need only a few transactions.
-        """
+        """Return the next request, and the following ones that can share its transaction; see `batch.py`."""
         self._check_deadline()  # the timer may be late, and `held()` does not wait for it
-        batch: dict[Request, Command] = {}
-        keys: set[bytes] = set()
-        size = 0
-        puts_max = min(PUTS_AT_ONCE, self._link.service.capabilities.transaction_operations)
-        while len(batch) < puts_max:
+        requests: dict[Request, Command] = {}
+        batch = CommandBatch(self._link.service.capabilities.transaction_operations)
+        while batch.is_open:
             try:
                 request = self._requests.popleft()
             except IndexError:
                 break
-            command = decode(request.command)
-            part = command.part
-            is_put = _is_plain_put(command)
-            size += len(request.command)
-            if batch and (part is None or not is_put or part.key in keys or size > PUT_BYTES_AT_ONCE):
+            command, size = decode(request.command), len(request.command)
+            if not batch.has_room_for(command, size):
                 self._requests.appendleft(request)
                 if self.state == "lost":
                     self._refuse()
                 break
             if request.turn.take():  # otherwise the caller has given up
-                batch[request] = command
-                if part is None or not is_put:
-                    break
-                keys.add(part.key)
-        return batch
+                requests[request] = command
+                batch.add(command, size)
+        return requests
 
     def _run(self, executor: Executor, requests: dict[Request, Command]) -> Flow[None]:
         try:
-            request, command = next(iter(requests.items()))
-            if _is_plain_put(command):
-                result = yield from executor.put_all(requests.values(), max(request.until for request in requests))
-            else:
-                result = yield from executor.execute(command, request.until)
+            results = yield from executor.execute_batch([*requests.values()], max(one.until for one in requests))
         except SessionLost as lost:
             self.lose(str(lost))
         except QuorateError as error:
-            if len(requests) == 1:
-                request.fail(error)
+            if len(requests) == 1 or isinstance(error, Indeterminate):
+                for request in requests:
+                    request.fail(error if len(requests) == 1 else copy.copy(error))  # callers change the message
                 return
             for request, command in requests.items():  # run them separately, so that only the refused one fails
                 yield from self._run(executor, {request: command})
         else:
-            answer = (result.revision, encode_result(result))
-            for request in requests:
-                request.set(answer)
+            for request, result in zip(requests, results, strict=True):
+                request.set((result.revision, encode_result(result)))
 
     def __repr__(self) -> str:
         return f"<session {self.session:#x} of {self._link.shown}, {self.state}>"

@@ -5,9 +5,10 @@ from __future__ import annotations
 import itertools
 import random
 import time
-from collections.abc import Iterable
+from collections.abc import Sequence
 from typing import Final, final
 
+from quorate.backends.batch import merge_transactions, result_of_part
 from quorate.backends.command import Command, Operation, Part
 from quorate.backends.interpreter import creates_many_keys, decide, deletions, needs_of
 from quorate.backends.layout import Layout
@@ -41,11 +42,16 @@ class Executor:
             return self._delete_range(command, until)
         return self._change_keys(command, until)
 
-    def put_all(self, puts: Iterable[Command], until: float) -> Flow[Result]:
-        """Run puts without conditions, of different keys, as one transaction."""
-        writes = [Write(part.key, part.value, part.owned) for put in puts if (part := put.part) is not None]
-        done = yield from self.transactions.commit([], writes, until)
-        return Result(Status.OK, ResultFlag(0), done.revision, 0)
+    def execute_batch(self, commands: Sequence[Command], until: float) -> Flow[list[Result]]:
+        """Run the commands of a :class:`CommandBatch` as one transaction, and return the result of each."""
+        if commands[0].operation is Operation.PUT and commands[0].fence is None:
+            writes = [Write(part.key, part.value, part.owned) for put in commands if (part := put.part) is not None]
+            done = yield from self.transactions.commit([], writes, until)
+            return [Result(Status.OK, ResultFlag(0), done.revision, 0)] * len(commands)
+        if len(commands) == 1:
+            return [(yield from self.execute(commands[0], until))]
+        merged = yield from self._change_keys(merge_transactions(commands), until)
+        return [result_of_part(command, merged) for command in commands]
 
     def _change_keys(self, command: Command, until: float) -> Flow[Result]:
         needs = needs_of(command)
