@@ -1,0 +1,129 @@
+"""What a relayed task and a transactional step cost in statements, commits, reads and rows."""
+
+import collections
+import re
+
+import pytest
+
+import quorate.app as q
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, until
+from postgres.teams import open_team
+from quorate.app.database.drivers import SqlConnection
+from quorate.testing import run_app
+
+TASKS = 40
+STEPS = 3
+
+
+def tap_statements(monkeypatch):
+    """Return a list that gets the name of each of Quorate's statements in the team's database."""
+    names, run = [], SqlConnection.run
+
+    def noting(script):
+        rows = None
+        while True:
+            try:
+                statement = script.send(rows)
+            except StopIteration as end:
+                return end.value
+            match = re.search(r"(INSERT|DELETE|SELECT)(?!.*\bINSERT\b).*?(quorate_\w+)", statement[0], re.S)
+            names.append(" ".join(match.groups()) if match else "settings")
+            rows = yield statement
+
+    monkeypatch.setattr(SqlConnection, "run", lambda connection, script: run(connection, noting(script)))
+    return names
+
+
+def tap_store(monkeypatch, store):
+    """Return a counter of the store's commits by component, and of the reads and writes of entries by kind."""
+    counts, commit, get = collections.Counter(), store.commit, store.get
+
+    def counted_commit(one):
+        counts[f"commit {one.address.component}"] += 1
+        counts.update(f"{'delete' if entry.value is None else 'put'} {entry.kind}" for entry in one.entries)
+        return commit(one)
+
+    def counted_get(address, kind, name):
+        counts[f"get {kind}"] += 1
+        return get(address, kind, name)
+
+    monkeypatch.setattr(store, "commit", counted_commit)
+    monkeypatch.setattr(store, "get", counted_get)
+    return counts
+
+
+@in_event_loop
+async def test_relayed_tasks_share_their_statements_and_add_no_commit_to_their_runs(request, monkeypatch):
+    app, done = q.App("shop"), []
+    shop = app.database("shop")
+
+    @app.task
+    async def work(number: int) -> None:
+        done.append(number)
+
+    async def send(count):
+        done.clear()
+        async with team.transaction() as transaction:
+            for number in range(count):
+                await transaction.send(shop, work.start, number)
+        await until(lambda: len(done), count)
+        await rig.settle()
+
+    async with (
+        open_team("asyncpg on postgres", request.getfixturevalue) as team,
+        run_app(app, provide={"shop": team.pool}) as rig,
+    ):
+        await send(1)
+        counts = tap_store(monkeypatch, rig.running.store)
+        for number in range(TASKS):
+            await work.at(timeout=PATIENCE).start(number)
+        await rig.settle()
+        direct = counts.copy()
+        counts.clear()
+        statements = tap_statements(monkeypatch)
+        await send(TASKS)
+    assert [name for name in statements if not name.startswith(("SELECT", "settings"))] == [
+        *["INSERT quorate_outbox"] * TASKS, "DELETE quorate_outbox"
+    ]  # fmt: skip
+    extra = counts - direct
+    # One commit stores all messages. Their deletions share commits too, but how many depends on the timing.
+    assert 2 <= extra.pop("commit outbox:shop") <= 1 + TASKS
+    rows = "put message", "delete message", "put received", "put sweep", "get received", "get message"
+    assert extra == dict.fromkeys(rows, TASKS)
+
+
+@pytest.mark.parametrize("name", ["asyncpg on postgres", "async psycopg on pgbouncer"])
+@in_event_loop
+async def test_transactional_step_adds_two_statements_and_one_commit(name, request, monkeypatch):
+    app = q.App("shop")
+    shop = app.database("shop")
+
+    @app.workflow
+    class Plain(q.Workflow[None, None]):
+        async def run(self, input):
+            for _ in range(STEPS):
+                await self.book()
+
+        @q.step
+        async def book(self) -> None: ...
+
+    @app.workflow
+    class Transactional(q.Workflow[None, None]):
+        run = Plain.run
+
+        @q.step(transaction=shop)
+        async def book(self, connection) -> None: ...
+
+    async def execute_both(id):
+        for workflow in Plain, Transactional:
+            await workflow.at(id, timeout=PATIENCE).execute(None)
+        await rig.settle()
+
+    async with open_team(name, request.getfixturevalue) as team, run_app(app, provide={"shop": team.pool}) as rig:
+        await execute_both("first")
+        counts, statements = tap_store(monkeypatch, rig.running.store), tap_statements(monkeypatch)
+        await execute_both("second")
+    assert statements.count("INSERT quorate_marks") == 2 * STEPS
+    assert "SELECT quorate_marks" not in statements
+    assert counts["commit Transactional"] == counts["commit Plain"] + STEPS
