@@ -206,7 +206,7 @@ DEPLOYMENT_BUGS = (
         "old-code-takes-other-branch",
         "Code without a patch runs the old step although the run has begun the step behind that patch.",
         "f5225562",
-        (Edit(REPLAY, "self._load_patches().describe_missing_patch(entries)", '""'),),
+        (Edit(REPLAY, "self._patches.describe_missing_patch(entries)", '""'),),
         WORKFLOW_TESTS + "test_patch_anchors.py::test_old_code_is_stuck_until_the_step_behind_the_patch_has_an_outcome",
     ),
     Mutation(
@@ -475,7 +475,7 @@ RUN_REQUEST_BUGS = (
         "late-copy-starts-erased-run",
         "A late copy of a start that has been answered starts an erased run again.",
         "fb613ca2",
-        (Edit(COMPONENT, "self.engine.retention.is_late_duplicate(context.call_id)", "False"),),
+        (Edit(COMPONENT, "if is_late_copy and stored.record is None:", "if False:"),),
         WORKFLOW_TESTS + "test_answers.py::test_late_copy_of_a_start_is_refused_after_its_run_has_left_no_remnant",
     ),
     Mutation(

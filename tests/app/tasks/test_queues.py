@@ -89,6 +89,7 @@ async def test_free_worker_takes_the_tasks_of_a_busy_one():
         added = await rig.start_worker()
         assert await results(runs) == shop.begun[1:] == names
         assert {shop.places[name] for name in names} == {added}
+        await until(lambda: len(added.engine.detached.attempts), 0)  # the owner has had it forget each outcome
 
 
 @in_event_loop

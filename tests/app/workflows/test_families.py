@@ -8,13 +8,13 @@ import pytest
 
 import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, count_rows, in_world
-from app.support.fault_rig import PATIENCE
+from app.support.fault_rig import PATIENCE, until
 from app.workflows.test_one_resume import resume
 from app.workflows.test_repair import fail
 from quorate import InvalidArgument
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal import earlier
-from quorate.errors import NoSuchRun
+from quorate.errors import NoSuchRun, Overloaded
 
 pytestmark = pytest.mark.portable
 
@@ -128,6 +128,38 @@ async def test_forgotten_start_begins_an_erased_child_again(world, new_price):
     assert (await world.control.preview("Flow", "run", from_step=1)).begun_again == ["Flow 'child'"]
     assert await resume(world, run, from_step=1) == f"invoice {new_price}"
     assert world.log.count("bill") == 2
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "the input changes", "the child is erased"])
+@in_world
+async def test_start_that_the_parent_could_not_store_is_recognized_by_the_child(world, meanwhile):
+    async def parent(self, input):
+        return await world.Flow.at("child").execute(prices[-1])
+
+    def refuse_progress_of_parent(one):
+        if is_refusing and one.address.key == b"run" and one.version:
+            raise Overloaded("the store is busy")
+        return commit(one)
+
+    prices, is_refusing, store = [1], True, world.rig.running.store
+    commit, store.commit = store.commit, refuse_progress_of_parent
+    world.Flow.__quorate__.cls.__quorate_program__.retention = 10
+    world.scripts["child"] = lambda self, input: self.do("child")
+    run = await world.start(parent)
+    await until(lambda: world.log, ["child"])
+    if meanwhile == "the child is erased":
+        await world.rig.clock.advance(20)
+        with pytest.raises(NoSuchRun):
+            await world.Flow.at("child").status()
+    await world.rig.settle()
+    prices.append(2 if meanwhile == "the input changes" else 1)
+    is_refusing, world.Flow.__quorate__.cls.__quorate_program__.retention = False, 3600
+    await world.rig.clock.advance(120)
+    if meanwhile == "the input changes":
+        await world.assert_stuck(run, "has different arguments than when it first ran")
+    else:
+        assert await run.result(timeout=PATIENCE) == "CHILD"
+    assert world.log == ["child"]
 
 
 @in_world

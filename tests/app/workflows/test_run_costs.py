@@ -4,6 +4,7 @@ import asyncio
 import sys
 import tracemalloc
 
+import msgspec
 import pytest
 
 import quorate.aio
@@ -14,6 +15,7 @@ from app.support.fault_rig import PATIENCE, until
 from app.support.stored_rows import rows
 from quorate import CallFailed, InvalidArgument, RequestTimeout
 from quorate.app.core import _core
+from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.wire import Call
 from quorate.app.workflows.journal import reading, retention
 from quorate.app.workflows.operations import answers
@@ -88,10 +90,35 @@ async def test_child_is_erased_by_one_commit_that_leaves_only_the_remnant_of_its
     commits = tap_commits(world)
     await world.rig.clock.advance(2)
     [erasure] = [commit for commit in commits if commit.address.key == b"child" and commit.head is not None]
-    [remnant] = [entry for entry in erasure.entries if entry.value is not None]
-    assert (erasure.head, remnant.kind, b"secret" in remnant.value) == (b"", "result", False)
+    assert (erasure.head, [entry for entry in erasure.entries if entry.value is not None]) == (b"", [])
+    [remnant] = await world.rig.running.store.scan(erasure.address, "result", b"", b"\xff", 10)
+    assert b"secret" not in remnant.value
     await world.rig.clock.advance(DAY)
     assert not await rows(world.rig.running)
+
+
+@in_world
+async def test_run_leaves_memory_soon_after_its_end_although_nobody_waits_for_it(world):
+    world.Flow.__quorate__.passivate, world.scripts["run"] = DAY, three_steps
+    await world.Flow.at("run", timeout=PATIENCE).start(None)
+    await until(world.rig.running.host.activations, [])
+    assert await world.Flow.at("run", timeout=PATIENCE).result() == ["A", "B", "C"]
+
+
+@in_world
+async def test_late_copy_of_the_result_of_a_child_changes_nothing(world):
+    async def parent(self, input):
+        return [await world.Flow.at("child").execute(None), await wait_for_payment(self, input)]
+
+    world.scripts["child"], commits = three_steps, tap_commits(world)
+    run = await world.run(parent)
+    entries = [entry for commit in commits for entry in commit.entries]
+    [sent] = [entry.value for entry in entries if entry.kind == "message" and entry.value is not None]
+    assert not [entry for entry in entries if entry.kind == "received" and entry.value is not None]
+    message = msgspec.msgpack.decode(sent, type=StoredMessage)
+    await run._call(message.method, *run.definition.methods[message.method].decode_arguments(message.arguments))
+    await run.signal(world.Flow.paid, Payment("p"))
+    assert (await run.result(timeout=PATIENCE), world.log) == ([["A", "B", "C"], "p"], ["a", "b", "c"])
 
 
 @in_world

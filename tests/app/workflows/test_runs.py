@@ -316,7 +316,7 @@ async def test_takeover_replays_a_bounded_number_of_runs_at_a_time(world, monkey
 async def test_run_does_not_start_beside_a_worker_of_an_earlier_release(world):
     table = world.rig.running.watcher.table
     table.workers["old"] = msgspec.structs.replace(table.workers["test"], name="old", format=2, offers={})
-    table.placement_changes += 1
+    table.worker_changes += 1
     with pytest.raises(Unsupported, match=r"a workflow needs Quorate 0\.3 in all workers"):
         await world.start(wait_for_payment)
     del table.workers["old"]

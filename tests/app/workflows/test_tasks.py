@@ -3,6 +3,7 @@
 import asyncio
 import collections
 import dataclasses
+import json
 import threading
 
 import pydantic
@@ -74,6 +75,18 @@ async def test_task_starts_executes_and_stays_a_function():
         assert (status.workflow, status.status, status.steps) == ("resize", "completed", 1)
         assert len(set(await ids_of(app, resize))) == 3
         await replay(resize, await rig.journal(resize.at(run.id)))
+
+
+@in_event_loop
+async def test_start_with_given_scalars_is_compared_without_a_shape():
+    app, resize = resizing()
+    async with run_app(app, provide={"bucket": Bucket("s3")}) as rig:
+        run = await resize.at("c").start("c.png", 400)
+        assert "shape" not in json.loads(await rig.journal(run))["record"]
+        assert await resize.at("c").execute("c.png", width=400) == "s3/400/c.png"
+        for arguments, field in (("d.png", 400), "path"), (("c.png",), "width"):
+            with pytest.raises(InvalidArgument, match=rf"another input \(input.{field} differs\)"):
+                await resize.at("c").start(*arguments)
 
 
 @in_event_loop

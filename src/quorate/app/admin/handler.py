@@ -125,8 +125,9 @@ class RequestHandler:
                 return None
             case Collect():
                 return await self._detached.collect(request, start_by)
-            case Forget(token):
-                self._detached.forget(token)
+            case Forget():
+                for token in (request.token, *request.others):
+                    self._detached.forget(token)
                 return None
             case CountQueues() | ReportActivity():
                 if self._counts is None:

@@ -3,6 +3,9 @@
 It waits for its turn as a message does, and keeps its result as a call with an ``idempotency_key=`` does;
 ``state/runs.py`` decides for how long. A run that gives up on a call sends it once more with ``skip``. The receiver
 then returns the result if there is one, and otherwise records the skip in its place, so that no copy can run later.
+
+A call that creates a child run stores only a remnant, a result without contents. The child's record answers a repeated
+call, so erasing the child has no result to look for.
 """
 
 from __future__ import annotations
@@ -20,14 +23,13 @@ from quorate.app.delivery.poison import PoisonDetector, worker_lost
 from quorate.app.delivery.reminders import begin_trial
 from quorate.app.delivery.work import Later
 from quorate.app.model.component import Component
-from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import QUEUES_FORMAT, Table
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Refused
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
-from quorate.errors import CallFailed, InvalidArgument, Moved, Overloaded, QuorateError
+from quorate.errors import CallFailed, InvalidArgument, Moved, NoSuchRun, Overloaded, QuorateError
 
 __all__ = ["DIFFERENT", "ERASED", "SKIPPED", "StepCall", "verdict_of"]
 
@@ -38,6 +40,7 @@ DIFFERENT: Final = 125
 
 A skip contains the reason that the run gave, and ``DIFFERENT`` the field that differs, if it is known.
 """
+_CREATED: Final = msgspec.Raw(msgspec.msgpack.encode(True))
 
 
 def _encode_verdict(code: int, data: bytes = b"") -> msgspec.Raw:
@@ -85,12 +88,24 @@ class StepCall(Incoming):
             self.id.arguments = b""
         elif start := state.definition.methods.get("start"):
             self.id.method, self.id.arguments = start.unwrap(self.method, self.call.arguments)
+        is_start = bool(self.id.arguments) and self.id.method is not self.method and state.definition.is_workflow
         try:
-            return await resolve(super()._find_earlier(state))
+            earlier = await super()._find_earlier(state)
         except CallFailed:
-            return _encode_verdict(ERASED)
+            return await self._answer_repeated_start(state) if is_start else _encode_verdict(ERASED)
         except InvalidArgument:
             return _encode_verdict(DIFFERENT, self.id.difference.encode())
+        creates_run = is_start and not state.key.latest.value
+        self.id.keeps_no_result = creates_run and state.key.slot.storage.formats.format >= QUEUES_FORMAT
+        return earlier
+
+    async def _answer_repeated_start(self, state: StateView) -> msgspec.Raw:
+        run: Any = state.home.component
+        try:
+            difference = await run._compare_repeated_start(*self.method.decode_arguments(self.call.arguments))
+        except NoSuchRun:
+            return _encode_verdict(ERASED)
+        return _CREATED if difference is None else _encode_verdict(DIFFERENT, difference.encode())
 
     async def _run_method(self, component: Component[Any], state: StateView) -> Any:
         if self.extra.skip:

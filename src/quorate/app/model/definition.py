@@ -295,7 +295,7 @@ def describe(definition: Definition, key: bytes, slot: Slot = 0) -> str:
     """Return a component's name and key for messages: ``Cart 'anna'``."""
     if definition.declaration.kind == "sharded":
         try:
-            return f"{definition.name} {definition.decode_key(key)!r}"
+            return f"{definition.name} {key.decode() if definition.key_type is str else definition.decode_key(key)!r}"
         except ValueError:  # the caller declares another key type
             return f"{definition.name} {key!r}"
     return definition.name if isinstance(slot, int) else f"{definition.name} on {slot}"

@@ -269,11 +269,12 @@ class Table:
         """The value and the revision of each component's row under ``INDEXES``."""
         self.placement_changes = 0
         """Number of changes of anything but claims and indexes."""
+        self.worker_changes = 0
+        """Number of changes of anything but claims, plans and indexes. Only these can concern all components."""
         self.component_changes = 0
         """Number of changes of claims, plans and indexes; see :meth:`changed_since`."""
         self._last_changes = OrderedDict[str, int]()
         """The number of each component's last such change, in ascending order."""
-        self._plan_changes = 0
         self._finalized_format, self._finalized_at = 0, -1
         """A cache of :attr:`finalized_format`, and the value of :attr:`worker_changes` for which it is valid."""
         self._claims_by_folder: dict[bytes, _ComponentClaims] = {}
@@ -284,11 +285,6 @@ class Table:
         """
         self._last_claim, self._last_owner = Claim("", 0, 0), b""
         """The claim that was parsed last, and its row's value. Slots claimed in one transaction share one ``Claim``."""
-
-    @property
-    def worker_changes(self) -> int:
-        """Number of changes of anything but claims, plans and indexes. Only these can concern all components."""
-        return self.placement_changes - self._plan_changes
 
     def changed_since(self, count: int) -> list[str]:
         """Return the components whose claims, plan or indexes have changed since ``component_changes`` was ``count``.
@@ -357,9 +353,9 @@ class Table:
 
     def clear(self) -> None:
         """Remove everything, before all rows are read again."""
-        changes = self.placement_changes + 1, self._plan_changes
+        changes = self.placement_changes + 1, self.worker_changes + 1
         self.__init__()  # type: ignore[misc]
-        self.placement_changes, self._plan_changes = changes
+        self.placement_changes, self.worker_changes = changes
 
     def put(self, key: bytes, value: bytes, created: int | None, revision: int, session: int) -> None:
         """Add or update a row. ``created`` is its create revision, or None for an update of a known row."""
@@ -384,6 +380,7 @@ class Table:
             self._note_change(name[len(INDEXES) :])
             return
         self.placement_changes += 1
+        self.worker_changes += not name.startswith(PLANS)
         if name.startswith(WORKERS):
             worker = decode_worker(value)
             if created is None:
@@ -397,7 +394,6 @@ class Table:
             except InvalidArgument:  # written by hand or by a later version: compute a new plan
                 self.plans.pop(component, None)
             self.plan_revisions[component] = revision
-            self._plan_changes += 1
             self._note_change(component)
         elif name.startswith(COMPONENTS):
             component = name[len(COMPONENTS) :]
@@ -440,6 +436,7 @@ class Table:
             self._note_change(name[len(INDEXES) :])
             return
         self.placement_changes += 1
+        self.worker_changes += 1
         if name.startswith(WORKERS):
             self.workers.pop(name[len(WORKERS) :], None)
             self.claims_made.pop(name[len(WORKERS) :], None)

@@ -79,8 +79,9 @@ class Activation(Mailbox):
         set_collected(self, False)
         cls = type(self.component)
         if predecessor is None and cls.__init__ is object.__init__ and cls.on_activate is Component.on_activate:
-            self._needs_hook = True
-            self._open("on_activate", None)  # there is no code to run
+            self._needs_hook = self.is_open = True  # there is no code to run, and nothing waits yet
+            if self._extensions.observers:
+                self._extensions.count("activated", self.owned.definition.name)
             return
         self.activating = self.environment.tasks.start(self._activate(limit, predecessor))
 
@@ -202,7 +203,7 @@ class Activation(Mailbox):
             if stream.task is not None:
                 stream.task.cancel()
             stream.fail(RequestTimeout(f"{self} was deactivated"))
-        for call in self.waiting:
+        for call in (*self.waiting, *(self.messages or ())):
             if isinstance(call, InternalCall) and call.is_transaction:  # its holder waits for it
                 call.fail(Moved(f"{self} is being deactivated"))
         while self._running or self._uncommitted:
@@ -259,7 +260,9 @@ class Activation(Mailbox):
         """The number of open streams and holds."""
         return len(self._streams)
 
-    async def transact(self, name: str, limit: float, function: Callable[[], Awaitable[None]]) -> None:
+    async def transact(
+        self, name: str, limit: float, function: Callable[[], Awaitable[None]], *, lets_messages_pass: bool = False
+    ) -> None:
         """Run a function in the key's turn, and wait until its writes have been committed together."""
 
         async def run(call: InternalCall, component: Component[Any], state: StateView) -> None:
@@ -277,7 +280,7 @@ class Activation(Mailbox):
             raise Moved(f"{self} is being deactivated")
         call = InternalCall("hook", name, limit, run)
         call.is_transaction = True
-        self.receive_own(call)
+        (self.receive_behind_messages if lets_messages_pass else self.receive_own)(call)
         if (error := await call.outcome) is not None:
             raise error
 
@@ -295,8 +298,7 @@ class Activation(Mailbox):
         else:  # deactivate without an asyncio task, because a slot may have many thousands of such keys
             self._refuse_writes()
             self.state.key.close()
-            self.ending = self.environment.tasks.loop.create_future()
-            self.ending.set_result(None)
+            self.ending = self.environment.tasks.done
         if self.activating is not None and self.owned.closing:
             self.interrupt(self.moved())
         return self.ending

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import FLOOD_SHARE, BaseHost, Line, set_collected
+from quorate.app.core._core import FLOOD_SHARE, BaseHost, Line, set_collected, slot_of
 from quorate.app.core.records.failures import MovedTo
 from quorate.app.core.records.slots import Claim, Slot, SlotId
 from quorate.app.core.records.wire import STEP, Call, SendAnswer
@@ -310,7 +310,7 @@ class Host(BaseHost):
 
     def _activate(self, owned: OwnedSlot, key: bytes) -> Activation:
         definition, name = owned.definition, owned.definition.name
-        if not definition.is_always_active and definition.slot_of(key) != owned.slot_id[1]:
+        if not definition.is_always_active and slot_of(key, definition.declaration.slots) != owned.slot_id[1]:
             raise ConfigError(
                 f"{name} has {definition.declaration.slots} slots, and the caller declares another number: restart it "
                 "with the current version of the app"
@@ -345,7 +345,7 @@ class Host(BaseHost):
         if self.owned.get(owned.slot_id, owned) is owned:  # otherwise the slot was regained, perhaps with this key
             self._idle_checks[owned.slot_id[0]].discard(key)
         ending = activation.end(reason, deadline)
-        if reason == "idle" and ending.done() and not activation.has_waiting:
+        if reason == "idle" and ending.done() and not (activation.waiting or activation.messages):
             self._remove(activation, ending)
         else:
             self._ending[owned.slot_id, key] = ending

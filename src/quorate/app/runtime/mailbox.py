@@ -30,6 +30,8 @@ MARGIN_SHARE: Final = 0.1
 REVIEW_SECONDS: Final = 0.1
 LONG_QUEUE: Final = 8
 """A queue of more than this many calls is checked every ``REVIEW_SECONDS``, because estimates change."""
+MESSAGES_AHEAD_MAX: Final = 32
+"""How many messages :meth:`Mailbox.receive_behind_messages` lets go first. Each takes a commit."""
 
 
 class Mailbox(BaseActivation):
@@ -91,6 +93,15 @@ class Mailbox(BaseActivation):
         work.line = self.environment.capacity.line(self.state.definition.name, "", work.kind)
         work.arrived_at = time.monotonic()
         self.receive(work)
+
+    def receive_behind_messages(self, work: Invocation) -> None:
+        """Like :meth:`receive_own`, but let the first waiting messages go ahead, so that the work sees them all."""
+        if self.messages:
+            work.line = self.environment.capacity.line(self.state.definition.name, "", work.kind)
+            work.arrived_at = time.monotonic()
+            self.messages.insert(MESSAGES_AHEAD_MAX, work)
+        else:
+            self.receive_own(work)
 
     def _admit(self, invocation: Invocation) -> None:
         kind, line, ahead = invocation.kind, invocation.line, len(self.waiting)

@@ -109,6 +109,9 @@ class Tasks:
         self._context.run(fork_sentry_scopes)  # for hooks and for the worker itself, which no observer sees
         self.starter: Final = Starter(self.loop, self._context, _create_task)
         self._tasks: dict[asyncio.Task[None], None] = {}
+        self.done: Final[asyncio.Future[None]] = self.loop.create_future()
+        """Stands for work that has ended without a task."""
+        self.done.set_result(None)
 
     def start(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Run a coroutine in the background, until it ends or the worker stops."""

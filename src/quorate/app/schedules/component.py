@@ -138,6 +138,12 @@ class ScheduleKey(Component[str]):
             with _passing_errors_to_caller():
                 await (self._store(schedule) if is_idle else self._start_due_runs(schedule))
 
+    @call(idempotent=True, retry=Retry(attempts=None))
+    @tolerates_duplicates
+    async def child_completed(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
+        """Like :meth:`child_ended`. From format 6 on, a run sends its result to this method."""
+        await self.child_ended(incarnation, step, outcome)
+
     async def on_reminder(self, name: str) -> None:
         """Start the runs that are due. Unlike an idempotent call, a reminder has to open its own transaction."""
         if (schedule := await self.look()) is None:

@@ -305,7 +305,8 @@ class StateView(BaseStateView, State):
         return result
 
     def _keep_apart(self, changes: Changes, result: Result) -> None:
-        changes.add(result_entry(result))
+        call_id = self._owner and self._owner.call_id
+        changes.add(result_entry(result.without_contents() if call_id and call_id.keeps_no_result else result))
 
     def _spill(self, changes: Changes, result: Result, results: tuple[Result, ...], now: float) -> Awaitable[None]:
         return spill(self.key, changes, result, results, now)

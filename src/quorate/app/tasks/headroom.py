@@ -48,6 +48,8 @@ class Headroom:
         self, environment: Environment, read_usage: Callable[[], Awaitable[Mapping[Limit, StoreUsage]]],
         count_tasks: Callable[[], Awaitable[int]],
     ) -> None:  # fmt: skip
+        self.ample_until = -math.inf
+        """Until this time of ``time.monotonic()``, :meth:`check` would return False for any start."""
         self._tasks = environment.tasks
         self._read_usage = read_usage
         self._count_tasks = count_tasks
@@ -78,7 +80,10 @@ class Headroom:
                 f"the tasks that wait need the rest of the cluster limit {limit.name} for their outcomes: let them "
                 "end, or raise it with `quorate limits`"
             )
-        return is_relayed and any(used > most * NEARLY_FULL for used, most in self._usage.values())
+        return is_relayed and self._is_nearly_full()
+
+    def _is_nearly_full(self) -> bool:
+        return any(used > most * NEARLY_FULL for used, most in self._usage.values())
 
     def _find_exceeded(self, *, is_relayed: bool) -> Limit | None:
         if not self._usage:
@@ -95,7 +100,7 @@ class Headroom:
     async def _sample(self) -> None:
         with contextlib.suppress(QuorateError):  # the starts report an outage themselves
             if not (usage := await self._read_usage()):
-                self._sample_at = math.inf
+                self._sample_at = self.ample_until = math.inf
                 return
             keys, began = usage[Limit.KEYS].used, time.monotonic()
             earlier, self._usage, self._counted_keys = self._usage, usage, min(self._counted_keys, keys)
@@ -105,3 +110,5 @@ class Headroom:
                 self._usage, self._counted_keys = usage, keys
                 self._count_at = time.monotonic() + COUNT_REST * (time.monotonic() - began)
         self._sample_at = time.monotonic() + SAMPLE_SECONDS
+        if self._find_exceeded(is_relayed=False) is None and not self._is_nearly_full():
+            self.ample_until = self._sample_at

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import math
+import operator
 from collections.abc import Iterable
 from typing import Final, final
 
@@ -37,6 +38,7 @@ RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 1.0
 
 _poll_numbers: Final = itertools.count(1)
+_state_of: Final = operator.attrgetter("state")
 
 
 @final
@@ -138,7 +140,9 @@ class QueueLink:
         return sum(execution.state in states for execution in self._held.values())
 
     def _count_wanted_offers(self) -> int:
-        return min(TAKES_MAX - self._count("taking"), STALLED_MAX - self._count("taking", "stalled"))
+        states = list(map(_state_of, self._held.values()))
+        taking = states.count("taking")
+        return min(TAKES_MAX - taking, STALLED_MAX - taking - states.count("stalled"))
 
     # Polling
 

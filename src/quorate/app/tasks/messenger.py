@@ -55,6 +55,9 @@ class Messenger:
 
     async def take(self, row: TaskRow, runner: AttemptToken) -> Lease | None:
         """See :meth:`TaskRuns.take`. Does not wait for a frozen or dead owner, because the sender keeps room free."""
+        if self._owner_of(row) == runner.worker:
+            lease: Lease | None = await self._call_owner(row, "take", row.name, runner)
+            return lease
         if self.find_silence(row) is None:
             request: asyncio.Task[Lease | None] = asyncio.ensure_future(self._call_owner(row, "take", row.name, runner))
             try:

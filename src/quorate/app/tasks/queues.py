@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import operator
+import time
 from collections.abc import Sequence
 from typing import Final, final
 
@@ -175,6 +176,10 @@ class WorkerQueues:
         for task in dict.fromkeys(owned.slot_id[0] for owned in slots):
             for link in self._links_of(task):
                 link.note_stale(task)
+
+    def is_room_in_doubt(self) -> bool:
+        """See :class:`PermitSource`."""
+        return self._headroom is not None and time.monotonic() >= self._headroom.ample_until
 
     async def check_room(self, *, is_relayed: bool) -> bool:
         """See :class:`PermitSource`."""

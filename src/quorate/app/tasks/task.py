@@ -149,6 +149,10 @@ class Task(Generic[P, R]):
         function = call(without_parameters(self.function, ()))  # mark a wrapper, and not the user's function
         return Method(self.workflow.__name__, "start", function, self._codec, types=self._types)
 
+    @functools.cached_property
+    def _decode_input(self) -> Callable[[bytes], Any]:
+        return self._codec.decoder_for(self._input_type).decode
+
     def _create_workflow(
         self, name: str, codec: Codec, step_decorator: Callable[[Any], Any], has_connection: bool
     ) -> type[Workflow[Any, R]]:
@@ -165,7 +169,7 @@ class Task(Generic[P, R]):
             return task._call_function(self.input, connection, self.resources)
 
         async def perform_async(self: Any, *connection: Any) -> Any:
-            return await resolve(perform(self, *connection))
+            return await resolve(task._call_function(self.input, connection, self.resources))
 
         async def perform_in_process(self: Any) -> Any:
             return await run_in_process(task, self.input, task._grace_seconds)
@@ -182,7 +186,7 @@ class Task(Generic[P, R]):
 
     def _call_function(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
         """Call the function with an encoded input."""
-        named = msgspec.structs.asdict(self._codec.decode(input, self._input_type))
+        named = msgspec.structs.asdict(self._decode_input(input))
         if self._variadic is not None:
             arguments, named = self._variadic.unpack(named)
             return self.function(*connection, *arguments, **named, **resources)
@@ -194,7 +198,7 @@ class Task(Generic[P, R]):
 
     def input(self, /, *arguments: P.args, **named: P.kwargs) -> Any:
         """Pack ``arguments`` and ``named`` into the input of :attr:`workflow`. For errors, see :meth:`start`."""
-        for name in named.keys() & self._resource_names:
+        for name in named.keys() & self._resource_names if named else ():
             raise InvalidArgument(
                 f"{self.method.shown}: {name!r} is a resource, which the worker provides: leave it out"
             )
@@ -218,9 +222,11 @@ class Task(Generic[P, R]):
 
         Raises InvalidArgument for an invalid id or option.
         """
+        if group is None and priority is None and after is None and deadline is None:
+            return TaskHandle(self, id, timeout, {})
         all_options: dict[str, Any] = {"group": group, "priority": priority, "after": after, "deadline": deadline}
-        if options := {name: value for name, value in all_options.items() if value is not None}:
-            start_options(**options)
+        options = {name: value for name, value in all_options.items() if value is not None}
+        start_options(**options)
         return TaskHandle(self, id, timeout, options)
 
     def start(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, WorkflowHandle[Any, R]]:
@@ -509,7 +515,11 @@ def _new_id(context: Context | None, task: Task[Any, Any], input: Any) -> str:
 
 
 async def _start_and_return(start: Coroutine[Any, Any, None], run: T) -> T:
-    await _await_with_worker_advice(start)
+    try:
+        await start
+    except Unreachable as error:
+        error.args = (f"{error}. {_NO_WORKER_ADVICE}",)
+        raise
     return run
 
 

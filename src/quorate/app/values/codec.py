@@ -266,7 +266,8 @@ class Codec:
         object and a field name. ``omit`` selects fields of pydantic models to leave out. ``lacks`` selects fields that
         an earlier version of a class did not have, to compute the digest that the value had in that version.
         """
-        return hashlib.blake2b(self.encode(self._canonical(value, omit, lacks)), digest_size=8).digest()
+        canonical = value if type(value) in SCALARS else self._canonical(value, omit, lacks)
+        return hashlib.blake2b(self.encode(canonical), digest_size=8).digest()
 
     def _canonical(self, value: Any, omit: models.Omit, lacks: models.Omit | None) -> Any:
         """Sort a value's sets and dicts by encoded bytes. msgspec sorts with ``<``, which cannot order all values."""
@@ -276,6 +277,8 @@ class Codec:
             if lacks and (names := getattr(value, "_fields", None)):
                 value = [item for name, item in zip(names, value, strict=True) if not lacks(value, name)]
             return [self._canonical(item, omit, lacks) for item in value]
+        if type(value) is dict and SCALARS.issuperset(map(type, (*value, *value.values()))):
+            return sorted(map(self.encode, value.items()))
         if isinstance(value, (dict, set, frozenset)):
             items = value.items() if isinstance(value, dict) else value
             return sorted(self.encode(self._canonical(item, omit, lacks)) for item in items)

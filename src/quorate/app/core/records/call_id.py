@@ -56,6 +56,8 @@ class CallId(msgspec.Struct, gc=False):
     """The receiver uses these two if the digests of a repeated call differ."""
     difference: str = ""
     """The field for which the receiver has refused a repeated call, if it is known."""
+    keeps_no_result: bool = False
+    """Whether only the remnant of the call is stored, because the receiver's state can answer a repeated call."""
 
     @property
     def digests(self) -> set[bytes]:

@@ -188,7 +188,7 @@ class Repair(msgspec.Struct, frozen=True, omit_defaults=True):
     """The position of the first discarded outcome. If none was discarded, the position of the next outcome."""
 
 
-class RunHead(msgspec.Struct, frozen=True, omit_defaults=True):
+class RunHead(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The first fields of a run's record.
 
     A waiting run has no call in flight. ``has_paused_call`` says whether it is waiting to retry a call.
@@ -200,7 +200,7 @@ class RunHead(msgspec.Struct, frozen=True, omit_defaults=True):
     ended: float | None = None
 
 
-class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
+class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False):
     """The state of a run. It does not grow with the number of steps, and is not rewritten for each step."""
 
     version: int
@@ -296,6 +296,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True):
     """Only for a task of Django that has begun in format 6."""
     traceback: str = ""
     """Set while the run is stuck because ``run()`` has raised an error."""
+    first_parent: tuple[str, bytes, str, str] | None = None
+    """From format 6 on, the first of the ``parents``: its workflow, id, incarnation and subscription."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

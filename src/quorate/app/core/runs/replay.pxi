@@ -109,7 +109,7 @@ cdef class BaseReplay:
     cdef str find_line(self):
         """Return the source line that called a step.
 
-        Lines in the workflow's own modules, the usual case, are cached.
+        Lines in the workflow's own modules, the usual case, are cached. A task has only one line.
         """
         frame = GET_FRAME(1)  # skip the frame of the wrapper that @step created
         code = frame.f_code
@@ -117,7 +117,7 @@ cdef class BaseReplay:
         if (known := self.lines.get(place)) is not None:
             return (<tuple>known)[0]
         line = self.line()
-        if self.program.is_own(frame):
+        if self.program.task is not None or self.program.is_own(frame):
             self.lines[place] = (line, code)  # holding the code object keeps its address from being reused
         return line
 

@@ -39,7 +39,7 @@ cdef bint leaves_result_row() except -1:
     cdef Context context = current_context()
     if context is None or context.call_id is None:
         return False
-    return not (context.call_id.number or isinstance(context, BaseIncomingMessage))
+    return not (context.call_id.number or isinstance(context, BaseIncomingMessage) or context.call_id.keeps_no_result)
 
 
 cdef add_digest(JournalEntry entry):

@@ -33,6 +33,9 @@ class PermitSource(Protocol):
     """Whether this worker has seen the app finalized for queues. An older worker that joins later has none of its
     tasks. So they keep their backlog, without which their owner would execute them even if it lacks their labels."""
 
+    def is_room_in_doubt(self) -> bool:
+        """Return whether a start has to await :meth:`check_room`."""
+
     async def check_room(self, *, is_relayed: bool) -> bool:
         """Raise LimitExceeded if the store is too full for a new task, and else return whether it may use the reserve.
 

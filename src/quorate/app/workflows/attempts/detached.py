@@ -37,9 +37,11 @@ class Collect(msgspec.Struct, tag=True):
 
 
 class Forget(msgspec.Struct, tag=True):
-    """Request to forget an attempt, because its result is stored or its run has ended."""
+    """Request to forget attempts, because their results are stored or their runs have ended."""
 
     token: str
+    others: list[str] = []
+    """Further tokens, which Quorate 0.5 would ignore."""
 
 
 class Collected(msgspec.Struct):
@@ -102,7 +104,8 @@ class DetachedAttempts:
             return Collected()
         if request.cancel:
             attempt.abandon()
-        await asyncio.wait([attempt.task], timeout=max(until - time.monotonic(), 0.0))
+        if not attempt.task.done():
+            await asyncio.wait([attempt.task], timeout=max(until - time.monotonic(), 0.0))
         if not attempt.task.done():
             return Collected(is_running=True, warning=attempt.warning)
         fault = None if attempt.fault is None else (attempt.fault.reason, attempt.fault.line)

@@ -112,8 +112,8 @@ class Engine:
         self.retention: Final = Retention(host)
         self.app_version = ""
         self.detached: Final = DetachedAttempts(host.environment.deadlines)
-        self.forget_requests: Final[set[asyncio.Task[None]]] = set()
-        """The asyncio tasks that are telling other workers to forget an attempt; see ``forget_attempt()``."""
+        self.tokens_to_forget: Final[dict[str, list[str]]] = {}
+        """For each worker that is being told to forget attempts, the tokens to send next; see ``forget_attempt()``."""
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.parking: Final = Parking(host, dispatcher, limit_clients)
@@ -237,7 +237,7 @@ class Engine:
             # A run that has just moved here may have an attempt in another worker that is stopping too. That worker
             # waits for its result to be fetched, so wait until the run is loaded here and has asked for it.
             may_collect = has_peers and self._is_loading_runs()
-            if not (must_wait or may_collect or self.forget_requests or any(run.has_attempts for run in self.busy)):
+            if not (must_wait or may_collect or self.tokens_to_forget or any(run.has_attempts for run in self.busy)):
                 return
             await asyncio.sleep(FINISH_POLL_SECONDS)
 

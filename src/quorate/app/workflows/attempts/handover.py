@@ -18,6 +18,7 @@ import msgspec
 
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
+from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.workflows.attempts.detached import Collect, Collected, Forget
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.machine.events import AttemptResult
@@ -29,6 +30,7 @@ __all__ = ["RemoteAttempt", "forget_attempt"]
 POLL_SECONDS: Final = 5.0
 """The timeout of one request to the worker that runs the attempt."""
 RETRY_SECONDS: Final = 0.2
+FORGOTTEN_AT_ONCE: Final = 1000
 
 
 @final
@@ -103,7 +105,7 @@ class RemoteAttempt(AttemptResult):
     async def _request_result(self) -> Collected:
         request = Collect(self._attempt_token.token, self._is_abandoned, takes_setback=True)
         request_task = self._request_task = asyncio.ensure_future(
-            _ask_worker(self._engine, self._attempt_token, request)
+            _ask_worker(self._engine, self._attempt_token.worker, request)
         )
         try:
             await asyncio.wait([request_task])
@@ -116,22 +118,33 @@ class RemoteAttempt(AttemptResult):
         return Collected(is_running=True)
 
 
-async def _ask_worker(engine: Engine, runner: AttemptToken, request: Collect | Forget) -> bytes:
+async def _ask_worker(engine: Engine, worker: str, request: Collect | Forget) -> bytes:
     call = Call(0, ADMIN, b"", 0, 0, POLL_SECONDS, msgspec.msgpack.encode(request))
-    answer = await engine.caller.ask(runner.worker, call, POLL_SECONDS)
+    answer = await engine.caller.ask(worker, call, POLL_SECONDS)
     assert isinstance(answer, Reply), "a request has one answer"
     return bytes(answer.value)
 
 
 def forget_attempt(engine: Engine, runner: AttemptToken) -> None:
     """In the background, tell the worker ``runner`` to drop its attempt, whose result is stored or no longer needed."""
-
-    async def tell() -> None:
-        with contextlib.suppress(QuorateError):  # that worker then drops it after RESULT_RETENTION_SECONDS
-            await _ask_worker(engine, runner, Forget(runner.token))
-
     if runner.token in engine.detached.attempts:
         engine.detached.forget(runner.token)
+    elif runner.worker in engine.tokens_to_forget:
+        engine.tokens_to_forget[runner.worker].append(runner.token)
     else:
-        engine.forget_requests.add(task := engine.environment.tasks.start(tell()))
-        task.add_done_callback(engine.forget_requests.discard)
+        engine.tokens_to_forget[runner.worker] = [runner.token]
+        engine.environment.tasks.start(_send_tokens_to_forget(engine, runner.worker))
+
+
+async def _send_tokens_to_forget(engine: Engine, name: str) -> None:
+    """Send the tokens that are waiting for a worker. Those that come up during a request share the next one."""
+    tokens = engine.tokens_to_forget[name]
+    try:
+        while tokens and (worker := engine.table.workers.get(name)) is not None:
+            count = FORGOTTEN_AT_ONCE if worker.format >= QUEUES_FORMAT else 1
+            first, *others = tokens[:count]
+            del tokens[:count]
+            with contextlib.suppress(QuorateError):  # that worker then drops them after RESULT_RETENTION_SECONDS
+                await _ask_worker(engine, name, Forget(first, others))
+    finally:
+        del engine.tokens_to_forget[name]

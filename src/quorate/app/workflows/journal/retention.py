@@ -49,7 +49,7 @@ EXPIRY_MARGIN_SECONDS: Final = 60.0
 """If a run has a stored call result that expires within this time, the background task that deletes expired results may
 be changing that row. The erasure then deletes none of the run's rows itself, and leaves them to background tasks."""
 CALLERS_MAX: Final = 10_000
-"""How many callers :meth:`Retention.note_caller` remembers. At this number, it forgets them all."""
+"""How many callers :meth:`Retention.note_start` remembers. At this number, it forgets them all."""
 
 
 class _RecordFields(msgspec.Struct, gc=False):
@@ -75,24 +75,19 @@ class Retention(WorkKind):
         self._answered_below: dict[str, int] = {}
         """For each recent caller, the call number below which all its calls have been answered or abandoned."""
 
-    def note_caller(self, caller: str, lowest: int) -> None:
-        """Record that all calls of ``caller`` below the number ``lowest`` are answered; see :class:`CallId`.
+    def note_start(self, call_id: CallId) -> bool:
+        """Note which calls of its caller a start reports as answered, and return whether it is one of them itself.
 
-        The caller will not repeat those calls. So when a run is erased, no tombstones are needed to detect duplicates
-        of those calls.
+        The caller does not repeat those calls, so a run is erased without their remnants. A start that is one of them
+        is a delayed copy, and must not create the run again.
         """
+        answered_below = self._answered_below.get(call_id.caller, 0)
         # A caller name with "/" is generated for a call nested in another call. It rarely recurs, so do not store it.
-        if lowest > self._answered_below.get(caller, 0) and "/" not in caller:
+        if call_id.lowest > answered_below and "/" not in call_id.caller:
             if len(self._answered_below) >= CALLERS_MAX:
                 self._answered_below.clear()
-            self._answered_below[caller] = lowest
-
-    def is_late_duplicate(self, call_id: CallId) -> bool:
-        """Return whether this is a delayed copy of a call that its caller has already finished with.
-
-        The run that the call started may have been erased without a tombstone, so the copy must not start it again.
-        """
-        return call_id.number < self._answered_below.get(call_id.caller, 0)
+            self._answered_below[call_id.caller] = call_id.lowest
+        return call_id.number < answered_below
 
     def label(self, name: bytes, receiver: Hashable) -> str:
         """See :class:`WorkKind`."""
@@ -198,8 +193,8 @@ class Retention(WorkKind):
         if (erase_at := record.ended + retention) > now:  # the workflow's retention is now longer
             changes.add(Entry("reminder", erasure_name(erase_at), b"", erase_at))
             return state.submit(changes)
-        # A tombstone is a call's result without its contents. It keeps a duplicate of that call from running again.
-        tombstones = tuple(
+        # A remnant is a call's result without its contents. It keeps a duplicate of that call from running again.
+        remnants = tuple(
             [result.without_contents() for result in head.results if self._call_may_be_repeated(result, now)]
         )
         clear_counts = head.generations  # how often each of the key's maps has been cleared
@@ -210,7 +205,7 @@ class Retention(WorkKind):
         # messages, because a run never stores any.
         needs_counters = head.unsent or (head.sent and not state.slot.storage.formats.releases_receipts)
         if rows is None or has_leftovers or needs_counters:
-            erasure = Changes(results=tombstones)
+            erasure = Changes(results=remnants)
             erasure.erase(head)
             # Changes.erase() has added a "bundle" row, which starts a search for the key's other reminders to delete
             # them. Remove it: an ended run has no other reminders, and the search would read the whole slot.
@@ -218,9 +213,7 @@ class Retention(WorkKind):
             erasure.fields.update(is_erasing=False, has_bundle=False)
             state.submit(erasure, merge=True)
         else:
-            changes.fields.update(
-                schema=0, value=(), journal=(), generations=None, results=tombstones, sent=0, series=0
-            )
+            changes.fields.update(schema=0, value=(), journal=(), generations=None, results=remnants, sent=0, series=0)
             for row in rows:
                 if erasing_write := Entry("item", row.name, None) if row.kind == "item" else erase_result(row, 1):
                     changes.add(erasing_write)

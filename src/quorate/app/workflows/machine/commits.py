@@ -17,7 +17,7 @@ import msgspec
 from quorate.app.core._core import Ending
 from quorate.app.core.records.runs import END, INPUT, AttemptToken, Error, FirstAttempt, JournalEntry, Stage
 from quorate.app.limits.records import PREFIX, join_run_name
-from quorate.app.placement.table import TASKS_FORMAT
+from quorate.app.placement.table import QUEUES_FORMAT, TASKS_FORMAT
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
 from quorate.app.workflows.journal.earlier import keep_earlier_outcomes
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
@@ -464,7 +464,7 @@ def _end_after_run_method(run: RunState, replay: Replay, ending: Ending, rows: R
     error, record = ending.error, run.record
     has_survived_cancel = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
     warning = _status_warning(run, replay) if has_survived_cancel else None
-    end(run, ending.value, error, rows.parents or run.first_parent, warning)
+    end(run, ending.value, error, rows.parents, warning)
     has_failed = error is not None and error.kind != "declared" and run.phase == "failed"
     run.actions.append(CountEnd(error.message if error is not None and has_failed else ""))
 
@@ -490,8 +490,8 @@ def end(
     if record.begins is not None or record.deadline is not None:
         commit.reminders += ((START, None),) * (record.begins is not None)
         commit.reminders += ((DEADLINE, None),) * (record.deadline is not None)
-    parents_left, run.first_parent = record.parents, ()
-    if parents and outcome.size < run.value_max // 2:
+    parents_left = record.parents
+    if parents_left and outcome.size < run.value_max // 2:
         parents_left -= notify_parents(run, parents, outcome)
     status = "completed" if error is None else "canceled" if error.kind == "Canceled" and record.cancel else "failed"
     reason, line, *_ = note or _NO_WARNING
@@ -534,21 +534,27 @@ def erasure_time(run: RunState) -> float | None:
 
 
 def notify_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome: JournalEntry) -> int:
-    """Send the outcome to as many of these waiting parents as fit into the commit, and return how many."""
+    """Send the outcome to the parent in the record, and to as many of these rows as fit. Returns how many got it."""
+    if (first := run.record.first_parent) is not None:
+        parents = [("", Parent(*first)), *parents]
+        run.change(first_parent=None)
     parents_that_fit = parents[: max(min(run.value_max // 2 // outcome.size, run.entries_max // 2), 1)]
     for name, parent in parents_that_fit:
         send_outcome(run, parent, outcome)
-        run.write().rows += ((PARENTS, name, None),)
+        if name:
+            run.write().rows += ((PARENTS, name, None),)
     return len(parents_that_fit)
 
 
 def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
-    """Send the outcome to a parent."""
+    """Send the outcome to a parent. A result is final, so the parent needs no receipt to recognize its duplicates."""
+    is_final = outcome.error is None and run.surroundings.format >= QUEUES_FORMAT
     arguments, headers = (
         (parent.incarnation, parent.step, outcome),
         None if run.phase == "absent" else run.record.headers,
     )
-    run.write().messages += (Message(parent.workflow, parent.key, "child_ended", arguments, headers),)
+    method = "child_completed" if is_final else "child_ended"
+    run.write().messages += (Message(parent.workflow, parent.key, method, arguments, headers),)
 
 
 def send_to_limit(run: RunState, method: str, *arguments: object) -> None:

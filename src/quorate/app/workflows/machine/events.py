@@ -65,7 +65,7 @@ class Request(RunEvent):
 
 
 class Start(Request):
-    """A call of ``start()`` or ``execute()``. ``input`` is encoded, and ``parent`` is the calling run, if any.
+    """A call of ``start()`` or ``execute()``. ``input`` is encoded. A ``parent`` is subscribed to the outcome.
 
     ``digest`` is a hash of the input, and ``shape`` allows comparing the input after its type has changed. Both serve
     to check that a repeated start has the same input as the first start.

@@ -54,5 +54,5 @@ def wanted_rows(run: RunState) -> WantedRows | None:
             else None
         )
     if replay.ending is not None:
-        return WantedRows(parents=1) if record.parents and not run.first_parent else None
+        return WantedRows(parents=1) if record.parents and record.first_parent is None else None
     return waits_of(run).wanted_rows(record) if replay.waits else None

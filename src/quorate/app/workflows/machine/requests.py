@@ -14,7 +14,7 @@ import msgspec
 from quorate.app.core._core import TooLarge
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
 from quorate.app.limits.records import PREFIX, join_run_name
-from quorate.app.placement.table import TASKS_FORMAT
+from quorate.app.placement.table import QUEUES_FORMAT, TASKS_FORMAT
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, RunCommit
 from quorate.app.workflows.journal.earlier import earlier_map_names, keep_earlier_outcomes
 from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, identity_of, split_subscription
@@ -65,7 +65,10 @@ from quorate.app.workflows.machine.run import (
 )
 from quorate.errors import InvalidArgument, Moved, NoSuchRun, Overloaded, RunEnded
 
-__all__ = ["check_parents_notified", "has_many_parents", "refuse_absent", "refuse_ended", "would_replace_run"]
+__all__ = [
+    "check_parents_notified", "has_many_parents", "identify_start", "refuse_absent", "refuse_ended",
+    "would_replace_run",
+]  # fmt: skip
 
 UNREAD_SIGNALS_MAX: Final = 1000
 """The most unread signals of one name that a run stores."""
@@ -87,7 +90,8 @@ def _wake(run: RunState) -> None:
     elif run.phase == "resting":
         run.phase = "resuming"
     if run.phase not in QUEUED:
-        run.change(is_waiting=False)
+        if run.record.is_waiting:
+            run.change(is_waiting=False)
         run.actions.append(SCHEDULE_TICK)
 
 
@@ -151,12 +155,12 @@ def would_replace_run(record: RunRecord, parent: Parent | None) -> bool:
     """
     if parent is None or record.creator is None or record.status not in ("failed", "canceled"):
         return False
-    incarnation, number, renewals = _identify_start(parent)
+    incarnation, number, renewals = identify_start(parent)
     creator_incarnation, creator_number, creator_renewals = record.creator
     return incarnation == creator_incarnation and number <= creator_number and renewals > creator_renewals
 
 
-def _identify_start(parent: Parent) -> tuple[str, int, int]:
+def identify_start(parent: Parent) -> tuple[str, int, int]:
     """Return what identifies a ``start()`` call: the parent's incarnation, the call's number, and ``renewals``.
 
     ``renewals`` is how often a ``resume()`` of the parent had discarded starts of children before this call.
@@ -194,12 +198,13 @@ def _start(run: RunState, event: Start) -> None:
         digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches, shape=event.shape,
         waits_for_clean_up=format >= TASKS_FORMAT, format=format if format > TASKS_FORMAT else 0,
         stage="executing" if event.has_permit else None,
+        creator=identify_start(event.parent) if event.parent is not None and format >= TASKS_FORMAT else None,
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
     run.phase, run.is_past_deadline = "starting", False
     run.commit = RunCommit(record=run.record, entries=[(INPUT, input, False)])
-    if event.parent is not None and format >= TASKS_FORMAT:
-        run.change(creator=_identify_start(event.parent))
+    if event.parent is not None:
+        _subscribe(run, event.parent)
     if run.is_task and not event.has_permit and surroundings.has_queues:
         _start_in_backlog(run, event.options or StartOptions())
     elif event.options is not None or program.limit is not None:
@@ -458,13 +463,17 @@ def has_many_parents(record: RunRecord) -> bool:
 
 @on(Follow, *QUEUED, "asleep", *WORKING, *STUCK)
 def _add_parent(run: RunState, event: Follow) -> None:
-    count = run.record.parents
-    if count >= PARENTS_MAX:
+    if run.record.parents >= PARENTS_MAX:
         raise Overloaded(f"{PARENTS_MAX:,} runs wait for {run.shown} already: try again after its end")
-    name = f"{count:05}"
-    run.change(parents=count + 1).rows += ((PARENTS, name, event.parent),)
-    if not count:
-        run.first_parent = ((name, event.parent),)
+    _subscribe(run, event.parent)
+
+
+def _subscribe(run: RunState, parent: Parent) -> None:
+    count, subscription = run.record.parents, (parent.workflow, parent.key, parent.incarnation, parent.step)
+    if not count and run.record.format >= QUEUES_FORMAT:
+        run.change(parents=1, first_parent=subscription)
+    else:
+        run.change(parents=count + 1).rows += ((PARENTS, f"{count:05}", Parent(*subscription)),)
 
 
 @on(Follow, *TERMINAL)

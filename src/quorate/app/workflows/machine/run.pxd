@@ -18,7 +18,6 @@ cdef class RunState:
     cdef public OpenSteps steps
     cdef public Py_ssize_t position, loaded_position
     cdef public Holdings holdings
-    cdef public tuple first_parent
     cdef public list storing, outcomes, actions
     cdef public bint is_inherited, is_past_deadline, is_task, has_permit
     cdef public double rests_until, alarm, now

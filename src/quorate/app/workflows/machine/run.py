@@ -57,7 +57,6 @@ import msgspec
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.commit import RunCommit
-from quorate.app.workflows.journal.records import Parent
 from quorate.app.workflows.machine.decision import Action, AskForTurn, Holdings, LoadReplay, ScheduleTick, Unload
 from quorate.app.workflows.machine.events import RunEvent
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps
@@ -196,7 +195,7 @@ class RunState:
     """
 
     __slots__ = (
-        "actions", "alarm", "awaits", "commit", "entries_max", "epoch", "failing_steps", "first_parent", "has_permit",
+        "actions", "alarm", "awaits", "commit", "entries_max", "epoch", "failing_steps", "has_permit",
         "holdings", "id", "is_inherited", "is_past_deadline", "is_task", "loaded_position", "now", "outcomes",
         "permits", "phase", "position", "program", "record", "repair", "replay", "rests_until", "shown", "steps",
         "storing", "surroundings", "value_max", "waits",
@@ -248,9 +247,6 @@ class RunState:
         """Whether the run's deadline has passed. It stays true if the clock goes back."""
         self.rests_until = 0.0
         """The time at which the run is unloaded, if it is still in the phase "resting"."""
-        self.first_parent: tuple[tuple[str, Parent], ...] = ()
-        """The (row name, parent) of the first parent that waits for this run, if this object wrote that row. This copy
-        saves a read when the run ends and notifies that parent."""
 
         # The resources that the run needs in its worker. The class Holdings describes each field.
         self.holdings: Holdings | None = None

@@ -30,12 +30,15 @@ from quorate.app.workflows.journal.records import identity_of
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.errors import CallFailed, QuorateError, RequestTimeout
 
-__all__ = ["HOLD_SECONDS", "HeldAnswer", "Waiters", "add_run_identity", "deactivate_ended", "scope_of_signal"]
+__all__ = [
+    "HOLD_SECONDS", "HeldAnswer", "Waiters", "add_run_identity", "deactivate_ended", "deactivate_soon",
+    "scope_of_signal",
+]  # fmt: skip
 
 HOLD_SECONDS: Final = 1.0
 """The longest time that the answer to ``execute()`` is held back. Half of the call's timeout applies if it is less."""
 DEACTIVATION_DELAY_SECONDS: Final = 0.1
-"""How long an ended run with unsent messages stays in memory, so that sending them need not load the run again."""
+"""How long an ended run stays in memory, unless its caller has the outcome and it has no messages to send."""
 
 
 class _RecordFields(msgspec.Struct, gc=False):
@@ -77,11 +80,15 @@ def deactivate_ended(activation: Activation) -> None:
     If the run has unsent messages, wait a moment first. Otherwise the run would be loaded again to send them.
     """
     if activation.state.key.latest.unsent:
-        activation.environment.deadlines.add(
-            time.monotonic() + DEACTIVATION_DELAY_SECONDS, Activation.end_if_idle, activation
-        )
+        deactivate_soon(activation)
     else:
         activation.end_if_idle()
+
+
+def deactivate_soon(activation: Activation) -> None:
+    """Deactivate an ended run after a moment, in which its messages are sent and its caller may ask for the result."""
+    at = time.monotonic() + DEACTIVATION_DELAY_SECONDS
+    activation.environment.deadlines.add(at, Activation.end_if_idle, activation)
 
 
 class HeldAnswer:

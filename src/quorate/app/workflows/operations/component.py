@@ -40,7 +40,13 @@ from quorate.app.workflows.journal.records import (
 )
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine import events
-from quorate.app.workflows.machine.requests import has_many_parents, refuse_absent, refuse_ended, would_replace_run
+from quorate.app.workflows.machine.requests import (
+    has_many_parents,
+    identify_start,
+    refuse_absent,
+    refuse_ended,
+    would_replace_run,
+)
 from quorate.app.workflows.machine.run import STUCK, TERMINAL
 from quorate.app.workflows.operations import family
 from quorate.app.workflows.operations.answers import HeldAnswer, Waiters, add_run_identity
@@ -51,6 +57,7 @@ from quorate.errors import (
     InvalidArgument,
     LimitExceeded,
     Moved,
+    NoSuchRun,
     Overloaded,
     QuorateError,
     Rejected,
@@ -64,6 +71,8 @@ PAGE_BYTES: Final = 1 << 20
 """The size limit of a :class:`JournalPage`. A page with a single entry may exceed it."""
 _START_OPTIONS_FEATURE: Final = "a start with group=, priority=, after= or deadline="
 """Names the start options in the Unsupported error that they raise until the upgrade from Quorate 0.3 is final."""
+_REFUSALS: Final = (InvalidArgument, LimitExceeded, Moved, Overloaded, Rejected, Unsupported)
+"""The errors that reach the caller unchanged, and not wrapped in CallFailed."""
 
 
 class _SignalName(msgspec.Struct):
@@ -82,13 +91,13 @@ class JournalPage(msgspec.Struct):
 
 
 class _forward_refusals:  # a class, because @contextmanager would add overhead to every run
-    """Context manager that passes errors such as InvalidArgument to the caller unchanged, not wrapped in CallFailed."""
+    """Context manager that passes the ``_REFUSALS`` on to the caller."""
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if isinstance(error, (InvalidArgument, LimitExceeded, Moved, Overloaded, Rejected, Unsupported)):
+        if isinstance(error, _REFUSALS):
             raise Refused(error) from None
 
 
@@ -132,8 +141,10 @@ class Runs(Component[str]):
     async def _request(self, event: events.Request) -> None:
         """Pass a request to the run's state machine. If the machine refuses, the caller gets the error unchanged."""
         driver = self._driver or await self._load()
-        with _forward_refusals():
+        try:
             await driver.request(event)
+        except _REFUSALS as error:
+            raise Refused(error) from None
 
     async def _join_run_trace(self) -> None:
         """Make the running call, and everything that it sends, part of the run's trace."""
@@ -159,12 +170,11 @@ class Runs(Component[str]):
     async def _start(self, input: Any, options: StartOptions | None = None, parent: Parent | None = None) -> bool:
         """Start the run, and return whether it is new."""
         program, driver, context = self.__quorate_program__, self._driver or await self._load(), current.get()
-        stored = driver.stored
-        if context is not None and context.call_id is not None:
-            if stored.record is None and self.engine.retention.is_late_duplicate(context.call_id):
-                raise Refused(Rejected("this is a late copy of a call that has been answered; it was not run again"))
-            self.engine.retention.note_caller(context.call_id.caller, context.call_id.lowest)
-        with _forward_refusals():
+        engine, stored, call_id = self.engine, driver.stored, None if context is None else context.call_id
+        is_late_copy = call_id is not None and engine.retention.note_start(call_id)
+        try:
+            if is_late_copy and stored.record is None:
+                raise Rejected("this is a late copy of a call that has been answered; it was not run again")
             if stored.record is not None and not would_replace_run(stored.record, parent):
                 if (difference := await self._input_difference(input)) is not None:
                     detail = f" ({difference})" if difference else ""
@@ -178,17 +188,19 @@ class Runs(Component[str]):
             if options is not None or program.limit is not None:  # Quorate 0.3 would ignore options and limit
                 feature = f"the limit of {program.name}" if program.limit else _START_OPTIONS_FEATURE
                 await stored.state.key.slot.storage.formats.require_finalized(feature)
-            if not self.engine.is_finalized:
+            if not engine.is_finalized:
                 await stored.state.prepare("a workflow", format=3)
-            queues = self.engine.queues if program.queued is not None and self.engine.has_queues else None
-            if queues is not None and await queues.check_room(is_relayed=_is_message()):
+            queues = engine.queues if program.queued is not None and engine.has_queues else None
+            if queues is not None and queues.is_room_in_doubt() and await queues.check_room(is_relayed=_is_message()):
                 stored.state.edit().advances_task = True
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
             if options is not None and options.since is not None:
-                options = options.counted_from(self.engine.clock.now())
+                options = options.counted_from(engine.clock.now())
             permit = None if program.queued is None else self._admit_new_task(options)
             await driver.request(events.Start(data, digest, shape, headers, options, parent, bool(permit)), permit)
+        except _REFUSALS as error:
+            raise Refused(error) from None
         return True
 
     def _admit_new_task(self, options: StartOptions | None) -> AttemptPermit | None:
@@ -337,18 +349,33 @@ class Runs(Component[str]):
         * None: the run already existed, so it was not started. The parent is subscribed.
         * False: the run existed, and has too many parents. The parent is not subscribed, and must ask again later.
         """
-        stored, is_new = (await self._load()).stored, True
+        stored = (await self._load()).stored
         if arguments:
             with _forward_refusals():
                 input = self.__quorate__.methods["start"].decode_arguments(arguments)[0]
-            is_new = await self._start(input, parent.options, parent)
-            if not is_new and has_many_parents(stored.record):
+            if await self._start(input, parent.options, parent):
+                return True
+            if has_many_parents(stored.record):
                 return False
         if parent.earlier is not None and stored.record is None:
             await self._request(events.ReturnOutcome(parent, parent.earlier))
         else:
-            await self._subscribe(msgspec.structs.replace(parent, options=None, earlier=None))
-        return is_new or None
+            await self._subscribe(parent)
+        return None if arguments else True
+
+    async def _compare_repeated_start(self, parent: Parent, arguments: bytes) -> str | None:
+        """Return how a repeated ``follow`` differs from the one that created this run, or None if it does not.
+
+        Raises NoSuchRun if that call has not created the present run. See ``delivery/step_calls.py``.
+        """
+        record = (await self._load()).stored.record
+        if record is None or record.creator != identify_start(parent):
+            raise NoSuchRun(f"the run that {parent.workflow} has started as {self._activation} is erased")
+        try:
+            input = self.__quorate__.methods["start"].decode_arguments(arguments)[0]
+        except InvalidArgument:
+            return ""
+        return await self._input_difference(input)
 
     async def _subscribe(self, parent: Parent) -> None:
         outcome = await self._driver.stored.outcome() if self._driver.run.phase in TERMINAL else None
@@ -395,6 +422,15 @@ class Runs(Component[str]):
     @call(idempotent=True, retry=Retry(attempts=None))
     async def child_ended(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
         """Store the outcome of a child, unless this run can no longer use it, as when the run has completed."""
+        await self._store_child_outcome(incarnation, step, outcome)
+
+    @call(idempotent=True, retry=Retry(attempts=None))
+    @tolerates_duplicates
+    async def child_completed(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
+        """Like :meth:`child_ended`, for a result. A late copy of a failure could arrive after the child's resume."""
+        await self._store_child_outcome(incarnation, step, outcome)
+
+    async def _store_child_outcome(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
         await self._join_run_trace()
         stored, (key, renewals) = self._driver.stored, split_subscription(step)
         may_be_stale = stored.record is not None and renewals < stored.record.renewals

@@ -40,7 +40,7 @@ from quorate.app.workflows.machine.events import AttemptsEnded, Committed, RunEv
 from quorate.app.workflows.machine.machine import holdings_of, step, wanted_rows
 from quorate.app.workflows.machine.run import RunState
 from quorate.app.workflows.machine.waits import entry_of_wait
-from quorate.app.workflows.operations.answers import HOLD_SECONDS, Waiters, deactivate_ended
+from quorate.app.workflows.operations.answers import HOLD_SECONDS, Waiters, deactivate_ended, deactivate_soon
 from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Fault, Replay, Step
 from quorate.errors import Indeterminate, Moved, QuorateError
@@ -319,6 +319,8 @@ class Driver:
                 self._became_inactive.set_result(None)
             if self.waiters is not None and self.waiters.answer(self._durable_outcome()):
                 deactivate_ended(self._activation)
+            elif self.run.record is not None and self.run.record.ended is not None:
+                deactivate_soon(self._activation)
 
     def _durable_outcome(self) -> JournalEntry | None:
         return self.stored.last_entry if self.stored.is_durable() else None
@@ -448,19 +450,22 @@ class Driver:
                 self._after_write(decision.commit)
                 commits.append(decision.commit)
 
-        await self._with_exclusive_access(use_turn)
+        # One commit then serves all children whose outcomes are waiting.
+        await self._with_exclusive_access(use_turn, lets_messages_pass=True)
         self._engine.failing_since = None
         for commit in commits:
             self._queue_event(Committed(commit))
 
-    async def _with_exclusive_access(self, function: Callable[[], Awaitable[None]]) -> None:
+    async def _with_exclusive_access(
+        self, function: Callable[[], Awaitable[None]], *, lets_messages_pass: bool = False
+    ) -> None:
         """Call ``function`` in a transaction, with exclusive access to the run's key."""
 
         async def run() -> None:
             self.run.program.extensions.resume(self.run.record.headers)
             await function()
 
-        await self._activation.transact("run", TRANSACTION_SECONDS, run)
+        await self._activation.transact("run", TRANSACTION_SECONDS, run, lets_messages_pass=lets_messages_pass)
 
     # The journal
 

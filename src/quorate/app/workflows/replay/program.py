@@ -26,6 +26,7 @@ from quorate.app.model.members import members_of
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import Field, name_of
+from quorate.app.values.fidelity import SCALARS
 from quorate.app.values.hidden import needs_concealing
 from quorate.app.values.shapes import Shapes
 from quorate.app.values.tuples import ignoring_removed_fields
@@ -226,6 +227,8 @@ class Program:
         ``role`` names the value in the error message, as in "the input".
         """
         try:
+            if value.__class__ is type and type in SCALARS:
+                return self.extensions.codec.encode(value)
             data, mismatch = self.extensions.checks.encode_state(value, type)
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"{role} of {self.name} cannot be encoded: {error}") from None
@@ -235,7 +238,7 @@ class Program:
 
     def decode(self, data: bytes | msgspec.Raw, type: Any, role: str) -> Any:
         """Decode an input, a result or a signal. Raises InvalidArgument."""
-        decode = self.extensions.codec.decoder_for(type).decode
+        decode = self._decode_input if type is self.input_type else self.extensions.codec.decoder_for(type).decode
         try:
             try:
                 return decode(data)  # fast path
@@ -243,6 +246,10 @@ class Program:
                 return ignoring_removed_fields(decode, type)(data)
         except msgspec.DecodeError as error:
             raise self._type_mismatch(type, role, error) from None
+
+    @functools.cached_property
+    def _decode_input(self) -> Callable[[bytes | msgspec.Raw], Any]:
+        return self.extensions.codec.decoder_for(self.input_type).decode
 
     def _type_mismatch(self, type: Any, role: str, problem: object) -> InvalidArgument:
         return InvalidArgument(
@@ -283,8 +290,15 @@ class Program:
         return method.compare_steps(data, shape, stored, entry.digest, entry.shape)
 
     def describe_input(self, input: Any) -> tuple[bytes, bytes]:
-        """Return the ``digest`` and the ``shape`` of a run's input, as :meth:`describe` does for a step's arguments."""
-        return self.extensions.codec.digest(input, models.is_generated), self._input_shapes.of((input,))
+        """Return the ``digest`` and the ``shape`` of a run's input, as :meth:`describe` does for a step's arguments.
+
+        A task never restarts, so its stored input can be compared instead of a shape. That is enough for scalars,
+        except for a default value, which must also match the default of a later version.
+        """
+        digest = self.extensions.codec.digest(input, models.is_generated)
+        if type(input) in SCALARS or (self.task is not None and _has_only_given_scalars(input, self.input_type)):
+            return digest, b""
+        return digest, self._input_shapes.of((input,))
 
     def input_difference(self, input: Any, record: RunRecord, stored: bytes | None) -> str | None:
         """Return how an input differs from the run's first input, or None if they match.
@@ -360,6 +374,14 @@ class Program:
 
 
 _base_name: Final = functools.lru_cache(maxsize=256)(os.path.basename)
+
+
+def _has_only_given_scalars(input: Any, input_type: Any) -> bool:
+    """Return whether all arguments in the input of a task are scalars, and none equals a default value."""
+    if type(input) is not input_type:
+        return False
+    values = msgspec.structs.astuple(input)
+    return SCALARS.issuperset(map(type, values)) and not any(map(values.__contains__, input.__struct_defaults__))
 
 
 def _patches_of(function: Any) -> Iterator[str]:

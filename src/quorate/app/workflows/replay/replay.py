@@ -337,7 +337,7 @@ class Replay(BaseReplay):
                 # bug, that version got further, and may have registered a compensation that a cancel would now skip. So
                 # clear _bug: the run then stays stuck even if it is canceled.
                 self._bug = None
-        if self._record.ended is None and (reason := self._load_patches().describe_missing_patch(entries)):
+        if self._record.ended is None and self._patches and (reason := self._patches.describe_missing_patch(entries)):
             self._bug = None
             self.refuse(reason, self._find_waiting_line())
 
@@ -532,11 +532,12 @@ class Replay(BaseReplay):
     async def _end(self, ending: Ending) -> None:
         """End the other asyncio tasks, wait for open steps, compensate after an error, and set ``ending``."""
         is_cancelable = not self.program.is_transaction
-        is_first_return = (
-            is_cancelable and ending.error is None and self._restart is None and not self._has_passed_this_point()
-        )
+        has_returned = is_cancelable and ending.error is None and self._restart is None
         # A cancel is "missed" if it has been requested, but run() has returned before the cancel was delivered.
-        has_missed_cancel = is_first_return and self.must_not_complete is not None and self.must_not_complete()
+        has_missed_cancel = (
+            has_returned and self.must_not_complete is not None and not self._has_passed_this_point()
+            and self.must_not_complete()
+        )  # fmt: skip
         self.is_ending = True
         if is_cancelable and self.is_canceled and (ending.error is None or self._restart is not None):
             self._warn_of_ignored_cancel("restarts" if self._restart else "returns", self.program.first_line)

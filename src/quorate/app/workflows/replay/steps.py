@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Final, NamedTuple
 
 from quorate.app.calling.reference import Reference
 from quorate.app.core._core import Ending, Step
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.runs import JournalEntry
-from quorate.app.core.records.slots import place_of
+from quorate.app.core.records.slots import Slot, place_of
 from quorate.app.model.methods import Method
 from quorate.app.workflows.replay.program import Program
 
@@ -62,7 +63,12 @@ def describe_different_database(step: Step, database: str) -> str:
 
 def address_of(reference: Reference) -> str:
     """Return the part of a call's journal key that identifies the receiver: a hash of the receiver's key and slot."""
-    return fingerprint(reference.key, place_of(reference.slot))[:20]
+    return _hash_address(reference.key, reference.slot)
+
+
+@functools.lru_cache(maxsize=16)  # a child's start and its result need the same address right after each other
+def _hash_address(key: bytes, slot: Slot) -> str:
+    return fingerprint(key, place_of(slot))[:20]
 
 
 def describe_different_step(entry: JournalEntry, position: int, other: Step | None) -> str:
