@@ -579,7 +579,7 @@ def _decode_row(row: KeyValue, daemons: Container[str]) -> Row:
 def _decode_due(row: KeyValue) -> Due:
     folder, _, _, first, rest = row.key.split(b"/", 4)
     if folder == b"reminders":
-        return Due(rest, "reminder", unquote_to_bytes(first), float(row.value))
+        return Due(rest, "reminder", unquote_to_bytes(first) if b"%" in first else first, float(row.value))
     kind, (key, name) = first, rest.split(b"/", 1)
     if kind.decode() not in TIMED:
         raise ValueError(f"unknown kind {kind!r}")

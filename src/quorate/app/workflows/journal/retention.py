@@ -128,12 +128,13 @@ class Retention(WorkKind):
                 try:
                     if not state.is_loaded:
                         await state.load()
-                    if row.key in owned.activations or _may_have_rows(state.latest):
+                    record = _record_of(state.latest)
+                    if row.key in owned.activations or _may_have_rows(state.latest, record):
                         slow_erasures.append(
                             functools.partial(self._erase_with_rows, owned, state, row.name, retention)
                         )
                     else:
-                        self._erase(state, row.name, retention, []).callbacks.append(note_outcome)
+                        self._erase(state, record, row.name, retention, []).callbacks.append(note_outcome)
                 except QuorateError as error:  # noqa: PERF203
                     errors.append(error)
             errors += await asyncio.gather(*(erase() for erase in slow_erasures), return_exceptions=True)
@@ -165,26 +166,30 @@ class Retention(WorkKind):
             can_delete_rows = len(rows) < limit and not any(
                 row.kind == "result" and (row.due or 0.0) < safe_expiry for row in rows
             )
-            await self._erase(state, name, retention, rows if can_delete_rows else None).wait()
+            await self._erase(
+                state, _record_of(state.latest), name, retention, rows if can_delete_rows else None
+            ).wait()
 
         await state.load()
         if self._is_due(state.latest, retention):
             await self._host.between_instances(owned, state.address.key, erase, time.monotonic() + BUSY_RUN_SECONDS)
         else:
-            await self._erase(state, name, retention, None).wait()
+            await self._erase(state, _record_of(state.latest), name, retention, None).wait()
 
     def _is_due(self, head: Head, retention: float) -> bool:
         record = _record_of(head)
         return record.ended is not None and not record.parents and record.ended + retention <= self._clock.now()
 
-    def _erase(self, state: KeyState, name: bytes, retention: float, rows: list[Entry] | None) -> Batch:
+    def _erase(
+        self, state: KeyState, record: _RecordFields, name: bytes, retention: float, rows: list[Entry] | None
+    ) -> Batch:
         """Queue the erasure of a loaded key. ``name`` is the name of the reminder that made the erasure due.
 
         ``rows`` are all map items and call results of the key, which this commit deletes. If ``rows`` is None,
         background sweeps delete them later.
         """
         head, now = state.latest, self._clock.now()
-        record, changes = _record_of(head), Changes(Entry("reminder", name, None))
+        changes = Changes(Entry("reminder", name, None))
         changes.may_use_reserve = True
         # The run was resumed after this reminder was set, or it still has to send its outcome to a parent. Keep the
         # run, and delete only the reminder. The run sets a new one when it has ended and notified its parents.
@@ -224,9 +229,9 @@ class Retention(WorkKind):
         return result.expires > now and result.number >= self._answered_below.get(result.caller, 0)
 
 
-def _may_have_rows(head: Head) -> bool:
+def _may_have_rows(head: Head, record: _RecordFields) -> bool:
     """Return whether a run may have stored rows besides its head."""
-    return bool(head.generations or head.has_bundle or _record_of(head).has_results)
+    return bool(head.generations or head.has_bundle or record.has_results)
 
 
 def _record_of(head: Head) -> _RecordFields:
