@@ -50,7 +50,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: worker
-          image: example.org/quorate:0.5.0
+          image: example.org/quorate:0.6.0
           command: [quorate, app, run, "auction:app"]
           args:
             - --listen=0.0.0.0:7500
