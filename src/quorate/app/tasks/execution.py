@@ -144,6 +144,12 @@ class Execution:
         if self._attempt is not None:
             self._attempt.stop()
 
+    async def forget_if_stored(self) -> None:
+        """Drop the result of an attempt that has ended, if the run's owner confirms that it does not need it."""
+        with contextlib.suppress(QuorateError):
+            if self.state == "ended" and not await self._parts.messenger.awaits_attempt(self._row, self._runner):
+                self._engine.detached.forget(self._token)
+
     def give_permit(self) -> TaskPermit | None:
         """Pass the permit on to the run, which this worker owns."""
         permit, self._permit = self._permit, None

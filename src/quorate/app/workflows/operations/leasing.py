@@ -98,6 +98,17 @@ class TaskRuns(Runs):
         except QuorateError as error:
             raise Refused(error) from None
 
+    @call
+    async def awaits_attempt(self, runner: AttemptToken) -> bool:
+        """Return whether a token is still stored, so that the outcome of its attempt is needed."""
+        try:
+            stored = (await self._load()).stored
+            entry = None if stored.is_absent() else await stored.entry(self.__quorate_program__.task_key)
+            await stored.state.wait_until_durable()
+        except QuorateError as error:
+            raise Refused(error) from None
+        return entry is not None and entry.runner == runner
+
     # A task that lists its attempts in an output stores no item if the first one succeeds. Its record has that item.
 
     async def _implied_page(self, after: int) -> OutputPage | None:
