@@ -50,6 +50,23 @@ OLD_BUG_OF_EACH_LAW = {
     "nothing stays": ("ended-run-stays-among-problems", story([FAILING], START)),
 }  # fmt: skip
 """For each law: the name of a fixed bug in ``old_bugs.py``, and a story that breaks the law if the bug is put back."""
+BESIDE_A_FAILURE = Node(
+    "gather", [Node("step", attempts=1, plan=("fail",) * 2), Node("emit")], [Node("step", seconds=0.3), Node("emit")],
+    return_exceptions=True, reraises=True,
+)  # fmt: skip
+RARE_OLD_BUGS = {
+    "stored-signal-loses-to-timeout": story(
+        [Node("bug", until=2), Node("signal", timeout=0.3)], START, Event(1, "signal", run="A/r1"), Event(2, "deploy")
+    ),
+    "changed-type-refuses-open-call": story(
+        [Node("call", takes_order=True, seconds=0.3)], START, Event(0.2, "kill", cue="landed", of="Account/"),
+        Event(0.5, "deploy", version=3), accounts={},
+    ),
+    "repair-behind-gap-loses-items": story(
+        [BESIDE_A_FAILURE], START, Event(1, "resume", run="A/r1"), Event(2, "resume", run="A/r1", from_step=2)
+    ),
+}  # fmt: skip
+"""A story for each fixed bug that so few seeds catch that a small change of timing may leave none in the gate."""
 
 
 def broken_laws(story):
@@ -62,6 +79,13 @@ def test_judge_sees_an_old_bug(law):
     assert broken_laws(story) == set()
     with applied(MUTATIONS[name]):
         assert law in broken_laws(story)
+
+
+@pytest.mark.parametrize("name", RARE_OLD_BUGS)
+def test_story_catches_a_rare_old_bug(name):
+    assert broken_laws(RARE_OLD_BUGS[name]) == set()
+    with applied(MUTATIONS[name]):
+        assert broken_laws(RARE_OLD_BUGS[name])
 
 
 def go_on_before_the_commit(driver, commit):
