@@ -9,6 +9,7 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from postgres.teams import open_team
+from quorate.app.database import marks
 from quorate.app.database.drivers import SqlConnection
 from quorate.testing import run_app
 
@@ -28,7 +29,8 @@ def tap_statements(monkeypatch):
             except StopIteration as end:
                 return end.value
             match = re.search(r"(INSERT|DELETE|SELECT)(?!.*\bINSERT\b).*?(quorate_\w+)", statement[0], re.S)
-            names.append(" ".join(match.groups()) if match else "settings")
+            other = "timeouts of a step" if statement[0] == marks._SET_TIMEOUTS else "settings"
+            names.append(" ".join(match.groups()) if match else other)
             rows = yield statement
 
     monkeypatch.setattr(SqlConnection, "run", lambda connection, script: run(connection, noting(script)))
@@ -95,7 +97,7 @@ async def test_relayed_tasks_share_their_statements_and_add_no_commit_to_their_r
 
 @pytest.mark.parametrize("name", ["asyncpg on postgres", "async psycopg on pgbouncer"])
 @in_event_loop
-async def test_transactional_step_adds_two_statements_and_one_commit(name, request, monkeypatch):
+async def test_transactional_step_adds_three_statements_and_one_commit(name, request, monkeypatch):
     app = q.App("shop")
     shop = app.database("shop")
 
@@ -125,5 +127,6 @@ async def test_transactional_step_adds_two_statements_and_one_commit(name, reque
         counts, statements = tap_store(monkeypatch, rig.running.store), tap_statements(monkeypatch)
         await execute_both("second")
     assert statements.count("INSERT quorate_marks") == 2 * STEPS
+    assert statements.count("timeouts of a step") == STEPS
     assert "SELECT quorate_marks" not in statements
     assert counts["commit Transactional"] == counts["commit Plain"] + STEPS

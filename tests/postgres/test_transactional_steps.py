@@ -324,6 +324,22 @@ async def test_open_transaction_of_a_lost_worker_is_awaited_without_a_connection
             assert (await run.result(), len(steps)) == (9, 1)
 
 
+@in_event_loop
+async def test_lock_on_the_table_of_marks_uses_up_no_attempt(request):
+    async def is_blocked():
+        return any("blocked" in wait for wait in (await run.status()).waits)
+
+    async with open_ledger("asyncpg on postgres", request) as team:
+        app, book = declare(team, retry=q.Retry(attempts=1))
+        async with run_app(app, provide={"shop": team.pool}) as rig:
+            async with team.transaction() as migration:
+                await migration.execute("LOCK TABLE quorate_marks")
+                run = await book.start(5)
+                await until(is_blocked)
+            await rig.clock.advance(60)
+            assert (await run.result(), await ledger_of(team)) == (5, [5])
+
+
 @pytest.mark.parametrize("name", ["asyncpg on postgres", "alchemy session on postgres", "django on sqlite"])
 @in_event_loop
 async def test_conflicts_use_up_no_attempt(name, request):

@@ -170,10 +170,6 @@ class Transaction(SqlConnection):
 
     async def execute(self, text, *parameters):
         await self._reach_server()
-        if text == marks._CLAIM:  # SQLite would set the lock timeout only after the wait for the lock
-            [(usual_lock_timeout, *_)] = self._run([(marks._SET_TIMEOUTS, parameters[:2])], "ROLLBACK")
-            text = f"{marks._INSERT} RETURNING txid_current(), set_config('lock_timeout', ?, true)"
-            parameters = *parameters[2:], usual_lock_timeout
         inserts_mark = text.startswith("INSERT INTO quorate_marks") and "DO NOTHING" in text
         for sql_by_dialect in (rows._IN_LIST, marks._IS_STEP_IN_LIST):
             text = text.replace(sql_by_dialect["postgresql"], sql_by_dialect["sqlite"])

@@ -62,16 +62,9 @@ _UPDATE_IN_TRANSACTION: Final = _INSERT.replace(
 _SELECT_PAGE: Final = (
     "SELECT step, workflow, run, entry FROM quorate_marks WHERE app = ? AND step > ? ORDER BY step LIMIT ?"
 )
-_SET_TIMEOUTS: Final = f"""SELECT current_setting('lock_timeout') AS usual_lock_timeout,
-    set_config('lock_timeout', '{LOCK_WAIT_MS}', true),
+_SET_TIMEOUTS: Final = f"""SELECT current_setting('lock_timeout'), set_config('lock_timeout', '{LOCK_WAIT_MS}', true),
     set_config('statement_timeout', ?, true), set_config('idle_in_transaction_session_timeout', ?, true),
     CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"""
-# Sets the timeouts and inserts the mark in one round trip. The insert takes its row from the settings, so they apply
-# before it waits for another transaction. The step's own statements get their usual lock timeout back.
-_CLAIM: Final = f"""WITH settings AS MATERIALIZED ({_SET_TIMEOUTS})
-    INSERT INTO quorate_marks (app, step, workflow, run, entry) SELECT ?, ?, ?, ?, ? FROM settings
-    ON CONFLICT DO NOTHING
-    RETURNING txid_current(), set_config('lock_timeout', (SELECT usual_lock_timeout FROM settings), true)"""
 # The SQL condition that `step` is among the step ids in the parameter, which is a JSON array.
 _IS_STEP_IN_LIST: Final[dict[Dialect, str]] = {
     "postgresql": "step = ANY(ARRAY(SELECT json_array_elements_text(CAST(CAST(? AS text) AS json))))",
@@ -265,7 +258,9 @@ class DatabaseMarks:
         """
         if self._pool.dialect == "postgresql":
             limit_ms = "0" if math.isinf(seconds) else str(min(math.ceil(seconds * 1000) or 1, 2**31 - 1))
-            if rows := (yield _CLAIM, limit_ms, limit_ms, self._app, *mark):
+            [(old_lock_timeout, *_)] = yield _SET_TIMEOUTS, limit_ms, limit_ms
+            text = f"{_INSERT} RETURNING txid_current(), set_config('lock_timeout', ?, true)"
+            if rows := (yield text, self._app, *mark, old_lock_timeout):
                 return _Claim(rows[0][0])
         rows = yield "SELECT result FROM quorate_marks WHERE app = ? AND step = ?", self._app, mark.step
         if rows and rows[0][0] is None:
