@@ -18,6 +18,7 @@ from quorate.app.admin.runs import control_runs
 from quorate.app.health.backlog import BacklogCounter
 from quorate.app.workflows.operations import component
 from quorate.app.workflows.operations.control import workflows_of
+from quorate.testing import run_app
 
 
 @in_world
@@ -141,3 +142,30 @@ async def test_run_is_one_trace_and_a_replay_repeats_no_span():
         ]  # fmt: skip
         await run.result(timeout=PATIENCE)
         assert seen[-1] == ("stream", "result", None)
+
+
+@in_event_loop
+async def test_middleware_sees_steps_and_tasks_that_are_named_like_internal_methods():
+    app, seen = q.App("names"), []
+
+    @app.middleware
+    async def note(call, proceed):
+        seen.append((call.kind, call.method))
+        return await proceed()
+
+    @app.task
+    async def record() -> None: ...
+
+    @app.workflow
+    class Order(q.Workflow[None, None]):
+        async def run(self, input):
+            await self.take()
+
+        @q.step
+        async def take(self) -> None: ...
+
+    async with run_app(app):
+        await Order.at("a").execute(None)
+        await (await record.start()).result()
+    assert [method for kind, method in seen if kind == "step"] == ["take", "record"]
+    assert ("call", "take") not in seen

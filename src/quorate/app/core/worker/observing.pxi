@@ -26,7 +26,9 @@ cdef class BaseExtensions:
 
     cpdef object describe(self, kind, component, key, method, headers):
         """Return the ``CallInfo`` of an invocation, or None if middleware and observers do not see it."""
-        if not (self.middleware or self.observers) or (self.hidden and (component, method) in self.hidden):
+        if not (self.middleware or self.observers):
+            return None
+        if self.hidden and (component, method) in self.hidden and kind != "step":  # a step may have such a name too
             return None
         return self.info_class(kind, component, key, method, READ_ONLY(headers) if headers else NO_HEADERS)
 
