@@ -56,6 +56,34 @@ async def test_execute_in_a_run_returns_the_result_of_the_run_that_it_has_found(
     assert await run.result(timeout=PATIENCE) == [1, 2]
 
 
+@in_world
+async def test_late_copy_of_a_result_does_not_replace_a_newer_one_after_a_restart(world, monkeypatch):
+    async def script(self, round):
+        if round < 2:
+            await world.Flow.at("daily").execute(None)
+        await self.go.wait()
+        if round < 2:
+            self.restart(round + 1)
+        return await world.Flow.at("daily").result()
+
+    def send_and_keep(caller, owner, batch):
+        copies.append(lambda: send(caller, owner, batch))
+        return send(caller, owner, batch)
+
+    copies, send = [], type(world.rig.running.caller).send_once
+    monkeypatch.setattr(type(world.rig.running.caller), "send_once", send_and_keep)
+    monkeypatch.setattr(world.Flow.__quorate__.cls.__quorate_program__, "retention", 5)
+    world.scripts["daily"] = counting(world)
+    run = await world.run(script, input=0)
+    for _ in range(2):
+        await world.rig.clock.advance(10)
+        await run.signal(world.Flow.go, None)
+        await world.rig.settle()
+    await copies[0]()
+    await run.signal(world.Flow.go, None)
+    assert await run.result(timeout=PATIENCE) == 2
+
+
 @pytest.mark.parametrize(("answers", "input"), [(0, "other"), (1, "other"), (1, "mine")])
 @in_world
 async def test_execute_does_not_return_the_result_of_a_later_run(world, answers, input, monkeypatch):

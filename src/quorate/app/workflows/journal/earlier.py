@@ -18,7 +18,7 @@ from quorate.app.state.view import StateView
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.records import CHILD, Parent
 
-__all__ = ["add_earlier_outcome", "earlier_map_names", "find_outcomes", "keep_earlier_outcomes"]
+__all__ = ["add_earlier_outcome", "earlier_map_names", "find_outcomes", "is_outdated", "keep_earlier_outcomes"]
 
 OUTCOMES_PER_MAP: Final = 500
 
@@ -83,11 +83,24 @@ async def add_earlier_outcome(state: StateView, record: RunRecord, step: Step) -
     return arguments
 
 
+async def is_outdated(state: StateView, record: RunRecord, key: str, outcome: JournalEntry) -> bool:
+    """Return whether the run has kept the outcome of a newer run of the child that the call ``key`` subscribed to."""
+    for map_name, name in _places_of_earlier_outcome(record, key):
+        if (kept := await state.map(map_name, JournalEntry).get(name)) is not None:
+            return kept.started > outcome.started
+    return False
+
+
 def _places_of_outcome(record: RunRecord, key: str) -> Iterator[tuple[str, str]]:
     """Yield the maps and names that may have an outcome for the ``follow`` call ``key``, newest first."""
     target, _, number = key.rpartition("#")
     if record.format >= QUEUES_FORMAT and int(number) > 1:
         yield JOURNAL, f"{CHILD}{target}#{int(number) - 1}"
+    yield from _places_of_earlier_outcome(record, key)
+
+
+def _places_of_earlier_outcome(record: RunRecord, key: str) -> Iterator[tuple[str, str]]:
+    """Yield the maps and names that may have an outcome of that child from before a ``restart()``, newest first."""
     if record.earlier:
         yield _map_name(record.earlier - 1), _child_of(key)
     if record.earlier > OUTCOMES_PER_MAP:

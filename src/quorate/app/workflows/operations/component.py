@@ -29,6 +29,7 @@ from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
 from quorate.app.workflows.journal.commit import DEADLINE, NO_ROWS, START
+from quorate.app.workflows.journal.earlier import is_outdated
 from quorate.app.workflows.journal.kept import KEPT
 from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.journal.records import (
@@ -433,7 +434,10 @@ class Runs(Component[str]):
     async def _store_child_outcome(self, incarnation: str, step: str, outcome: JournalEntry) -> None:
         await self._join_run_trace()
         stored, (key, renewals) = self._driver.stored, split_subscription(step)
-        may_be_stale = stored.record is not None and renewals < stored.record.renewals
+        record = stored.record
+        if record and record.incarnation != incarnation and await is_outdated(stored.state, record, key, outcome):
+            return  # a late copy of a message from before a restart()
+        may_be_stale = record is not None and renewals < record.renewals
         # resume() may have replaced the call that started the child with a placeholder entry, prefixed with KEPT. The
         # placeholder's generation is the lowest valid `renewals`. The state machine drops outcomes with a lower one.
         kept = await stored.entry(KEPT + key) if may_be_stale else None
