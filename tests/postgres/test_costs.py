@@ -29,7 +29,7 @@ def tap_statements(monkeypatch):
             except StopIteration as end:
                 return end.value
             match = re.search(r"(INSERT|DELETE|SELECT)(?!.*\bINSERT\b).*?(quorate_\w+)", statement[0], re.S)
-            other = "timeouts of a step" if statement[0] == marks._SET_TIMEOUTS else "settings"
+            other = f"timeouts of {statement[1]} ms" if statement[0] == marks._SET_TIMEOUTS else "settings"
             names.append(" ".join(match.groups()) if match else other)
             rows = yield statement
 
@@ -114,7 +114,7 @@ async def test_transactional_step_adds_three_statements_and_one_commit(name, req
     class Transactional(q.Workflow[None, None]):
         run = Plain.run
 
-        @q.step(transaction=shop)
+        @q.step(transaction=shop, timeout=77)
         async def book(self, connection) -> None: ...
 
     async def execute_both(id):
@@ -127,6 +127,6 @@ async def test_transactional_step_adds_three_statements_and_one_commit(name, req
         counts, statements = tap_store(monkeypatch, rig.running.store), tap_statements(monkeypatch)
         await execute_both("second")
     assert statements.count("INSERT quorate_marks") == 2 * STEPS
-    assert statements.count("timeouts of a step") == STEPS
+    assert statements.count("timeouts of 77000 ms") == STEPS  # deletions of marks have other timeouts
     assert "SELECT quorate_marks" not in statements
     assert counts["commit Transactional"] == counts["commit Plain"] + STEPS
