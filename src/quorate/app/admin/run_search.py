@@ -234,10 +234,11 @@ async def select_runs(
 
 async def count_by_status(reader: AppRuns, workflow: str, statuses: Sequence[str] = STATUSES) -> dict[str, int]:
     """Return the number of runs of a workflow for each status. This reads no run."""
-    return {
-        status: sum([await reader.count(span) for span in find_spans(reader, workflow, RunFilter(status=status))])
-        for status in statuses
-    }
+    counts = dict.fromkeys(statuses, 0)
+    for status in counts:
+        for span in find_spans(reader, workflow, RunFilter(status=status)):
+            counts[status] += await reader.count(span)
+    return counts
 
 
 async def count_all_runs(reader: AppRuns, statuses: Sequence[str]) -> dict[str, dict[str, int] | str]:
