@@ -73,6 +73,22 @@ def test_freeing_an_error_does_not_close_a_generator_that_has_caught_it():
 
 
 @in_event_loop
+async def test_freeing_an_error_does_not_close_a_coroutine_that_has_caught_it():
+    async def catch():
+        try:
+            raise OSError
+        except OSError as error:
+            caught.set_result(error)
+        return await gate
+
+    caught, gate = asyncio.Future(), asyncio.Future()
+    task = asyncio.create_task(catch())
+    free_locals(await caught)
+    gate.set_result("goes on")
+    assert await task == "goes on"
+
+
+@in_event_loop
 async def test_signals_for_a_fork_end_that_fork_and_not_the_worker(url):
     async with worker_process(url) as worker, app.connect(url):
         for way in WAYS:

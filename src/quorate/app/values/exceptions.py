@@ -10,6 +10,7 @@ import gc
 import inspect
 import logging
 import math
+import opcode
 import signal
 import sys
 import threading
@@ -102,7 +103,11 @@ def _may_be_suspended(frame: FrameType) -> bool:
     """Return whether ``frame.clear()`` might close a suspended coroutine or generator. Python 3.13 raises instead."""
     if sys.version_info >= (3, 13) or not frame.f_code.co_flags & _RESUMABLE:
         return False
-    return sys.version_info < (3, 11) or not gc.is_tracked(frame)  # a frame is tracked once its function has ended
+    if sys.version_info >= (3, 11):
+        return not gc.is_tracked(frame)  # a frame is tracked once its function has ended
+    # Python 3.10 suspends a frame at a `yield`, or at the instruction before an `await` or a `yield from`.
+    last, *following = (opcode.opname[code] for code in frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 4 : 2])
+    return last == "YIELD_VALUE" or following == ["YIELD_FROM"]
 
 
 def is_from_stop_signal(error: BaseException) -> bool:
