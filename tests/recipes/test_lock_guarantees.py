@@ -96,7 +96,7 @@ def test_stale_token_is_rejected_and_the_documents_show_the_check(threads: quora
             threads.put("k", b"2", if_fence=("x", lock.token + 1))
     text = (DOCUMENTS / "reference" / "locks.md").read_text(encoding="utf-8")
     assert "fence <= " in text
-    assert "Without this check, a holder that was paused can still write" in text
+    assert "Without this check, a holder that was paused can still write" in " ".join(text.split())
 
 
 def test_holder_loses_the_lock_first_and_ignores_the_wall_clock(
