@@ -106,12 +106,16 @@ def test_task_with_a_transaction_is_refused():
 
 
 def test_direct_call_is_a_first_attempt_with_an_id_of_its_own():
-    count_down(0)
-    attempt, id = asyncio.run(identify())
+    with run_inline(app):
+        count_down(0)
+        attempt, id = asyncio.run(identify())
     assert (seen[0][1], attempt, seen[1]) == (1, 1, id)
     assert seen[0][2] != id
-    with pytest.raises(ConfigError, match="works only inside a task"):
-        q.step_id()
+
+
+def test_direct_call_has_no_attempt_outside_of_run_inline():
+    with pytest.raises(ConfigError, match="call the task inside `with run_inline"):
+        count_down(0)
 
 
 def test_direct_call_in_a_worker_belongs_to_the_calling_task():

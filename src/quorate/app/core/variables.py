@@ -10,4 +10,4 @@ __all__ = ["current", "current_headers", "direct_call_id"]
 current: Final[ContextVar[Any]] = ContextVar("quorate.app", default=None)
 current_headers: Final[ContextVar[dict[str, str] | None]] = ContextVar("quorate.app headers", default=None)
 direct_call_id: Final[ContextVar[str | None]] = ContextVar("quorate.app direct call", default=None)
-"""What ``q.step_id()`` returns in a task that is called as a plain function, outside of any step."""
+"""What ``q.step_id()`` returns in a task that is called inside ``run_inline()``, outside of any step."""

@@ -194,6 +194,8 @@ class Task(Generic[P, R]):
 
     def __call__(self, /, *arguments: Any, **named: Any) -> Any:
         """Call the function."""
+        if self._enqueuer.substitute is None:  # outside of run_inline()
+            return self.function(*arguments, **named)
         return call_directly(self.function, *arguments, **named)
 
     def input(self, /, *arguments: P.args, **named: P.kwargs) -> Any:

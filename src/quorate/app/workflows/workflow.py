@@ -297,7 +297,8 @@ def step(
 def step_id() -> str:
     """Return the id of the running step, which is the same in each attempt: pass it on as an idempotency key.
 
-    A direct call of a task, outside of any step, gets a random id. Raises ConfigError outside of a step or a task.
+    Inside :func:`~quorate.testing.run_inline`, each call of a task gets a random id. Otherwise this raises ConfigError
+    unless a worker is running the step or task.
     """
     running = _current_step("q.step_id()")
     return running if isinstance(running, str) else compute_step_id(*running.step)
@@ -307,7 +308,7 @@ def attempt() -> int:
     """Return the number of the running attempt at a step. The first attempt is number 1.
 
     Some attempts do not count, such as one that raises RetryAfter. The next attempt then has the same number. Raises
-    ConfigError outside of a step or a task.
+    ConfigError where :func:`step_id` does.
     """
     running = _current_step("q.attempt()")
     return 1 if isinstance(running, str) else running.attempt
@@ -319,5 +320,8 @@ def _current_step(action: str) -> StepContext | str:
     if isinstance(context, StepContext):
         return context
     if (id := direct_call_id.get()) is None or isinstance(context, RunContext):  # a replay would get another id
-        raise ConfigError(f"{action} works only inside a task, or a method that is marked with @q.step")
+        raise ConfigError(
+            f"{action} works only inside a method that is marked with @q.step, or a task that a worker runs: in a "
+            "test, call the task inside `with run_inline(app):`"
+        )
     return id
