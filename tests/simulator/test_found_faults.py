@@ -292,6 +292,16 @@ STORIES = {
         [Event(0, "start", run="B/r2", priority=1), Event(1, "start", run="A/r1")],
         pool={"rate": (1, 10.0)},
     ),
+    "a limit admits all runs while its worker's table is older than its claim": Story(
+        workflow(Node("step", plan=("crash",), transaction=True), limit=True)
+        | {"B": Node("workflow", []), "C": Node("task", [Node("step", transaction=True)])},
+        [
+            Event(0, "cut_off", cue="sql begin", skip=2), START, Event(0.38, "start", run="A/r2"),
+            Event(0.43, "start", run="C/r8"), Event(1, "execute", run="C/r7"), Event(1, "start", run="B/r3"),
+            Event(2, "end_session"),
+        ],
+        seed=2816, gate={"per_group": 1}, outbox={"dialect": "postgresql"},
+    ),
 }  # fmt: skip
 
 

@@ -310,7 +310,10 @@ class LimitServer(Component[None]):
         self._queue.set_bounds(Bounds.strictest(link.bounds for link in self._links.values()))
         if not self._knows_all_holders:
             self._missing_workers = sorted(worker.name for worker in workers if worker.session not in self._links)
-            if not self._missing_workers:
+            # A table that is older than the claim may lack workers, even this one. Once it shows the claim, this
+            # worker's client opens a new stream, which repeats the check.
+            claim = self._table.claim(self._name, 0)
+            if not self._missing_workers and claim is not None and claim.epoch == self._activation.owned.epoch:
                 self._knows_all_holders = True
                 # The former server stored how many holders had not reported their start. Each may have started since,
                 # so count them all against the rate now. A holder that has not started yet thus counts twice, because
