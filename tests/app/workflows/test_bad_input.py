@@ -137,7 +137,7 @@ async def test_step_outside_a_run_raises(world):
     for action in (lambda: flow.do("a"), lambda: flow.sleep(1), flow.go.wait, lambda: flow.patched("a")):
         with pytest.raises(ConfigError, match=r"works only inside run\(\)"):
             action()
-    with pytest.raises(ConfigError, match="only inside a task, or a method that is marked"):
+    with pytest.raises(ConfigError, match="only inside a method that is marked"):
         q.step_id()
 
 
