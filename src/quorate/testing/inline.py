@@ -8,9 +8,11 @@ import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, final
 
+from quorate.app import App, Task  # first, because it says what to install if msgspec is missing
+
+# isort: split
 import msgspec
 
-from quorate.app import App, Task
 from quorate.app.tasks.incoming import IncomingRow, Rows, task_of
 from quorate.app.tasks.task import call_directly
 from quorate.errors import ConfigError
