@@ -24,6 +24,13 @@ from quorate.app.workflows.operations.control import RunControl
 from quorate.testing import run_app
 
 
+@pytest.fixture(autouse=True)
+def isolate_sentry():
+    """Without an initialized SDK, attempts share the scope of the process, and leave their tags to later tests."""
+    with sentry_sdk.isolation_scope():
+        yield
+
+
 @pytest.fixture
 def events(request):
     """The events that Sentry's SDK sends. The parameter is the level from which it makes events of log records."""
