@@ -302,6 +302,24 @@ STORIES = {
         ],
         seed=2816, gate={"per_group": 1}, outbox={"dialect": "postgresql"},
     ),
+    "a hand-over forgets that a step is watched, so its neighbor is blamed for its third crash": Story(
+        workflow(
+            Node(
+                "gather", [Node("step", seconds=0.3, plan=("crash",) * 9)],
+                [Node("step", attempts=1, plan=("linger",) * 3)],
+            ),
+            limit=True,
+        )
+        | {"B": Node("workflow", [], slots=2), "T": Node("task", [], slots=2), "U": Node("task", [], slots=2)}
+        | {"C": Node("workflow", [Node("step", seconds=3, plan=("pause the pool", "crash"))], slots=4)},
+        [
+            Event(0, "result", run="A/r1"), Event(0, "fail_reads", cue="commit"), Event(0, "result", run="U/q4", via=0),
+            Event(0.1, "start", run="A/r1"), Event(0.14, "start", run="U/q3"), Event(0.19, "send", run="C/r8"),
+            Event(0, "start", run="B/r2", after=1), Event(2.77, "stop"), Event(3, "cut_off", seconds=7.0),
+        ],
+        seed=4939, store="database", pass_seconds=0.003, commit_latency=0.01, gate={"per_group": 1},
+        accounts={"slots": 4},
+    ),
 }  # fmt: skip
 
 

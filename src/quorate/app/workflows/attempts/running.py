@@ -177,9 +177,11 @@ class RunningAttempts(Site):
         for key in self.executing_keys():
             attempt = self.by_key.pop(key)
             assert isinstance(attempt, Attempt), "it is executing here"
-            attempt.end_crash_trial()
             attempt.add_digest()
-            entries[key] = msgspec.structs.replace(attempt.entry, runner=self.engine.detach(attempt))
+            # A trial note stays in the stored entry, because the step may still kill this worker. But from now on,
+            # other suspects may run beside it.
+            entries[key] = msgspec.structs.replace(attempt.entry, is_alone=False, runner=self.engine.detach(attempt))
+            attempt.end_crash_trial()
             self._dropped.append(attempt)
         return entries
 
