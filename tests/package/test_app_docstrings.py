@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
 import re
 
@@ -34,7 +35,8 @@ def public_callables():
             if thing not in NOT_CONSTRUCTED and inspect.isfunction(thing.__init__) and is_ours(thing.__init__):
                 yield thing
             members = (getattr(thing, name, None) for name in dir(thing) if not name.startswith("_"))
-            yield from (member for member in members if inspect.isroutine(member) and is_ours(member))
+            methods = (member for member in members if not isinstance(member, functools.cached_property))
+            yield from (member for member in methods if inspect.isroutine(member) and is_ours(member))
 
 
 def undocumented(function):

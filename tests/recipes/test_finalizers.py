@@ -47,7 +47,10 @@ def test_recipe_that_ends_normally_runs_no_finalizer(threads, work):
     WORK[work](threads)  # imports modules and starts threads
     called = set()
     gc.disable()
-    gc.collect(0)  # so that only the garbage of this work is young
+    # Leave only the garbage of this work young. Without the GIL there are no generations, and freeing the garbage of
+    # earlier tests can take several collections.
+    while gc.collect(0):
+        pass
     sys.setprofile(lambda frame, event, argument: called.add(frame.f_code))
     try:
         WORK[work](threads)
