@@ -25,7 +25,7 @@ def test_commits_that_arrive_together_share_a_transaction(postgres):
 
 def test_many_commits_share_one_writer_but_a_slot_never_uses_two(postgres):
     async def main():
-        async with bare_store(postgres.store_url("grouped")) as store:
+        async with bare_store(postgres.store_url("batchers")) as store:
             await asyncio.gather(*(store.take(("Cart", slot), 1) for slot in range(20)))
             slots = [1, 0, 2, 4, 6, *range(20)]  # slot 1 begins in the second writer, before the first one is busy
             commits = [Commit(Address("Cart", slot, b"%d" % n), 1, 0, b"%d" % slot) for n, slot in enumerate(slots)]
@@ -33,7 +33,7 @@ def test_many_commits_share_one_writer_but_a_slot_never_uses_two(postgres):
 
     asyncio.run(main())
     groups = (
-        "SELECT count(*), count(*) FILTER (WHERE head = '1') FROM grouped.quorate_heads GROUP BY xmin::text ORDER BY 1"
+        "SELECT count(*), count(*) FILTER (WHERE head = '1') FROM batchers.quorate_heads GROUP BY xmin::text ORDER BY 1"
     )
     assert postgres.sql(groups).split() == ["2|2", "23|0"]
 

@@ -139,7 +139,9 @@ def test_check_has_no_effect_and_needs_no_worker(shop):
     shop.stop()
     before = shop.effects
     result = shop.check("noisy", "--json", code=0)
-    assert json.loads(result.stdout) == {"open": 1, "would_be_stuck": 0, "unchecked": 0, "groups": []}
+    assert json.loads(result.stdout) == {
+        "open": 1, "would_be_stuck": 0, "would_ignore": 0, "unchecked": 0, "groups": []
+    }  # fmt: skip
     assert "logged" not in result.stderr
     assert shop.foretell("removed", code=1) == {"undeclared": ["old"]}
     assert shop.effects == before
