@@ -320,6 +320,17 @@ STORIES = {
         seed=4939, store="database", pass_seconds=0.003, commit_latency=0.01, gate={"per_group": 1},
         accounts={"slots": 4},
     ),
+    "the judge explains a failure by an attempt after the resume": Story(
+        workflow(Node("step", attempts=1, plan=("linger",) * 4))
+        | {"B": Node("workflow", []), "C": Node("workflow", []), "T": Node("task", [])},
+        [
+            Event(0, "resume", run="B/r6"), Event(0, "resume", run="A/r1", cue="failed"),
+            Event(0, "result", run="A/r2"), Event(0, "drain", cue="commit", of="A/"), Event(0, "execute", run="T/q1"),
+            Event(0.47, "deploy"), Event(0.92, "start", run="A/r1"), Event(3, "kill"),
+            Event(5, "stop", cue="attempt ends"), Event(6, "end_session"),
+        ],
+        seed=1309, seconds=15.0,
+    ),
 }  # fmt: skip
 
 

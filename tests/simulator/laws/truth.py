@@ -170,6 +170,7 @@ def _rule_broken_by_step(judge, model, operation):
         for attempt in judge.witness.attempts
         if attempt.history is model.segment.history
         and (attempt.step, attempt.at) == (operation.name, operation.arguments[0])
+        and attempt.began <= operation.entry.stored_at  # a resume adds later ones
     ]
     if error is None:
         is_result = any(
