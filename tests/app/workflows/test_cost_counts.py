@@ -124,7 +124,8 @@ def declare_kinds():
     }
 
 
-# Python calls have about 5% of room, because their number depends a little on the event loop's timing.
+# Python calls have about 5% of room, because their number depends a little on the event loop's timing. Up to
+# seven starts of children fit into the parent's head, but each needs a row if a child ends before they are stored.
 BUDGETS = {
     "one step": Cost(1, 1, 2, 8, 88),
     "three steps": Cost(1, 1, 4, 10, 110),
@@ -132,7 +133,7 @@ BUDGETS = {
     "plain function": Cost(1, 1, 2, 8, 135),
     "delayed task": Cost(3, 1, 4, 17, 390),
     "one child": Cost(3, 3, 9, 28, 500),
-    "ten children": Cost(21, 21, 45, 153, 3300),
+    "ten children": Cost(21, 21, 45, 153 + 7, 3300),
 }
 
 
