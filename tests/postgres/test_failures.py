@@ -94,7 +94,9 @@ async def refusal(call):
         ("no tables", ConfigError, "does not exist"),
     ],
 )
-def test_failure_is_reported_and_heals(postgres, url, store, schema, name, kind, words):
+def test_failure_is_reported_and_heals(postgres, url, store, schema, name, kind, words, monkeypatch):
+    # A commit on a connection that the fault has just ended would have an unknown outcome, whatever the fault is.
+    monkeypatch.setattr("quorate.postgres.pool.TEST_AFTER_IDLE_SECONDS", 0.0)
     begin, end = fault(postgres, schema, name)
     deposit(url, store, 100)
 
