@@ -518,6 +518,7 @@ def test_memory_of_enqueue_many_does_not_grow_with_the_number_of_tasks(environme
     assert peaks[1] < 2 * peaks[0]
 
 
+@pytest.mark.native
 def test_one_enqueue_is_one_request(environment_url, monkeypatch):
     shop = Shop()
     shop.work.enqueue("the first also creates the app")
