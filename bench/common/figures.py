@@ -15,6 +15,8 @@ from pathlib import Path
 
 TREE = Path(__file__).resolve().parents[2]
 RESULTS = TREE / "bench/results"
+BACKENDS = "etcd-3.5 zookeeper-3.8 consul-1.8"
+USUAL_APP = "-m bench size --sizes usual --burst 200 --idle-seconds 3 --allow-failed-starts"
 
 FIGURES = {
     "peers": ["bench/peers/run.py"],
@@ -27,7 +29,22 @@ FIGURES = {
     "through": ["-m bench through --members 1 --rounds 100"],
     "gil": ["-m bench gil --out bench/results"],
     "growth": ["-m bench growth --out bench/results"],
-    "size": ["-m bench size --declarations", "-m bench size"],
+    "size": [
+        "-m bench size --queues --backlog 20000 --idle-seconds 5",
+        "-m bench size --declarations",
+        "-m bench size --sizes 2 118 --on nodes --burst 0 --idle-seconds 1",
+        "-m bench size --sizes small usual",
+    ],
+    "size-large": [
+        "-m bench size --queues backlog --backlog 1000000",
+        "-m bench size --sizes tenfold --burst 1000",
+        "-m bench size --sizes small --on postgres --workers 32 --burst 0",
+    ],
+    "size-backends": [
+        f"{USUAL_APP} --on {BACKENDS}",
+        f"{USUAL_APP} --on zookeeper-3.8 --task-slots 8",
+        *(f"-m bench size --traffic --backlog {tasks} --on {BACKENDS}" for tasks in (1000, 4000)),
+    ],
     "ring-peers": ["-m bench ring-peers"],
     "components": ["bench/app.py --ray", "bench/app.py --distance 0.06"],
     "call-cost": ["bench/call_cost.py"],
@@ -65,7 +82,7 @@ OPTIONS = {
     "restate": {"stored-state", "workflows", "deployed", "http"},
     "temporal": {"workflows"},
     "dbos": {"workflows", "deployed", "limits", "tasks"},
-    "celery": {"tasks"},
+    "celery": {"tasks", "size"},
     "dramatiq": {"tasks"},
     "pgqueuer": {"tasks"},
     "procrastinate": {"tasks"},

@@ -20,14 +20,12 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import quorate
+from common.services import running_service
 
-SERVERS = Path(__file__).resolve().parents[2] / "tests" / "backends" / "servers.py"
 VALUE = b"x" * 100
 HOLDER = """
 import sys, time, quorate
@@ -47,19 +45,6 @@ class Cluster(NamedTuple):
     @property
     def first_port(self) -> int:
         return int(self.addresses[0].rpartition(":")[2])
-
-
-@contextmanager
-def running_cluster(name: str, members: int) -> Iterator[Cluster]:
-    command = [sys.executable, str(SERVERS), "run", name, f"--members={members}"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as servers:
-        assert servers.stdout is not None
-        try:
-            if not (url := servers.stdout.readline().strip()):
-                raise SystemExit(f"cannot start {name}: see the error above")
-            yield Cluster(url)
-        finally:
-            servers.terminate()
 
 
 class Client(ABC):
@@ -295,7 +280,8 @@ def kill_holder(cluster: Cluster, lease: float) -> float:
 
 
 def compare(name: str, rounds: int, members: int) -> None:
-    with running_cluster(name, members) as cluster:
+    with running_service(name, members) as url:
+        cluster = Cluster(url)
         kinds: list[Any] = [Quorate, PEERS[name.partition("-")[0]]]
         clients = {kind: (kind(cluster), kind(cluster)) for kind in kinds}
         print(f"\n| {name} | {' | '.join(kind.name for kind in kinds)} | ratio |\n|---|---|---|---|")

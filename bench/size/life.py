@@ -26,6 +26,7 @@ import quorate.app as q
 from common.nodes import ServedCluster
 from common.output import machine, table
 from common.processes import resident_bytes
+from common.services import running_service
 from quorate.testing.postgres import PostgresServer
 from size.fleet import PATIENCE_SECONDS, Fleet, seconds_of_ended_children
 from size.program import SIZES, TASKS_PER_MODEL, Size, parse_size, source, timed_declarations
@@ -213,13 +214,15 @@ def _serve(service: str) -> Iterator[tuple[Path, str, PostgresServer]]:
             cluster.connect().close()
             url = cluster.url
         elif service != "postgres":
-            url = f"{service.rstrip('/')}/size-{time.time_ns()}"
+            server = service if "://" in service else stack.enter_context(running_service(service))
+            url = f"{server.rstrip('/')}/size-{time.time_ns()}"
         yield Path(folder), url, database
 
 
 def _measure_queues_on(service: str, options: argparse.Namespace) -> dict[str, str]:
     if options.traffic:
-        return asyncio.run(measure_traffic(f"{service.rstrip('/')}/size-{time.time_ns()}", options.backlog))
+        with _serve(service) as (_, url, _):
+            return asyncio.run(measure_traffic(url, options.backlog))
     figures: dict[str, str] = {}
     for part in options.queues or PARTS:
         with _serve(service) as (folder, url, _):
@@ -253,15 +256,16 @@ def main() -> int:
     )  # fmt: skip
     parser.add_argument(
         "--on", nargs="+", default=["nodes", "postgres"], metavar="SERVICE",
-        help="nodes, postgres, or the URL of an etcd, ZooKeeper or Consul server for tests",
+        help="nodes, postgres, etcd-3.5, zookeeper-3.8, consul-1.8, or the URL of such a server for tests",
     )  # fmt: skip
     parser.add_argument("--workers", type=int, default=REPLACED_WORKERS)
     parser.add_argument("--task-slots", type=int, help="the slots of each task, in place of the default")
     parser.add_argument("--burst", type=int, default=10_000, help="how many tasks are started at once")
+    parser.add_argument("--allow-failed-starts", action="store_true", help="only count them, and exit with 0")
     parser.add_argument("--idle-seconds", type=float, default=10.0)
     parser.add_argument("--declarations", action="store_true", help="measure only `@app.task`, next to Celery's")
     parser.add_argument("--queues", nargs="*", choices=PARTS, help="measure only queues: these parts, or all")
-    parser.add_argument("--traffic", action="store_true", help="measure only the bytes of a backlog; needs --on URL")
+    parser.add_argument("--traffic", action="store_true", help="measure only the bytes of a backlog; needs --on")
     parser.add_argument("--backlog", type=int, default=30_000, help="how many tasks wait in a queue")
     parser.add_argument("--celery", action="store_true", help="also Celery's waits; needs redis-server and redis")
     options = parser.parse_args()
@@ -269,8 +273,8 @@ def main() -> int:
         parser.error("expected a backlog of at least 10 tasks")
     if options.workers < REPLACED_WORKERS or options.idle_seconds <= 0 or options.burst < 0:
         parser.error(f"expected at least {REPLACED_WORKERS} workers, a positive idle time, and a burst of 0 or more")
-    if options.traffic and not all("://" in service for service in options.on):
-        parser.error("--traffic needs --on with the URLs of single servers")
+    if options.traffic and {"nodes", "postgres"} & set(options.on):
+        parser.error("--traffic needs --on with single servers of etcd, ZooKeeper or Consul, such as --on etcd-3.5")
     print(machine())
     if options.declarations:
         print(f"\n{_declarations()}")
@@ -287,4 +291,4 @@ def main() -> int:
         rows = [[row, *(life.figures[row] for life in lives)] for row in lives[0].figures]
         print(f"\n{table(head, rows)}", flush=True)
         has_failed |= any(life.failed_starts for life in lives)
-    return int(has_failed)
+    return int(has_failed and not options.allow_failed_starts)

@@ -1,0 +1,25 @@
+"""Real servers of etcd, ZooKeeper and Consul, which the script of the tests starts."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+SERVERS = Path(__file__).resolve().parents[2] / "tests" / "backends" / "servers.py"
+
+
+@contextmanager
+def running_service(name: str, members: int = 1) -> Iterator[str]:
+    """Yield the URL of a new cluster of a service such as ``etcd-3.5``."""
+    command = [sys.executable, str(SERVERS), "run", name, f"--members={members}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as servers:
+        assert servers.stdout is not None
+        try:
+            if not (url := servers.stdout.readline().strip()):
+                raise SystemExit(f"cannot start {name}: see the error above")
+            yield url
+        finally:
+            servers.terminate()
