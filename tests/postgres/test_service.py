@@ -97,11 +97,14 @@ def test_wrong_password_database_or_right_is_named(postgres, alone):
         client.put("b", b"")
 
 
-def test_standby_is_not_used(postgres, standby, alone):
+def test_standby_is_not_used(postgres, alone):
     with connect(alone) as client:
         client.put("a", b"")
-    until(lambda: standby.sql(f"SELECT to_regclass('{role_of(alone)}.quorate_kv_rows')"))
-    with quorate.connect(alone.replace(f":{postgres.port}/", f":{standby.port}/")) as client:
+    with (
+        postgres.standby() as standby,  # the shared one may have missed WAL while other tests restarted its primary
+        quorate.connect(alone.replace(f":{postgres.port}/", f":{standby.port}/")) as client,
+    ):
+        assert standby.sql(f"SELECT to_regclass('{role_of(alone)}.quorate_kv_rows')")
         with pytest.raises(NoQuorum):
             client.get("a", timeout=0.1)
         until(lambda: "it is a standby" in client._core.backend.service.trouble)

@@ -397,7 +397,7 @@ class Tasks(TransactionTestCase):
         with worker(workers=2) as rig:
             self.addCleanup(tasks.gate.set)
             result = tasks.hold.enqueue("a")
-            until(lambda: fresh(result).status == "RUNNING")
+            until(lambda: tasks.started and fresh(result).status == "RUNNING")  # either may come first
             [dead] = [one for one in rig.aio.workers if one.name == result.worker_ids[0]]
             rig.call(rig.aio.kill(dead))
             until(lambda: len(tasks.started) == 2)
