@@ -115,6 +115,59 @@ def test_full_disk_refuses_only_the_writes_that_need_room(postgres, alone):
         assert lock.held
 
 
+@contextlib.contextmanager
+def full_disk(postgres, url):
+    """Refuse all writes. Yields a function that counts them: a rollback does not reset a sequence."""
+    role = role_of(url)
+    postgres.sql(
+        f"CREATE SEQUENCE {role}.refusals; CREATE FUNCTION {role}.refuse() RETURNS trigger SECURITY DEFINER "
+        f"LANGUAGE plpgsql AS $$ BEGIN PERFORM nextval('{role}.refusals'); RAISE disk_full; END $$;"
+        f"CREATE TRIGGER refuse BEFORE INSERT ON {role}.quorate_kv_history EXECUTE FUNCTION {role}.refuse()"
+    )
+    try:
+        yield lambda: int(postgres.sql(f"SELECT last_value FROM {role}.refusals"))
+    finally:
+        postgres.sql(f"DROP TRIGGER refuse ON {role}.quorate_kv_history")
+
+
+def test_lock_whose_release_finds_the_disk_full_is_released_later(postgres, alone):
+    with connect(alone) as client, connect(alone) as other:
+        lock = client.lock("x")
+        assert lock.acquire()
+        with full_disk(postgres, alone) as count_refusals:
+            with pytest.raises(LimitExceeded):
+                lock.release()
+            until(lambda: count_refusals() > 2)
+        assert (next_lock := other.lock("x")).acquire(timeout=PATIENCE)
+        next_lock.release()
+
+
+def test_member_that_leaves_while_the_disk_is_full_is_removed_later(postgres, alone):
+    with connect(alone) as client:
+        group = client.group("x")
+        membership = group.join("anna")
+        with full_disk(postgres, alone) as count_refusals:
+            with pytest.raises(LimitExceeded):
+                membership.leave()
+            until(lambda: count_refusals() > 2)
+        until(lambda: not group.members())
+
+
+def test_item_that_is_given_back_while_the_disk_is_full_returns_later(postgres, alone):
+    with connect(alone) as client, connect(alone) as other:
+        client.queue("x").put(b"job")
+        item = client.queue("x").get()
+        with full_disk(postgres, alone) as count_refusals:
+            with pytest.raises(LimitExceeded):
+                item.ack()
+            assert item.held
+            with contextlib.suppress(KeyError), item:
+                raise KeyError
+            until(lambda: count_refusals() > 2)
+        with other.queue("x").get(PATIENCE) as again:
+            assert (again.value, again.deliveries) == (b"job", 2)
+
+
 @pytest.mark.parametrize("fault", ["lose request", "lose answer", "delay request", "delay sync"])
 def test_disturbed_commit_blocks_nobody_and_happens_once(postgres, alone, fault):
     async def main():

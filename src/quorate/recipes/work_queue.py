@@ -38,7 +38,15 @@ from typing import Any, Final, final
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
 from quorate.client.keys import Key, Value, key_of, value_of
-from quorate.errors import InvalidArgument, NotHappened, QuorateError, Rejected, RequestTimeout, SessionLost
+from quorate.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    NotHappened,
+    QuorateError,
+    Rejected,
+    RequestTimeout,
+    SessionLost,
+)
 from quorate.limits import ONCE_NAME_MAX
 from quorate.recipes.consumer_line import Place
 from quorate.recipes.context import RecipeContext
@@ -123,7 +131,7 @@ class Delivery:
         except SessionLost:
             self._ended("given to other consumers, because the session was lost")
             raise
-        except NotHappened:
+        except (NotHappened, LimitExceeded):
             self.possible_end = before
             raise
         if outcome.succeeded or before == end:
@@ -402,7 +410,7 @@ class Consumer:
         self.claiming = (item, token)
         try:
             outcome = yield from transact(self.context, is_free, then, self._query_seconds(), self.client_session)
-        except NotHappened:
+        except (NotHappened, LimitExceeded):
             self.claiming = None
             raise
         except RequestTimeout:
@@ -432,7 +440,7 @@ class Consumer:
         try:
             put = [commands.do_put(place.key, b"", owned=True)]
             yield from self.name.write([], put, self._query_seconds(), self.client_session)
-        except NotHappened:
+        except (NotHappened, LimitExceeded):
             self.place = None
             raise
 
