@@ -441,6 +441,9 @@ class Running:
         stack.callback(late.close)
         publish = functools.partial(problems.publish, functools.partial(self.membership.publish, PROBLEMS))
         tasks.repeat(publish, after=math.inf, wake=problems.changed)
+        if self.engine is not None:
+            # A thread may outlive the worker. Unless its attempt is stopped, it would try forever to store its outputs.
+            stack.callback(self.engine.detached.forget_all)
         stack.push_async_callback(self.membership.stop, options.stop_seconds)
         if self.queues is not None:
             self.queues.start()

@@ -1,6 +1,7 @@
 """A planned move interrupts no attempt."""
 
 import asyncio
+import contextlib
 import functools
 import threading
 import time
@@ -243,6 +244,38 @@ async def test_step_is_repeated_beside_a_worker_that_would_not_wait_for_it(world
     await until(lambda: (world.gates["gate"].arrivals, world.gates["gate"].cancellations), (2, 1))
     world.gates["gate"].open()
     assert await run.result(timeout=PATIENCE) == "GATE"
+
+
+@in_event_loop
+async def test_step_that_outlives_its_worker_and_then_emits_does_not_keep_the_event_loop_alive():
+    app, may_end, tasks = q.App("shop"), asyncio.Event(), []
+
+    @app.workflow(slots=1)
+    class Flow(q.Workflow[None, None]):
+        lines = q.Output(str)
+
+        @q.step
+        async def work(self) -> None:
+            tasks.append(asyncio.current_task())
+            while not may_end.is_set():  # like a thread, it cannot be canceled
+                with contextlib.suppress(asyncio.CancelledError):
+                    await may_end.wait()
+            await self.lines.emit("late")
+
+        async def run(self) -> None:
+            await self.work()
+
+    async with quorate.aio.local() as client:
+        old = await app.run(client, name="old", stop_seconds=1).__aenter__()
+        await Flow.at("a", timeout=PATIENCE).start(None)
+        await until(lambda: len(tasks), 1)
+        async with app.run(client, name="new"):
+            try:
+                await old.__aexit__(None, None, None)
+            finally:
+                may_end.set()
+            await Flow.at("a").result(timeout=PATIENCE)
+        await until(tasks[0].done)
 
 
 @in_event_loop
