@@ -138,7 +138,8 @@ def test_lock_whose_release_finds_the_disk_full_is_released_later(postgres, alon
             with pytest.raises(LimitExceeded):
                 lock.release()
             until(lambda: count_refusals() > 2)
-        assert (next_lock := other.lock("x")).acquire(timeout=PATIENCE)
+        next_lock = other.lock("x")
+        assert next_lock.acquire(timeout=PATIENCE)
         next_lock.release()
 
 
