@@ -116,13 +116,14 @@ def test_full_disk_refuses_only_the_writes_that_need_room(postgres, alone):
 
 
 @contextlib.contextmanager
-def full_disk(postgres, url):
-    """Refuse all writes. Yields a function that counts them: a rollback does not reset a sequence."""
+def full_disk(postgres, url, condition="true"):
+    """Refuse the writes with this condition. Yields a function that counts them, also after their rollback."""
     role = role_of(url)
     postgres.sql(
         f"CREATE SEQUENCE {role}.refusals; CREATE FUNCTION {role}.refuse() RETURNS trigger SECURITY DEFINER "
         f"LANGUAGE plpgsql AS $$ BEGIN PERFORM nextval('{role}.refusals'); RAISE disk_full; END $$;"
-        f"CREATE TRIGGER refuse BEFORE INSERT ON {role}.quorate_kv_history EXECUTE FUNCTION {role}.refuse()"
+        f"CREATE TRIGGER refuse BEFORE INSERT ON {role}.quorate_kv_history FOR EACH ROW WHEN ({condition}) "
+        f"EXECUTE FUNCTION {role}.refuse()"
     )
     try:
         yield lambda: int(postgres.sql(f"SELECT last_value FROM {role}.refusals"))
@@ -152,6 +153,36 @@ def test_member_that_leaves_while_the_disk_is_full_is_removed_later(postgres, al
                 membership.leave()
             until(lambda: count_refusals() > 2)
         until(lambda: not group.members())
+
+
+def test_member_that_loses_its_session_while_the_disk_is_full_rejoins_later(postgres, alone):
+    with connect(alone) as client:
+        reasons = []
+        membership = client.group("x").join("anna", lease=10, on_lost=reasons.append)
+        with full_disk(postgres, alone, "NEW.value IS NOT NULL") as count_refusals:
+            client._core.backend.pooled(10).limit(0)
+            until(lambda: reasons or count_refusals() > 2)
+        assert not reasons
+        until(lambda: membership.held)
+
+
+def test_refused_request_for_a_permit_leaves_no_entry_if_its_deletion_finds_the_disk_full(postgres, alone):
+    with connect(alone) as client, connect(alone) as other:
+        with other.semaphore("x", 2).acquire(), full_disk(postgres, alone, "NEW.value IS NULL") as count_refusals:
+            with pytest.raises(LimitExceeded):
+                client.semaphore("x", 3).acquire()  # the wrong capacity shows only after its entry is written
+            until(lambda: count_refusals() > 2)
+        until(lambda: not other.semaphore("x", 2).holders())
+        other.semaphore("x", 2).acquire(2, timeout=PATIENCE).release()
+
+
+def test_party_that_cannot_leave_a_barrier_says_that_it_may_be_counted(postgres, alone):
+    with connect(alone) as client:
+        barrier = client.barrier("x", 2)
+        client.put("creates the tables", b"")
+        with full_disk(postgres, alone, "NEW.value IS NULL"), pytest.raises(Indeterminate, match="could not leave"):
+            barrier.wait(0.1)
+        until(lambda: not barrier.waiting())
 
 
 def test_item_that_is_given_back_while_the_disk_is_full_returns_later(postgres, alone):

@@ -12,7 +12,9 @@ import pytest
 import quorate
 import quorate.aio
 from node.clusters import until
-from quorate import InvalidArgument, Rejected, SessionLost
+from quorate import Indeterminate, InvalidArgument, Rejected, SessionLost
+from quorate.recipes import registration
+from quorate.recipes.names import Name
 from quorate.store import commands
 from recipes.waiting import end_session
 
@@ -88,6 +90,27 @@ def test_member_rejoins_after_its_session_was_lost(client: Any) -> None:
     member.leave()
     assert workers.members() == []
     assert not lost
+
+
+def test_uncertain_attempt_to_rejoin_does_not_undo_the_next_one(threads: quorate.Client, monkeypatch: Any) -> None:
+    workers = threads.group("workers")
+    member = workers.join("w1", lease=3.0)
+    write, take_back, answers, delayed = Name.write, registration.take_back, [], []
+
+    def lose_first_answer(*arguments: Any) -> Any:
+        answers.append(outcome := (yield from write(*arguments)))
+        if len(answers) == 1:
+            raise Indeterminate("the answer was lost")
+        return outcome
+
+    monkeypatch.setattr(Name, "write", lose_first_answer)
+    monkeypatch.setattr(registration, "take_back", lambda *arguments: delayed.append(arguments))
+    end_session(threads, 3.0)
+    assert until(lambda: len(answers) > 1 and member.held, 30)
+    for arguments in delayed:
+        take_back(*arguments)
+    member.update(b"later")  # in the same session, so it comes after those
+    assert names(workers) == ["w1"]
 
 
 def test_member_without_rejoin_stays_away_after_a_loss(client: Any) -> None:

@@ -118,7 +118,7 @@ def _request(options: PermitOptions, client_session: ClientSession, wait: bool, 
             return None
         raise
     except (NotHappened, LimitExceeded) as error:
-        if queued:
+        if queued or isinstance(error, LimitExceeded):  # a full database may have kept the entry of a refused request
             withdraw(context, client_session, acquisition)
         # Plain NotHappened: the request was not sent in time. An unreachable cluster raises a subclass.
         if wait and type(error) is NotHappened and time.monotonic() >= deadline:

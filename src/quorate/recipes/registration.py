@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
+from quorate.backends.service import NoSpace
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import value_of
@@ -70,6 +71,7 @@ class MemberRegistration:
         self._on_lost = on_lost
         self._key = member_key(name, member.name)
         self._token = new_token()
+        self._uncertain_puts: set[tuple[ClientSession, bytes]] = set()  # the session and the value of each
         self._ends = Slot(True)  # taken by the first event that ends the membership
         self._stop_listening: Slot[Callable[[], None]] = Slot()  # to the session
 
@@ -120,13 +122,20 @@ class MemberRegistration:
         except (NotHappened, SessionLost, LimitExceeded):
             raise
         except BaseException:
-            is_ours = [commands.compare(self._key, "value", "==", value)]
-            take_back(context, client_session, is_ours, [commands.do_delete(self._key)])
+            self._uncertain_puts.add((client_session, value))
+            if not self.joined:  # an attempt to rejoin is followed by another, which a late deletion would undo
+                self._take_back_uncertain_puts()
             raise
         if outcome.succeeded:
             self.joined = joined or outcome.revision
             return True, None
         return False, (yield from context.backend.get(self._key, False, query_seconds(context, deadline)))
+
+    def _take_back_uncertain_puts(self) -> None:
+        while self._uncertain_puts:
+            client_session, value = self._uncertain_puts.pop()
+            is_ours = [commands.compare(self._key, "value", "==", value)]
+            take_back(self.name.context, client_session, is_ours, [commands.do_delete(self._key)])
 
     def _conflict(self, existing: KeyValue, deadline: float) -> Flow[str]:
         context = self.name.context
@@ -164,16 +173,17 @@ class MemberRegistration:
         while self.end is None:
             try:
                 yield from self.join(self.name.context.timeout)
-            except (Rejected, LimitExceeded, InvalidArgument) as error:  # noqa: PERF203
-                if self.end is None:
+            except QuorateError as error:  # noqa: PERF203
+                if isinstance(error, (Rejected, InvalidArgument)) and not isinstance(error, NoSpace):
                     self.finish(str(error), notify=True)
-                return
-            except QuorateError:
-                yield Pause(RETRY_SECONDS)
+                else:
+                    yield Pause(RETRY_SECONDS)
             else:
+                self._uncertain_puts.clear()
                 if self.end is not None:  # it has left meanwhile
                     self.withdraw()
                 return
+        self._take_back_uncertain_puts()
 
     def finish(self, reason: str, *, notify: bool = False) -> bool:
         """End the membership. Return False if it had ended before."""

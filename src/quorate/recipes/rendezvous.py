@@ -22,7 +22,7 @@ from typing import Final, final
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
-from quorate.errors import Indeterminate, NotHappened, Rejected, SessionLost
+from quorate.errors import Indeterminate, LimitExceeded, NotHappened, Rejected, SessionLost
 from quorate.limits import BARRIER_PARTIES_MAX
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.names import Name, new_token, query_seconds, take_back, transact, wait_for_events
@@ -290,7 +290,7 @@ class Rendezvous:
         when, then = self._departure(state, token)
         try:
             return (yield from transact(self._context, when, then, self._context.timeout, client_session)).succeeded
-        except NotHappened as error:  # it is counted until it has left
+        except (NotHappened, LimitExceeded) as error:  # it is counted until it has left
             raise Indeterminate(
                 f"{self._name}: others may continue with this party, which could not leave: {error}"
             ) from error
