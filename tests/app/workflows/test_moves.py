@@ -246,6 +246,21 @@ async def test_step_is_repeated_beside_a_worker_that_would_not_wait_for_it(world
     assert await run.result(timeout=PATIENCE) == "GATE"
 
 
+@in_world(workers=1)
+async def test_worker_whose_stop_is_canceled_gives_up_its_runs(world):
+    run = await world.start(lambda self, input: self.do("gate"))
+    await world.gates["gate"].reached()
+    worker = world.rig.workers.pop()
+    stopping = asyncio.ensure_future(worker.__aexit__(None, None, None))
+    await until(lambda: worker.membership.worker.leaving)
+    stopping.cancel()
+    await asyncio.wait([stopping])
+    assert (worker.membership._session.alive, dict(worker.host.owned)) == (False, {})
+    world.gates["gate"].open()
+    await world.rig.start_worker()
+    assert await run.result(timeout=PATIENCE) == "GATE"
+
+
 @in_event_loop
 async def test_step_that_outlives_its_worker_and_then_emits_does_not_keep_the_event_loop_alive():
     app, may_end, tasks = q.App("shop"), asyncio.Event(), []

@@ -558,9 +558,22 @@ class Membership:
     # Leaving
 
     async def stop(self, seconds: float) -> None:
-        """Hand all slots over to other workers, if there are any, and leave the app."""
-        deadline = time.monotonic() + seconds
-        session, self._is_stopping = self._session, True
+        """Hand all slots over to other workers, if there are any, and leave the app. If canceled, just leave."""
+        self._is_stopping = True
+        try:
+            await self._hand_over_and_leave(time.monotonic() + seconds)
+        except asyncio.CancelledError:
+            for task in (self._task, *self._tasks):
+                if task is not None:
+                    task.cancel()
+            self._host.drop_all()
+            if self._session is not None:
+                with contextlib.suppress(QuorateError):  # it then expires, because nothing prolongs it any more
+                    await self._session.close(timeout=1.0)
+            raise
+
+    async def _hand_over_and_leave(self, deadline: float) -> None:
+        session = self._session
         if session is not None and session.alive:
             with contextlib.suppress(QuorateError):
                 await self._leave(session, deadline)
