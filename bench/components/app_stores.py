@@ -29,7 +29,7 @@ import asyncpg
 
 import quorate.app as q
 from common.output import machine, table
-from common.processes import MAIN, child, processor_seconds, receive, resident_bytes
+from common.processes import MAIN, child, database_seconds, processor_seconds, receive, resident_bytes
 from quorate import aio
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.admin.transfer import Place
@@ -82,9 +82,9 @@ async def serve(url: str, store: str) -> None:
         await asyncio.to_thread(sys.stdin.read)
 
 
-async def saturate(call: Call, seconds: float, ours: list[int], servers: list[int]) -> dict[str, float]:
+async def saturate(call: Call, seconds: float, ours: list[int], postgres: PostgresServer) -> dict[str, float]:
     def used() -> list[float]:
-        return [sum(map(processor_seconds, processes)) for processes in (ours, servers)]
+        return [sum(map(processor_seconds, ours)), database_seconds(postgres)]
 
     async def repeat(key: str) -> int:
         count = 0
@@ -136,16 +136,11 @@ async def measure_calls(postgres: PostgresServer, rounds: int, seconds: float) -
             "Quorate, callers in another process": call_remote,
         }
         for call in calls.values():
-            await saturate(call, seconds, [], [])
-        servers = postgres.sql(
-            "SELECT pid FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND backend_type !~ 'vacuum'"
-        )
+            await saturate(call, seconds, [], postgres)
         samples = Samples()
         for _ in range(rounds):
             for name, call in calls.items():
-                samples.add(
-                    name, await saturate(call, seconds, [os.getpid(), worker.pid], [*map(int, servers.split())])
-                )
+                samples.add(name, await saturate(call, seconds, [os.getpid(), worker.pid], postgres))
     return samples.medians()
 
 

@@ -28,6 +28,7 @@ from typing import Any
 import asyncpg
 
 import quorate.app as q
+from common.processes import database_seconds
 from peers.durable.common import PATIENCE, free_port, process, python, until, when_ready
 from quorate import aio
 from quorate.app.admin.connection import open_admin
@@ -269,18 +270,6 @@ async def kill(server: PostgresServer, options: argparse.Namespace) -> None:
     row("the same, longest", max(delays), 1e3 * TTL_SECONDS, "ms", "its ttl")
 
 
-def processor_seconds(server: PostgresServer) -> float:
-    """Return the processor time of all processes of the server, those that have ended included."""
-    first = int((server.directory / "data/postmaster.pid").read_text().split()[0])
-    ticks = 0
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            fields = path.read_text().rpartition(")")[2].split()
-            if first in (int(path.parent.name), int(fields[1])):
-                ticks += sum(map(int, fields[11:15]))
-    return ticks / os.sysconf("SC_CLK_TCK")
-
-
 async def idle(server: PostgresServer, options: argparse.Namespace) -> None:
     url = f"{server.store_url()}&application_name=idle"
     connections = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'idle'"
@@ -291,9 +280,9 @@ async def idle(server: PostgresServer, options: argparse.Namespace) -> None:
                 stack.enter_context(worker(url))
             await placed(url, min(started + 4, options.workers))
         await asyncio.sleep(10)  # spare connections are closed within four seconds
-        count, before, since = int(server.sql(transactions)), processor_seconds(server), time.monotonic()
+        count, before, since = int(server.sql(transactions)), database_seconds(server), time.monotonic()
         await asyncio.sleep(20)
-        share = (processor_seconds(server) - before) / (seconds := time.monotonic() - since)
+        share = (database_seconds(server) - before) / (seconds := time.monotonic() - since)
         rate = (int(server.sql(transactions)) - count) / seconds / options.workers
         each = int(server.sql(connections)) / options.workers
         print(
@@ -313,7 +302,7 @@ async def costs(server: PostgresServer, options: argparse.Namespace) -> None:
             commits, wal = await connection.fetchrow("SELECT txid_current(), pg_current_wal_insert_lsn()")
             ticks = Path(f"/proc/{host}/stat").read_text().rpartition(")")[2].split()[11:13] if host else []
             hosting = sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
-            return commits, wal, 1e6 * processor_seconds(server), 1e6 * time.process_time(), 1e6 * hosting
+            return commits, wal, 1e6 * database_seconds(server), 1e6 * time.process_time(), 1e6 * hosting
 
         await repeat(operation, callers, options.seconds)
         if options.statements:
