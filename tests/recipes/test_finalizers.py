@@ -47,16 +47,14 @@ def test_recipe_that_ends_normally_runs_no_finalizer(threads, work):
     WORK[work](threads)  # imports modules and starts threads
     called = set()
     gc.disable()
-    # Leave only the garbage of this work young. Without the GIL there are no generations, and freeing the garbage of
-    # earlier tests can take several collections.
-    while gc.collect(0):
-        pass
+    gc.freeze()  # collect only the garbage of this work; without the GIL there are no generations
     sys.setprofile(lambda frame, event, argument: called.add(frame.f_code))
     try:
         WORK[work](threads)
-        gc.collect(0)
+        gc.collect()
     finally:
         sys.setprofile(None)
+        gc.unfreeze()
         gc.enable()
     assert use.__code__ in called
     assert [code for code in called if is_finalizer(code)] == []

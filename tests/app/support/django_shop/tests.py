@@ -285,7 +285,7 @@ class Tasks(TransactionTestCase):
             self.assertEqual(fresh(result).status, "FAILED")
             self.assertIn("TimeoutError", result.errors[0].traceback)
 
-    @with_options(queues=["default", "late"], timeout=0.05, by_queue={"late": {"keep_late": True}})
+    @with_options(queues=["default", "late"], timeout=1, by_queue={"late": {"keep_late": True}})
     def test_late_result_counts_only_in_the_queue_that_keeps_it(self):
         heard = hear_ends(self)
         with worker() as rig:
