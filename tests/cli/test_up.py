@@ -109,7 +109,9 @@ def test_nodes_end_with_a_killed_parent(tmp_path: Path) -> None:
 
 def test_command_ends_with_a_killed_parent(tmp_path: Path) -> None:
     script = "echo command $$; exec sleep 1000"
-    with Command("up", "--nodes", "1", "--dir", "data", "--", "sh", "-c", script, cwd=tmp_path) as command:
+    with Command(
+        "up", "--nodes", "1", "--port", "0", "--dir", "data", "--", "sh", "-c", script, cwd=tmp_path
+    ) as command:
         process = int(command.line("command ").split()[-1])
         try:
             # When `up` reports the end of a node, it has finished starting the command.
