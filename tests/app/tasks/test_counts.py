@@ -81,6 +81,8 @@ async def test_delayed_task_waits_once_it_is_due_even_without_a_worker():
         async with shop.app.run(client):
             await shop.start("soon", after=100)
             await shop.start("late", after=1000)
+            # The first starts of a new app may come before its index, and are then added by the build.
+            await until(lambda: caller.client.count(prefix="search/work/by_status/1/"), 2)
         store, now = ClusterStore(caller.client), caller.clock.now() + 130
         census = await counting.take_census(caller.client, caller.watcher.table, PROGRAMS, store, None, now)
         [work] = census.tasks.values()
