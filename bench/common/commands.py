@@ -64,7 +64,7 @@ SUBJECTS = {
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },
     "Tools": {
-        "figures": ("common.figures:main", "all figures of the manual and the README, in about 140 minutes"),
+        "figures": ("common.figures:main", "all figures of the manual and the README, in about three hours"),
         "builds": ("common.builds:main", "the micro-benchmarks with several builds in turns"),
         "unit": ("common.unit:main", "processor time of a command, as a multiple of a fixed Python loop"),
     },

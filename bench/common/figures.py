@@ -1,6 +1,6 @@
 """Measure all figures in one run, and copy the main ones into the manual and the README: `python -m bench figures`.
 
-Each result is a Markdown file in bench/results. The whole run takes about 140 minutes and needs an idle machine.
+Each result is a Markdown file in bench/results. The whole run takes about three hours and needs an idle machine.
 """
 
 from __future__ import annotations
