@@ -83,8 +83,10 @@ def test_client_connections_leave_descriptors_for_the_log(tmp_path: Path) -> Non
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with quorate.Node("a", listen="127.0.0.1:0", data_dir=tmp_path) as node, contextlib.ExitStack() as stack:
         node.wait_ready()
-        with socket.socket() as lowest:
-            lowest_free = lowest.fileno()
+        highest = max(int(path.name) for path in Path("/dev/fd").iterdir())
+        while (filler := stack.enter_context(socket.socket())).fileno() <= highest:
+            pass  # earlier tests leave gaps between the descriptors that are in use
+        lowest_free = filler.fileno() + 1
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
         resource.setrlimit(resource.RLIMIT_NOFILE, (lowest_free + 31, hard))
         with contextlib.suppress(quorate.QuorateError), quorate.connect(f"quorate://{node.address}") as client:
