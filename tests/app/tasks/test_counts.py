@@ -20,6 +20,7 @@ from quorate.app.admin.queues import read_queues
 from quorate.app.admin.status import read_health
 from quorate.app.core.batches import in_batches
 from quorate.app.health import metrics, queue_metrics
+from quorate.app.indexes.builder import Builder
 from quorate.app.placement.table import Table
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks import counter, counting, counts
@@ -81,12 +82,26 @@ async def test_delayed_task_waits_once_it_is_due_even_without_a_worker():
         async with shop.app.run(client):
             await shop.start("soon", after=100)
             await shop.start("late", after=1000)
-            # The first starts of a new app may come before its index, and are then added by the build.
-            await until(lambda: caller.client.count(prefix="search/work/by_status/1/"), 2)
         store, now = ClusterStore(caller.client), caller.clock.now() + 130
         census = await counting.take_census(caller.client, caller.watcher.table, PROGRAMS, store, None, now)
         [work] = census.tasks.values()
         assert (work.delayed, work.waiting, 30 <= work.oldest_wait < 130) == (1, 1, True)
+
+
+@in_event_loop
+async def test_tasks_are_counted_if_the_first_worker_stopped_before_it_had_built_their_index(monkeypatch):
+    monkeypatch.setattr(Builder, "wake", lambda self: None)
+    shop = Shop()
+    async with quorate.aio.local() as client:
+        async with shop.app.run(client):
+            await shop.queue.pause()
+            await shop.start("now")
+            await shop.start("later", after=1000)
+        async with open_admin(client, "shop") as admin:
+            document = await read_queues(admin)
+    [jobs], [note] = document["queues"], document["notes"]
+    assert (jobs["waiting"], jobs["delayed"]) == (1, 1)
+    assert note.startswith("executing, failed and stuck runs of work may be missing")
 
 
 @in_event_loop

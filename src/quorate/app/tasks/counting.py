@@ -19,6 +19,7 @@ from quorate.app.core.batches import read_each
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.health.status import WorkCount
+from quorate.app.indexes.builds import watched_builds
 from quorate.app.model.search import index_prefix
 from quorate.app.placement.table import Table
 from quorate.app.state.scan import PacedScan
@@ -87,8 +88,17 @@ async def take_census(
             await arrivals.add_outbox(database, measure_outbox)
         await arrivals.add_messages(store, relay)
 
-    def count(task: str) -> Awaitable[TaskCounts]:
-        return _TaskReader(store, task, now).count(arrivals.by_task.get(task, WorkCount()))
+    unindexed: list[str] = []
+
+    async def count(task: str) -> TaskCounts:
+        builds = watched_builds(table, task)
+        is_indexed = builds is not None and "by_status" in builds.select("complete")
+        reader, pile = _TaskReader(store, task, now, is_indexed), arrivals.by_task.get(task, WorkCount())
+        if not await reader.may_have_counted_runs():
+            return TaskCounts(pile.count, oldest_wait=pile.age)
+        if not is_indexed:
+            unindexed.append(task)
+        return await reader.count(pile)
 
     counts = await read_each([name for name, entry in programs.entries.items() if entry.queue is not None], count)
     gaps = arrivals.gaps + [
@@ -96,6 +106,9 @@ async def take_census(
         for task, pile in arrivals.enqueued.items()
         if task not in counts
     ]
+    if unindexed:
+        tasks = min(unindexed) + (f" and {len(unindexed) - 1:,} more" if len(unindexed) > 1 else "")
+        gaps.append(f"executing, failed and stuck runs of {tasks} may be missing until a worker has built their index")
     busy = {task: one for task, one in counts.items() if one != TaskCounts()}
     seconds_max = math.inf
     if client.capabilities.service in ("quorate", "postgresql"):  # the others send each key that is counted
@@ -159,12 +172,16 @@ class _Arrivals:
 
 @final
 class _TaskReader:
-    """Reads the index rows of one task. If it has only completed and canceled runs, that takes one read."""
+    """Reads the index rows of one task.
 
-    def __init__(self, store: IndexStore, task: str, now: float) -> None:
+    ``is_indexed`` says whether its index ``by_status`` is complete. The rows of its backlog always are.
+    """
+
+    def __init__(self, store: SearchableStore, task: str, now: float, is_indexed: bool) -> None:
         self._store = store
         self._task = task
         self._now = now
+        self._is_indexed = is_indexed
 
     async def _count(self, start: bytes, end: bytes | None = None) -> int:
         count, _ = await self._store.count(IndexRange(self._task, "", start, end or prefix_end(start)))
@@ -174,11 +191,16 @@ class _TaskReader:
         matches, _ = await self._store.search(IndexRange(self._task, "", start, end), limit, False)
         return matches
 
-    async def count(self, arrivals: WorkCount) -> TaskCounts:
+    async def may_have_counted_runs(self) -> bool:
+        """Return whether the task may have a run that is neither completed nor canceled. This takes one read."""
+        if not self._is_indexed:
+            return bool(await self._store.keys(self._task, b"", 1))
         # In the order of the index, the statuses are canceled, completed, failed, queued, running and stuck.
-        if not await self._read(_FAILED_RUNS, prefix_end(_STUCK_RUNS), 1):
-            return TaskCounts(arrivals.count, oldest_wait=arrivals.age)
-        prefixes = QUEUED_RUNS, RETRYING, WAITING, RUNNING_RUNS, _FAILED_RUNS, _STUCK_RUNS
+        return bool(await self._read(_FAILED_RUNS, prefix_end(_STUCK_RUNS), 1))
+
+    async def count(self, arrivals: WorkCount) -> TaskCounts:
+        queued = QUEUED_RUNS if self._is_indexed else DELAYED
+        prefixes = queued, RETRYING, WAITING, RUNNING_RUNS, _FAILED_RUNS, _STUCK_RUNS
         delayed, retrying, waiting, running, failed, stuck = await asyncio.gather(*map(self._count, prefixes))
         since = await self._find_oldest_wait() if waiting else math.inf
         # Without a worker, nobody changes the stage of a task whose time has come. Such a task waits too.
