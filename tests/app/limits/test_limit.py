@@ -11,7 +11,7 @@ from app.support.apps.limited_app import Limited, limited, results
 from app.support.apps.streaming_app import Streaming
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, end_session, until
-from quorate import ConfigError, InvalidArgument
+from quorate import ConfigError, InvalidArgument, SessionLost
 from quorate.app.placement import plan
 from quorate.testing import run_app
 
@@ -259,6 +259,47 @@ def test_workflow_cannot_use_a_foreign_limit_or_share_permits_with_its_step():
         with pytest.raises(ConfigError, match=text):
             declare(app, of_workflow, of_step)
     declare(app, rate := app.limit("rate", rate=q.Rate(1)), rate)
+
+
+@pytest.mark.own_store
+@in_event_loop
+async def test_waiter_is_woken_when_its_worker_stops():
+    world = Limited({"concurrency": 1})
+    async with quorate.aio.local() as client:
+        async with world.app.run(client) as running:
+            await world.model.pause(1000)
+            waiter = asyncio.ensure_future(world.model.acquire().__aenter__())
+            await until(lambda: len(running.limit_clients.waiting_contexts), 1)
+        with pytest.raises(SessionLost, match="the worker stopped while"):
+            await asyncio.wait_for(waiter, PATIENCE)
+    assert running.limit_clients.waiting_contexts == []
+
+
+@pytest.mark.own_store
+@in_event_loop
+async def test_thread_of_a_call_stops_waiting_for_a_permit_when_its_worker_stops():
+    app, ended = q.App("mail"), []
+    smtp = app.limit("smtp", concurrency=1)
+
+    @app.singleton
+    class Mailer(q.Component[None]):
+        @q.call
+        def send(self) -> None:
+            try:
+                with smtp.acquire():
+                    ended.append("with a permit")
+            except SessionLost:
+                ended.append("without a permit")
+                raise
+
+    async with quorate.aio.local() as client:
+        async with app.run(client, stop_seconds=0.1) as running:
+            await smtp.pause(1000)
+            call = asyncio.ensure_future(Mailer.at(timeout=PATIENCE).send())
+            await until(lambda: len(running.limit_clients.waiting_contexts), 1)
+        await until(lambda: ended, ["without a permit"])
+        call.cancel()
+        await asyncio.gather(call, return_exceptions=True)
 
 
 @pytest.mark.own_store

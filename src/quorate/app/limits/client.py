@@ -316,8 +316,8 @@ class LimitClients:
         self.worker_name: Final = worker_name
         self.by_component: Final[dict[str, RemoteClient]] = {}
         self.servers: Final[dict[HostedServer, None]] = {}
-        self.waiting_contexts: Final[list[object]] = []
-        """The contexts of the calls and jobs that wait in ``acquire()``. A test's clock may advance while they wait."""
+        self.waiters: Final[dict[asyncio.Future[bool], object]] = {}
+        """The context of each call or job that waits in ``acquire()``. Its future says whether it got the permit."""
         self.count_waiting_tasks: Callable[[str], Awaitable[dict[str, int]]] | None = None
         """Returns how many runs wait in the backlog, for each task with a limit. Few of them have a ticket."""
         self._tasks: list[asyncio.Task[None]] | None = None
@@ -337,6 +337,16 @@ class LimitClients:
         """Disconnect the clients."""
         for task in self._tasks or ():
             task.cancel()
+
+    def refuse_waiters(self) -> None:
+        """End all waits in ``acquire()``, because the worker has stopped."""
+        while self.waiters:
+            self.waiters.popitem()[0].set_result(False)
+
+    @property
+    def waiting_contexts(self) -> list[object]:
+        """The contexts that wait in ``acquire()``. A test's clock may advance while they wait."""
+        return list(self.waiters.values())
 
     @property
     def is_busy(self) -> bool:

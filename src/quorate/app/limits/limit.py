@@ -18,7 +18,7 @@ from quorate.app.limits.server import LimitServer
 from quorate.app.model.context import current
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.functions import wait
-from quorate.errors import ConfigError, InvalidArgument, WaitTimeout
+from quorate.errors import ConfigError, InvalidArgument, SessionLost, WaitTimeout
 
 __all__ = ["Limit", "LimitBlock", "Rate", "define_server", "open_clients", "retired_limits"]
 
@@ -82,7 +82,8 @@ class Limit:
 
         ``group`` and ``priority`` decide the order of the waiters, and ``timeout`` bounds the wait.
 
-        Raises InvalidArgument. Entering the block raises WaitTimeout, and ConfigError outside of a worker.
+        Raises InvalidArgument. Entering the block raises WaitTimeout, SessionLost if the worker stops during the wait,
+        and ConfigError outside of a worker.
         """
         seconds = math.inf if timeout is None else to_seconds(timeout, "timeout", may_be_infinite=True)
         return LimitBlock(self, check_group(group), check_priority(priority), seconds)
@@ -137,26 +138,27 @@ class LimitBlock:
             )
         if self._ticket is not None:
             raise ConfigError(f"this permit of the limit {limit.name} is in use: call acquire() for each block")
-        granted: asyncio.Future[None] = runtime.loop.create_future()
+        granted: asyncio.Future[bool] = runtime.loop.create_future()
 
         def notify() -> None:
             if ticket.is_granted and not granted.done():
-                granted.set_result(None)
-                clients.waiting_contexts.remove(context)
+                granted.set_result(True)
+                clients.waiters.pop(granted, None)
 
         name = "acquire()" if context is None else ": ".join([*context.chain[-1:], context.name])
         ticket = clients.by_component[limit.definition.name].ask(
             name, *self._group_and_priority, runtime.clock.now(), notify
         )
         self._ticket = ticket
-        clients.waiting_contexts.append(context)
+        clients.waiters[granted] = context
         try:
             seconds = None if self._timeout_seconds == math.inf else max(self._timeout_seconds, TIMEOUT_SECONDS_MIN)
             if not (await asyncio.wait([granted], timeout=seconds))[0] and not granted.done():
                 raise WaitTimeout(f"the limit {limit.name} had no free permit within {self._timeout_seconds:g} s")
+            if not granted.result():
+                raise SessionLost(f"the worker stopped while this code waited for a permit of the limit {limit.name}")
         except BaseException:
-            if not granted.done():
-                clients.waiting_contexts.remove(context)
+            clients.waiters.pop(granted, None)
             self._release()
             raise
         ticket.start()
@@ -210,5 +212,6 @@ def open_clients(clients: LimitClients, limits: Mapping[str, Limit]) -> Iterator
     try:
         yield
     finally:
+        clients.refuse_waiters()
         for limit in limits.values():
             del limit.clients[threads]
