@@ -16,6 +16,7 @@ from postgres.proxy import Firewall, Proxy
 from postgres.setups import connect, dump, restore, role_of, vanish
 from quorate.backends.postgres.schema import ROUTINES_VERSION, create_statement
 from quorate.errors import Compacted, Indeterminate, LimitExceeded, NoQuorum, NotHappened, QuorateError, Rejected
+from quorate.recipes import rendezvous
 from quorate.testing import PgBouncer, PostgresServer
 from quorate.testing.torture import host
 from recipes.waiting import ThreadCall
@@ -155,7 +156,7 @@ def test_member_that_leaves_while_the_disk_is_full_is_removed_later(postgres, al
         until(lambda: not group.members())
 
 
-def test_member_that_loses_its_session_while_the_disk_is_full_rejoins_later(postgres, alone):
+def test_member_that_loses_its_session_while_the_disk_is_full_rejoins_later(postgres, alone, caplog):
     with connect(alone) as client:
         reasons = []
         membership = client.group("x").join("anna", lease=10, on_lost=reasons.append)
@@ -164,6 +165,7 @@ def test_member_that_loses_its_session_while_the_disk_is_full_rejoins_later(post
             until(lambda: reasons or count_refusals() > 2)
         assert not reasons
         until(lambda: membership.held)
+    assert caplog.text.count("'anna' cannot rejoin") == 1
 
 
 def test_refused_request_for_a_permit_leaves_no_entry_if_its_deletion_finds_the_disk_full(postgres, alone):
@@ -183,6 +185,18 @@ def test_party_that_cannot_leave_a_barrier_says_that_it_may_be_counted(postgres,
         with full_disk(postgres, alone, "NEW.value IS NULL"), pytest.raises(Indeterminate, match="could not leave"):
             barrier.wait(0.1)
         until(lambda: not barrier.waiting())
+
+
+def test_party_that_could_not_leave_a_barrier_is_counted_once_when_it_waits_again(postgres, alone, monkeypatch):
+    monkeypatch.setattr(rendezvous, "take_back", lambda *arguments: None)  # its next attempt is not due yet
+    with connect(alone) as client:
+        barrier = client.barrier("x", 2)
+        client.put("creates the tables", b"")
+        with full_disk(postgres, alone, "NEW.value IS NULL"), pytest.raises(Indeterminate, match="could not leave"):
+            barrier.wait(0.1)
+        with pytest.raises(NotHappened, match="fewer than 2 parties"):
+            barrier.wait(0.1)
+        assert not barrier.waiting()
 
 
 def test_item_that_is_given_back_while_the_disk_is_full_returns_later(postgres, alone):

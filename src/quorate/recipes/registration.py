@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from typing import Any, Final, final
@@ -22,6 +23,8 @@ __all__ = ["UNSET", "MemberRegistration", "Unset", "ring_member"]
 
 RETRY_SECONDS: Final = 0.25
 """Pause between attempts to join again."""
+
+_log = logging.getLogger("quorate.recipes")
 
 
 @final
@@ -170,14 +173,18 @@ class MemberRegistration:
 
     def _join_again(self) -> Flow[None]:
         """Try to join until that succeeds or cannot succeed any more."""
+        has_warned = False
         while self.end is None:
             try:
                 yield from self.join(self.name.context.timeout)
             except QuorateError as error:  # noqa: PERF203
                 if isinstance(error, (Rejected, InvalidArgument)) and not isinstance(error, NoSpace):
                     self.finish(str(error), notify=True)
-                else:
-                    yield Pause(RETRY_SECONDS)
+                    break
+                if isinstance(error, (LimitExceeded, NoSpace)) and not has_warned:  # an operator may have to make room
+                    _log.warning("%r cannot rejoin %s, and keeps trying: %s", self.member.name, self.name, error)
+                    has_warned = True
+                yield Pause(RETRY_SECONDS)
             else:
                 self._uncertain_puts.clear()
                 if self.end is not None:  # it has left meanwhile

@@ -60,7 +60,7 @@ class Party:
 class Rendezvous:
     """The logic of a barrier. With ``stay``, parties that have met are inside until all have left."""
 
-    __slots__ = ("_context", "_lease", "_left_key", "_name", "_state_key", "_stay", "parties")
+    __slots__ = ("_context", "_lease", "_left_key", "_name", "_state_key", "_stay", "_withdrawn", "parties")
 
     def __init__(self, context: RecipeContext, kind: str, name: Key, parties: int, lease: float, *, stay: bool) -> None:
         self.parties: Final = count_of(parties, "number of parties", BARRIER_PARTIES_MAX)
@@ -70,6 +70,7 @@ class Rendezvous:
         self._state_key = self._name.key(b"state")
         self._left_key = self._name.key(b"left")
         self._stay = stay
+        self._withdrawn: dict[bytes, _State] = {}  # by token: the arrivals whose deletion may still be outstanding
 
     def arrive(self, timeout: float | None) -> Flow[Party]:
         """Arrive, and wait for the others.
@@ -89,6 +90,7 @@ class Rendezvous:
                 if is_late:
                     raise NotHappened(f"{self._name}: parties of the last round are still inside after {limit:g} s")
                 continue
+            yield from self._delete_withdrawn(state, deadline)
             token = new_token()
             try:
                 place = yield from self._take_part(state, token, client_session, deadline)
@@ -297,9 +299,18 @@ class Rendezvous:
 
     def _withdraw(self, state: _State, token: bytes, client_session: ClientSession) -> None:
         """Leave without waiting, even if the round was decided with this party."""
+        self._withdrawn[token] = state
         take_back(self._context, client_session, *self._departure(state, token))
         if self._stay:
             take_back(self._context, client_session, [], [commands.do_delete(self._arrival_key(state.round, token))])
+
+    def _delete_withdrawn(self, state: _State, deadline: float) -> Flow[None]:
+        """Delete the earlier arrivals that a full database may have kept. With a new one, a party would count twice."""
+        for token, earlier in self._withdrawn.copy().items():
+            if earlier.round == state.round:
+                when, then = self._departure(earlier, token)
+                yield from transact(self._context, when, then, query_seconds(self._context, deadline))
+            self._withdrawn.pop(token, None)
 
     def __repr__(self) -> str:
         return f"{self._name} of {self.parties} parties"
