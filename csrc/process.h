@@ -12,8 +12,9 @@ extern "C" {
 #endif
 
 /* Return a number that identifies a process among all that have or had the same process id; 0 if unknown. It is a hash
- * of the start time, the boot of the machine and the caller's pid namespace. Two peers that get the same number
- * therefore mean the same process, even through a tunnel or across containers. */
+ * of the start time, the boot of the machine and the caller's pid namespace. Two peers that get the same number for
+ * a process id therefore mean the same process, even through a tunnel or across containers. Processes with different
+ * ids have the same number if they started in the same clock tick. */
 uint64_t process_birth(uint32_t number);
 
 /* Return whether the peer of a connected socket can be the process `number`, as far as the socket itself shows: a Unix

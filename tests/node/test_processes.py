@@ -23,12 +23,14 @@ class Process:
     """A worker process. :meth:`order` sends it a command and returns its answer."""
 
     def __init__(
-        self, name: str, id: int, members: dict[int, tuple[str, str]], path: Path, settings: str = "{}"
-    ) -> None:
+        self, name: str, id: int, members: dict[int, tuple[str, str]], path: Path, settings: str = "{}",
+        *, starts: bool = True,
+    ) -> None:  # fmt: skip
         table = json.dumps([[member, *members[member]] for member in members])
         self.name = name
         self.command = [sys.executable, str(WORKER), name, str(id), table, str(path / name), settings]
-        self.start()
+        if starts:
+            self.start()
 
     def start(self) -> None:
         self.process = subprocess.Popen(self.command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -79,8 +81,25 @@ class Process:
             self.process.stdout.close()
 
 
+def start_in_one_tick(processes: list[Process]) -> None:
+    """Start processes for which Linux reports the same start time, as it may for the children of a server."""
+    for _ in range(1000):
+        for one in processes:
+            command = ["sh", "-c", 'read line && exec "$@"', "sh", *one.command]
+            one.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        ticks = {Path(f"/proc/{one.process.pid}/stat").read_text().split()[21] for one in processes}
+        if len(ticks) == 1:
+            assert [one.order() for one in processes] == ["started"] * len(processes)
+            return
+        for one in processes:
+            one.kill()
+    pytest.fail("no two processes have started in the same tick")
+
+
 @pytest.fixture
-def processes(tmp_path: Path) -> Iterator[dict[str, Process]]:
+def processes(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[dict[str, Process]]:
+    """Three members. The optional parameter names those that start in the same tick."""
+    twins = getattr(request, "param", ())
     sockets = free_sockets(3)
     members = members_of(f"127.0.0.1:{listener.getsockname()[1]}" for listener in sockets)
     for listener in sockets:
@@ -88,7 +107,9 @@ def processes(tmp_path: Path) -> Iterator[dict[str, Process]]:
     running: dict[str, Process] = {}
     try:
         for id, (name, _) in members.items():
-            running[name] = Process(name, id, members, tmp_path)
+            running[name] = Process(name, id, members, tmp_path, starts=name not in twins)
+        if twins:
+            start_in_one_tick([running[name] for name in twins])
         yield running
     finally:
         for process in running.values():
@@ -151,6 +172,18 @@ def test_locks_of_a_killed_member_are_free_at_once(processes: dict[str, Process]
     processes[holder].start()
     assert leader_of(processes)
     assert processes[other].order("sessions", kept) == [True], "the restarted member ends no sessions of others"
+
+
+@pytest.mark.skipif(not own_birth(), reason="this system does not tell processes apart")
+@pytest.mark.parametrize("processes", [("a", "b")], indirect=True)
+def test_killed_member_ends_no_session_of_a_member_that_started_with_it(processes: dict[str, Process]) -> None:
+    assert leader_of(processes)
+    assert processes["a"].order("lock", "x", 600.0) is True
+    assert processes["b"].order("lock", "y", 600.0) is True
+    ended, kept = processes["a"].order("own"), processes["b"].order("own")
+    processes["a"].kill()
+    assert processes["c"].order("lock", "x", 600.0) is True
+    assert processes["c"].order("sessions", ended + kept) == [False, True]
 
 
 def test_leader_whose_gil_is_held_keeps_leading_and_writing(processes: dict[str, Process]) -> None:

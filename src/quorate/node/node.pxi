@@ -387,7 +387,7 @@ cdef class NodeRun:
         self.check_process()
         return client_session_open(
             self, loop.requests.inbox, loop.poll, &loop.thread.ended, self.describe, ttl, label, margin, timeout,
-            loop.peers.started,
+            mark_of_process(loop.peers.process, loop.peers.started),
         )
 
     def request_queue(self):

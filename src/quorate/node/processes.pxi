@@ -20,8 +20,16 @@ cdef uint64_t EXITED_PROCESS_US = 60000000  # how long an exited process is kept
 
 
 def own_birth():
-    """Return the identity of this process on this machine, which a client sends in its hello. 0: not known here."""
+    """Return the birth of this process, which a client sends in its hello beside its process id. 0: not known here."""
     return process_birth(<uint32_t>getpid())
+
+
+cdef inline uint64_t mark_of_process(uint32_t number, uint64_t birth) noexcept nogil:
+    """Return the mark in the sessions of a member's process, or 0 if its birth is not known.
+
+    The birth alone does not identify a process, because all processes that start in the same clock tick share it.
+    """
+    return birth ^ number if birth else 0
 
 
 cdef inline uint32_t process_handle(const Process *process, uint32_t slot) noexcept nogil:
@@ -188,7 +196,7 @@ cdef int watch_member_processes(Loop *loop) except -1 nogil:
     return 0
 
 
-cdef inline uint64_t process_mark(const Session *session) noexcept nogil:
+cdef inline uint64_t mark_of_session(const Session *session) noexcept nogil:
     """Return the mark of the process that opened a session, if that was the process of a member."""
     return load_le64(session.nonce + 8)
 
@@ -204,7 +212,9 @@ cdef int session_added(Loop *loop, uint64_t session) except -1 nogil:
     stored = session_of(loop.store, session)
     for i in range(processes.slots.size()):
         process = &processes.slots[i]
-        if stored != NULL and process.exited and process.has_member and process.birth == process_mark(stored):
+        if stored == NULL or not (process.exited and process.has_member):
+            continue
+        if mark_of_session(stored) == mark_of_process(process.number, process.birth):
             processes.orphans.insert(session)
             processes.next_check = 0
     return 0
@@ -215,7 +225,7 @@ cdef int orphan_marked_sessions(Loop *loop, uint64_t mark) except -1 nogil:
     cdef StoreState *store = loop.store
     cdef session_iterator at = store.sessions.begin()
     while at != store.sessions.end():
-        if process_mark(dereference(at).second) == mark:
+        if mark_of_session(dereference(at).second) == mark:
             loop.processes.orphans.insert(dereference(at).first)
         postincrement(at)
     return 0
@@ -278,7 +288,7 @@ cdef int process_exited(Loop *loop, uint64_t token) except -1 nogil:
         postincrement(at)
     process.sessions.clear()
     if process.has_member:
-        orphan_marked_sessions(loop, process.birth)
+        orphan_marked_sessions(loop, mark_of_process(process.number, process.birth))
     processes.next_check = 0
     return 0
 
