@@ -36,7 +36,7 @@ def times(p50, count=200):
     return {"count": count, "p50": p50, "p99": 2 * p50, "rate": 1 / p50}
 
 
-def report(folder, rounds, rows, **fields):
+def report(folder, rounds, rows, failed=(), **fields):
     """Write the report of a made-up run, and return the lines of the page and those of the terminal."""
 
     def peer(title, **without):
@@ -45,6 +45,7 @@ def report(folder, rounds, rows, **fields):
     peers = {"etcd": peer("etcd"), "redis": peer("Redis", killed="one server"), "quorate": peer("Quorate")}
     result = {"command": "run", "commit": "abc", "machine": "m", "seconds": {"turn": 1, "outage": 1.5}, "peers": peers}
     rounds = [{"loads": [0.5], "floor": {"put": times(2e-4)}, "peers": figures} for figures in rounds]
+    rounds[-1]["failed"] = failed
     (folder / "run.json").write_text(json.dumps({**result, "rows": rows, "rounds": rounds, **fields}))
     printed = run(
         folder, "--from", "run.json", env={**environment(folder), "PYTHONPATH": without(folder, "matplotlib")}
@@ -130,6 +131,12 @@ def test_page_shows_medians_with_spread_and_explains_missing_figures(tmp_path):
     assert "| etcd | 2,000 ms† (10×) |" in page
     assert any("† marks fewer rounds" in line for line in page)
     assert any("Redis: read failed; one server." in line for line in page)
+
+
+def test_page_names_a_row_that_failed_in_some_rounds(tmp_path):
+    rounds = [{"quorate": {"put": times(3e-4)}}, {"quorate": {}}]
+    page, _ = report(tmp_path, rounds, ["put"], failed=["quorate, put"])
+    assert "Rounds that failed: 1 of quorate, put." in page
 
 
 def test_ratios_and_the_other_build_are_printed_but_not_on_the_page(tmp_path):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -146,6 +147,8 @@ def page(results: Results) -> str:
         parts += [table(["", "version", "a put is acknowledged after", "client"], setups), _method(results)]
     if reasons := _missing_figures(results):
         parts.append(f"Missing figures. {reasons}")
+    if failed := Counter(name for one in run["rounds"] for name in one.get("failed", ())):
+        parts.append(f"Rounds that failed: {'; '.join(f'{count} of {name}' for name, count in failed.items())}.")
     return "\n\n".join(parts) + "\n"
 
 

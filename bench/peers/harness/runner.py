@@ -102,11 +102,11 @@ class Run:
         return {name: {row: p99(times) for row, times in rows.items() if times} for name, rows in self.times.items()}
 
     def _round(self) -> dict[str, Any]:
-        figures: dict[str, Any] = {"loads": [], "floor": {}, "peers": {}}
+        figures: dict[str, Any] = {"loads": [], "floor": {}, "peers": {}, "failed": []}
 
         def take_turn(name: str, peer: Peer) -> None:
             figures["loads"].append(round(os.getloadavg()[0], 2))
-            figures["peers"][name] = self._turn(name, peer)
+            figures["peers"][name] = self._turn(name, peer, figures["failed"])
 
         for peer in self.peers:
             if isinstance(peer, Quorate):
@@ -126,8 +126,8 @@ class Run:
             return False
         return row.phase is not Phase.FAILURE or sum(self.times[name][row.name]) < float(self.options.outage)
 
-    def _turn(self, name: str, peer: Peer) -> dict[str, Figures]:
-        """Start a system, measure its rows, and kill it. A row that fails is logged and left out."""
+    def _turn(self, name: str, peer: Peer, failed: list[str]) -> dict[str, Figures]:
+        """Start a system, measure its rows, and kill it. A row that fails is left out, and added to ``failed``."""
         rows = [row for row in self.rows if self._is_due(name, peer, row)]
         turn: dict[str, Figures] = {}
         if not rows:
@@ -144,6 +144,7 @@ class Run:
                         figures = row.measure(deployment, self.options.turn)
                     except PeerFailed as error:
                         log(f"  {name}, {row.name} failed: {error}")
+                        failed.append(f"{name}, {row.name}")
                         continue
                     if figures is not None:
                         times = figures.pop("times", [])
@@ -153,6 +154,7 @@ class Run:
         except PeerFailed as error:
             last_lines = (folder / "log").read_text(errors="replace").strip().splitlines()[-5:]
             log("\n    ".join([f"  {name} failed: {error}", *last_lines]))
+            failed.append(name)
         cells = (f"{r.name} {report.format_figure(r, turn[r.name][r.figure])}" for r in rows if r.name in turn)
         log(f"  {name}, {time.monotonic() - start:.1f} s: {', '.join(cells)}")
         return turn
