@@ -1,4 +1,4 @@
-"""The part `outbox` of `python -m bench tasks`: from a commit to its task, also beside a million waiting rows.
+"""The part `outbox` of `python -m bench tasks`: from a commit to its task, also beside a million rows of another task.
 
 One PostgreSQL with fsync is the team's database, the coordination service and the store. The worker and the sender
 share this process, so the rates are those of one core.
@@ -119,13 +119,16 @@ async def measure(server: PostgresServer, tasks: int, rows: int) -> list[list[st
                     "generate_series(2, $1) n WHERE component = 'render'",
                     rows,
                 )
-            beside = f"beside {rows:,} rows for a pool without workers"
+            # No worker may execute these tasks, but this one stores their runs, so its relay moves them to their queue.
+            beside = f"while {rows:,} rows of another task move to their queue"
             results.append([f"commit → first line, busy, {beside}", await latency(pool, 100, 0.01)])
-            results.append([f"more memory {beside}", f"{(resident_bytes(os.getpid()) - memory) / 1e6:.1f} MB"])
+            results.append(["more memory meanwhile", f"{(resident_bytes(os.getpid()) - memory) / 1e6:.1f} MB"])
+            left = await pool.fetchval("SELECT count(*) FROM quorate_outbox WHERE component = 'render'")
+            results.append(["rows moved meanwhile", f"{rows - left:,}"])
     return results
 
 
 async def measure_outbox(tasks: int, rows: int) -> None:
-    """Print the delays of the outbox, its rate with a backlog of ``tasks``, and what waiting ``rows`` cost."""
+    """Print the delays of the outbox, its rate with a backlog of ``tasks``, and what other ``rows`` cost."""
     with PostgresServer() as server:
         print(table(["outbox", ""], await measure(server, tasks, rows)))

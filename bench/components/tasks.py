@@ -65,7 +65,7 @@ def main() -> None:
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="of Quorate, beside one Redis server")
     parser.add_argument("--backlog", type=int, default=10_000, help="how many tasks two workers drain")
     parser.add_argument("--tasks", type=int, default=10_000, help="the backlog of the outbox, a multiple of 100")
-    parser.add_argument("--rows", type=int, default=1_000_000, help="how many rows wait for a pool without workers")
+    parser.add_argument("--rows", type=int, default=1_000_000, help="how many rows of another task the outbox has")
     parser.add_argument("--schedules", type=int, default=100_000, help="how many schedules wait")
     parser.add_argument("--schedule-seconds", type=float, default=150.0, help="how long their due times are observed")
     options = parser.parse_args()
