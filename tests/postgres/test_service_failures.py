@@ -184,19 +184,20 @@ def test_party_that_cannot_leave_a_barrier_says_that_it_may_be_counted(postgres,
         client.put("creates the tables", b"")
         with full_disk(postgres, alone, "NEW.value IS NULL"), pytest.raises(Indeterminate, match="could not leave"):
             barrier.wait(0.1)
-        until(lambda: not barrier.waiting())
+        until(lambda: not barrier.waiting() and not client._core.departures)
 
 
 def test_party_that_could_not_leave_a_barrier_is_counted_once_when_it_waits_again(postgres, alone, monkeypatch):
     monkeypatch.setattr(rendezvous, "take_back", lambda *arguments: None)  # its next attempt is not due yet
     with connect(alone) as client:
-        barrier = client.barrier("x", 2)
         client.put("creates the tables", b"")
-        with full_disk(postgres, alone, "NEW.value IS NULL"), pytest.raises(Indeterminate, match="could not leave"):
-            barrier.wait(0.1)
+        with full_disk(postgres, alone, "NEW.value IS NULL"):
+            for _ in range(2):
+                with pytest.raises(Indeterminate, match="could not leave"):
+                    client.barrier("x", 2).wait(0.1)
         with pytest.raises(NotHappened, match="fewer than 2 parties"):
-            barrier.wait(0.1)
-        assert not barrier.waiting()
+            client.barrier("x", 2).wait(0.1)
+        assert not client.barrier("x", 2).waiting()
 
 
 def test_item_that_is_given_back_while_the_disk_is_full_returns_later(postgres, alone):

@@ -122,7 +122,7 @@ def pairs_of(pairs: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> Iterator[t
 class Core:
     """A backend and a namespace; most methods return a flow."""
 
-    __slots__ = ("backend", "prefix", "releases", "timeout")
+    __slots__ = ("backend", "departures", "prefix", "releases", "timeout")
 
     def __init__(
         self, backend: Backend, prefix: bytes = b"", timeout: float = TIMEOUT, releases: ReleaseQueue | None = None
@@ -131,10 +131,13 @@ class Core:
         self.prefix = prefix
         self.timeout = timeout
         self.releases = releases or ReleaseQueue(timeout)
+        self.departures: dict[bytes, tuple[list[bytes], list[bytes]]] = {}
 
     def inside(self, prefix: Key) -> Core:
         """Return a core for a namespace inside this one."""
-        return Core(self.backend, key_of(prefix, self.prefix), self.timeout, self.releases)
+        core = Core(self.backend, key_of(prefix, self.prefix), self.timeout, self.releases)
+        core.departures = self.departures
+        return core
 
     def close(self) -> None:
         """Wait for releases that are under way, and close the backend. Blocks."""

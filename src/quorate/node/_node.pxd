@@ -133,7 +133,7 @@ cdef cppclass Peers:
     uint8_t[16] cluster
     uint32_t payload_max
     cbool insecure                # accepts connections without encryption although there is a secret
-    uint32_t process              # of this node, and when it started, as in our hello
+    uint32_t process              # the id and the birth of this process, as in our hello
     uint64_t started
 
     tls_secret *secret            # one reference; may be replaced while the node runs. NULL: nothing is encrypted

@@ -63,6 +63,10 @@ class RecipeContext(Protocol):
     def releases(self) -> ReleaseQueue:
         """The releases that the client has sent without waiting for their answers."""
 
+    @property
+    def departures(self) -> dict[bytes, tuple[list[bytes], list[bytes]]]:
+        """The transactions with which parties are still leaving barriers in the background, by their arrival's key."""
+
     def seconds(self, timeout: float | None) -> float:
         """Return the time limit of a call: the given one, or the client's own."""
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, final
 
@@ -163,9 +164,12 @@ def transact(
     return Outcome(result.succeeded, result.revision, parts)
 
 
-def take_back(context: RecipeContext, client_session: ClientSession, when: list[bytes], then: list[bytes]) -> None:
+def take_back(
+    context: RecipeContext, client_session: ClientSession, when: list[bytes], then: list[bytes],
+    on_end: Callable[[], object] = lambda: None,
+) -> None:  # fmt: skip
     """Take back what was submitted before in the same session: a transaction by :func:`~quorate.recipes.undo.undo`."""
-    undo(context.backend, client_session, commands.transaction(when, then, session=THIS_SESSION))
+    undo(context.backend, client_session, commands.transaction(when, then, session=THIS_SESSION), on_end)
 
 
 def query_seconds(context: RecipeContext, deadline: float) -> float:

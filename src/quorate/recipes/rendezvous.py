@@ -60,7 +60,7 @@ class Party:
 class Rendezvous:
     """The logic of a barrier. With ``stay``, parties that have met are inside until all have left."""
 
-    __slots__ = ("_context", "_lease", "_left_key", "_name", "_state_key", "_stay", "_withdrawn", "parties")
+    __slots__ = ("_context", "_lease", "_left_key", "_name", "_state_key", "_stay", "parties")
 
     def __init__(self, context: RecipeContext, kind: str, name: Key, parties: int, lease: float, *, stay: bool) -> None:
         self.parties: Final = count_of(parties, "number of parties", BARRIER_PARTIES_MAX)
@@ -70,7 +70,6 @@ class Rendezvous:
         self._state_key = self._name.key(b"state")
         self._left_key = self._name.key(b"left")
         self._stay = stay
-        self._withdrawn: dict[bytes, _State] = {}  # by token: the arrivals whose deletion may still be outstanding
 
     def arrive(self, timeout: float | None) -> Flow[Party]:
         """Arrive, and wait for the others.
@@ -90,7 +89,7 @@ class Rendezvous:
                 if is_late:
                     raise NotHappened(f"{self._name}: parties of the last round are still inside after {limit:g} s")
                 continue
-            yield from self._delete_withdrawn(state, deadline)
+            yield from self._finish_departures(state, deadline)
             token = new_token()
             try:
                 place = yield from self._take_part(state, token, client_session, deadline)
@@ -293,24 +292,31 @@ class Rendezvous:
         try:
             return (yield from transact(self._context, when, then, self._context.timeout, client_session)).succeeded
         except (NotHappened, LimitExceeded) as error:  # it is counted until it has left
-            raise Indeterminate(
-                f"{self._name}: others may continue with this party, which could not leave: {error}"
-            ) from error
+            raise self._could_not_leave(error) from error
 
     def _withdraw(self, state: _State, token: bytes, client_session: ClientSession) -> None:
         """Leave without waiting, even if the round was decided with this party."""
-        self._withdrawn[token] = state
-        take_back(self._context, client_session, *self._departure(state, token))
+        arrival, departures = self._arrival_key(state.round, token), self._context.departures
+        when, then = departures[arrival] = self._departure(state, token)
+        take_back(self._context, client_session, when, then, lambda: departures.pop(arrival, None))
         if self._stay:
-            take_back(self._context, client_session, [], [commands.do_delete(self._arrival_key(state.round, token))])
+            take_back(self._context, client_session, [], [commands.do_delete(arrival)])
 
-    def _delete_withdrawn(self, state: _State, deadline: float) -> Flow[None]:
-        """Delete the earlier arrivals that a full database may have kept. With a new one, a party would count twice."""
-        for token, earlier in self._withdrawn.copy().items():
-            if earlier.round == state.round:
-                when, then = self._departure(earlier, token)
-                yield from transact(self._context, when, then, query_seconds(self._context, deadline))
-            self._withdrawn.pop(token, None)
+    def _finish_departures(self, state: _State, deadline: float) -> Flow[None]:
+        """Delete this client's withdrawn arrivals in the round, so that a party that waits again is counted once.
+
+        They are usually gone by now, but a full database refuses even a deletion.
+        """
+        context, (start, end) = self._context, self._arrivals(state.round)
+        for arrival, (when, then) in context.departures.copy().items():
+            if start <= arrival < end:
+                try:
+                    yield from transact(context, when, then, query_seconds(context, deadline))
+                except (NotHappened, LimitExceeded) as error:
+                    raise self._could_not_leave(error) from error
+
+    def _could_not_leave(self, error: Exception) -> Indeterminate:
+        return Indeterminate(f"{self._name}: others may continue with this party, which could not leave: {error}")
 
     def __repr__(self) -> str:
         return f"{self._name} of {self.parties} parties"

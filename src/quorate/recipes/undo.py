@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from quorate.client.backend import Backend, ClientSession
@@ -16,12 +17,15 @@ RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 0.5
 
 
-def undo(backend: Backend, client_session: ClientSession, command: bytes) -> None:
+def undo(
+    backend: Backend, client_session: ClientSession, command: bytes, on_end: Callable[[], object] = lambda: None
+) -> None:
     """Submit a command that takes back what was submitted before it in the same session.
 
     The session applies commands in order, so this one finds what it takes back even if that was never answered. It is
     sent at once, and again until it is applied, so applying it twice must do no harm. A full database refuses even a
     deletion while the session lives on. If the session is over, everything that it owned is gone anyway.
+    ``on_end`` is called as soon as nothing is left to take back.
 
     Never blocks and never raises, because callers are handling another exception. Takes no lock, because signal
     handlers and ``__del__`` call this too.
@@ -32,24 +36,28 @@ def undo(backend: Backend, client_session: ClientSession, command: bytes) -> Non
     except (NotHappened, MemoryError):
         pass  # the queue is full; the background flow tries again
     except QuorateError:
-        return  # the session is over
+        on_end()  # the session is over
+        return
     try:
-        backend.background.start(_until_applied(client_session, command, answer))
+        backend.background.start(_until_applied(client_session, command, answer, on_end))
     except QuorateError:
-        pass  # the client is closed, and so is the session
+        on_end()  # the client is closed, and so is the session
 
 
-def _until_applied(client_session: ClientSession, command: bytes, answer: Answer | None) -> Flow[None]:
+def _until_applied(
+    client_session: ClientSession, command: bytes, answer: Answer | None, on_end: Callable[[], object]
+) -> Flow[None]:
     seconds = RETRY_SECONDS
     while True:
         try:
             if answer is None:
                 answer = client_session.submit(command, FOREVER)
             yield answer
-            return
+            break
         except (NotHappened, LimitExceeded, Indeterminate):
             answer = None
         except QuorateError:
-            return
+            break
         yield Pause(seconds)
         seconds = min(2 * seconds, RETRY_SECONDS_MAX)
+    on_end()

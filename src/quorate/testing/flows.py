@@ -137,6 +137,7 @@ class FlowClient:
         self.prefix: Final = prefix
         self.timeout: Final = timeout
         self.releases: Final = ReleaseQueue(timeout)
+        self.departures: Final[dict[bytes, tuple[list[bytes], list[bytes]]]] = {}
         self.lanes: list[RigSession] = []
         self.timers: list[RigBackgroundTask] = []
         self.listeners: list[tuple[RigSession, Callable[[str], None]]] = []

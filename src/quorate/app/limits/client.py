@@ -317,7 +317,7 @@ class LimitClients:
         self.by_component: Final[dict[str, RemoteClient]] = {}
         self.servers: Final[dict[HostedServer, None]] = {}
         self.waiters: Final[dict[asyncio.Future[bool], object]] = {}
-        """The context of each call or job that waits in ``acquire()``. Its future says whether it got the permit."""
+        """Maps the future of each waiting ``acquire()`` to its context. The result says whether it got the permit."""
         self.count_waiting_tasks: Callable[[str], Awaitable[dict[str, int]]] | None = None
         """Returns how many runs wait in the backlog, for each task with a limit. Few of them have a ticket."""
         self._tasks: list[asyncio.Task[None]] | None = None

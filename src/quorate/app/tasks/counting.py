@@ -92,11 +92,11 @@ async def take_census(
 
     async def count(task: str) -> TaskCounts:
         builds = watched_builds(table, task)
-        is_indexed = builds is not None and "by_status" in builds.select("complete")
-        reader, pile = _TaskReader(store, task, now, is_indexed), arrivals.by_task.get(task, WorkCount())
-        if not await reader.may_have_counted_runs():
+        is_index_complete = builds is not None and "by_status" in builds.select("complete")
+        reader, pile = _TaskReader(store, task, now, is_index_complete), arrivals.by_task.get(task, WorkCount())
+        if not await reader.may_have_runs_to_count():
             return TaskCounts(pile.count, oldest_wait=pile.age)
-        if not is_indexed:
+        if not is_index_complete:
             unindexed.append(task)
         return await reader.count(pile)
 
@@ -108,7 +108,10 @@ async def take_census(
     ]
     if unindexed:
         tasks = min(unindexed) + (f" and {len(unindexed) - 1:,} more" if len(unindexed) > 1 else "")
-        gaps.append(f"executing, failed and stuck runs of {tasks} may be missing until a worker has built their index")
+        gaps.append(
+            f"executing, failed and stuck runs of {tasks} may be missing, and the oldest wait may be too low, until a "
+            "worker has built their index"
+        )
     busy = {task: one for task, one in counts.items() if one != TaskCounts()}
     seconds_max = math.inf
     if client.capabilities.service in ("quorate", "postgresql"):  # the others send each key that is counted
@@ -174,14 +177,14 @@ class _Arrivals:
 class _TaskReader:
     """Reads the index rows of one task.
 
-    ``is_indexed`` says whether its index ``by_status`` is complete. The rows of its backlog always are.
+    ``is_index_complete`` says whether its index ``by_status`` is complete. The rows of its backlog always are.
     """
 
-    def __init__(self, store: SearchableStore, task: str, now: float, is_indexed: bool) -> None:
+    def __init__(self, store: SearchableStore, task: str, now: float, is_index_complete: bool) -> None:
         self._store = store
         self._task = task
         self._now = now
-        self._is_indexed = is_indexed
+        self._is_index_complete = is_index_complete
 
     async def _count(self, start: bytes, end: bytes | None = None) -> int:
         count, _ = await self._store.count(IndexRange(self._task, "", start, end or prefix_end(start)))
@@ -191,15 +194,15 @@ class _TaskReader:
         matches, _ = await self._store.search(IndexRange(self._task, "", start, end), limit, False)
         return matches
 
-    async def may_have_counted_runs(self) -> bool:
+    async def may_have_runs_to_count(self) -> bool:
         """Return whether the task may have a run that is neither completed nor canceled. This takes one read."""
-        if not self._is_indexed:
+        if not self._is_index_complete:
             return bool(await self._store.keys(self._task, b"", 1))
         # In the order of the index, the statuses are canceled, completed, failed, queued, running and stuck.
         return bool(await self._read(_FAILED_RUNS, prefix_end(_STUCK_RUNS), 1))
 
     async def count(self, arrivals: WorkCount) -> TaskCounts:
-        queued = QUEUED_RUNS if self._is_indexed else DELAYED
+        queued = QUEUED_RUNS if self._is_index_complete else DELAYED
         prefixes = queued, RETRYING, WAITING, RUNNING_RUNS, _FAILED_RUNS, _STUCK_RUNS
         delayed, retrying, waiting, running, failed, stuck = await asyncio.gather(*map(self._count, prefixes))
         since = await self._find_oldest_wait() if waiting else math.inf
