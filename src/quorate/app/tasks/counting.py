@@ -93,12 +93,11 @@ async def take_census(
     async def count(task: str) -> TaskCounts:
         builds = watched_builds(table, task)
         is_index_complete = builds is not None and "by_status" in builds.select("complete")
-        reader, pile = _TaskReader(store, task, now, is_index_complete), arrivals.by_task.get(task, WorkCount())
-        if not await reader.may_have_runs_to_count():
-            return TaskCounts(pile.count, oldest_wait=pile.age)
-        if not is_index_complete:
+        reader = _TaskReader(store, task, now, is_index_complete)
+        counts = await reader.count(arrivals.by_task.get(task, WorkCount()))
+        if reader.may_miss_runs:
             unindexed.append(task)
-        return await reader.count(pile)
+        return counts
 
     counts = await read_each([name for name, entry in programs.entries.items() if entry.queue is not None], count)
     gaps = arrivals.gaps + [
@@ -185,6 +184,8 @@ class _TaskReader:
         self._task = task
         self._now = now
         self._is_index_complete = is_index_complete
+        self.may_miss_runs = False
+        """Whether :meth:`count` has found runs, although the index is not complete."""
 
     async def _count(self, start: bytes, end: bytes | None = None) -> int:
         count, _ = await self._store.count(IndexRange(self._task, "", start, end or prefix_end(start)))
@@ -194,7 +195,7 @@ class _TaskReader:
         matches, _ = await self._store.search(IndexRange(self._task, "", start, end), limit, False)
         return matches
 
-    async def may_have_runs_to_count(self) -> bool:
+    async def _may_have_runs_to_count(self) -> bool:
         """Return whether the task may have a run that is neither completed nor canceled. This takes one read."""
         if not self._is_index_complete:
             return bool(await self._store.keys(self._task, b"", 1))
@@ -202,6 +203,9 @@ class _TaskReader:
         return bool(await self._read(_FAILED_RUNS, prefix_end(_STUCK_RUNS), 1))
 
     async def count(self, arrivals: WorkCount) -> TaskCounts:
+        if not await self._may_have_runs_to_count():
+            return TaskCounts(arrivals.count, oldest_wait=arrivals.age)
+        self.may_miss_runs = not self._is_index_complete
         queued = QUEUED_RUNS if self._is_index_complete else DELAYED
         prefixes = queued, RETRYING, WAITING, RUNNING_RUNS, _FAILED_RUNS, _STUCK_RUNS
         delayed, retrying, waiting, running, failed, stuck = await asyncio.gather(*map(self._count, prefixes))
