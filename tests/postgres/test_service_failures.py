@@ -187,17 +187,39 @@ def test_party_that_cannot_leave_a_barrier_says_that_it_may_be_counted(postgres,
         until(lambda: not barrier.waiting() and not client._core.departures)
 
 
-def test_party_that_could_not_leave_a_barrier_is_counted_once_when_it_waits_again(postgres, alone, monkeypatch):
+@pytest.mark.parametrize(("kind", "method"), [("barrier", "wait"), ("double_barrier", "enter")])
+def test_party_that_could_not_leave_a_barrier_is_counted_once_when_it_waits_again(
+    postgres, alone, monkeypatch, kind, method
+):
+    def arrive():
+        getattr(getattr(client, kind)("x", 2), method)(0.1)
+
     monkeypatch.setattr(rendezvous, "take_back", lambda *arguments: None)  # its next attempt is not due yet
     with connect(alone) as client:
         client.put("creates the tables", b"")
         with full_disk(postgres, alone, "NEW.value IS NULL"):
             for _ in range(2):
                 with pytest.raises(Indeterminate, match="could not leave"):
-                    client.barrier("x", 2).wait(0.1)
+                    arrive()
         with pytest.raises(NotHappened, match="fewer than 2 parties"):
-            client.barrier("x", 2).wait(0.1)
-        assert not client.barrier("x", 2).waiting()
+            arrive()
+        if kind == "barrier":
+            assert not client.barrier("x", 2).waiting()
+
+
+def test_item_stays_held_if_the_acknowledgment_at_the_end_of_its_block_is_refused(postgres, alone):
+    with connect(alone) as client:
+        queue = client.queue("x")
+        queue.put(b"job")
+        item = queue.get()
+        with full_disk(postgres, alone), pytest.raises(LimitExceeded), item:
+            pass
+        assert item.held
+        item.ack()
+    with connect(alone) as other:
+        other.queue("x").put(b"next job")
+        with other.queue("x").get(PATIENCE) as item:
+            assert item.value == b"next job"
 
 
 def test_item_that_is_given_back_while_the_disk_is_full_returns_later(postgres, alone):

@@ -1,6 +1,7 @@
 """A limit holds for the whole app: ``acquire()``, rates, pauses, sessions and moves."""
 
 import asyncio
+import contextlib
 from datetime import timedelta
 
 import pytest
@@ -300,6 +301,34 @@ async def test_thread_of_a_call_stops_waiting_for_a_permit_when_its_worker_stops
         await until(lambda: ended, ["without a permit"])
         call.cancel()
         await asyncio.gather(call, return_exceptions=True)
+
+
+@pytest.mark.own_store
+@pytest.mark.parametrize("is_async", [True, False], ids=["async", "thread"])
+@in_event_loop
+async def test_task_that_waits_for_a_permit_loses_no_attempt_when_its_worker_stops(is_async):
+    app, asks_for_permit = q.App("mail"), True
+    smtp = app.limit("smtp", concurrency=1)
+
+    @app.task(retry=q.Retry(attempts=1))
+    async def send_on_the_loop() -> str:
+        async with smtp.acquire() if asks_for_permit else contextlib.nullcontext():
+            return "sent"
+
+    @app.task(retry=q.Retry(attempts=1))
+    def send_in_a_thread() -> str:
+        with smtp.acquire() if asks_for_permit else contextlib.nullcontext():
+            return "sent"
+
+    send = send_on_the_loop if is_async else send_in_a_thread
+    async with quorate.aio.local() as client:
+        async with app.run(client, stop_seconds=0.1) as running:
+            await smtp.pause(1000)
+            await send.at("receipt").start()
+            await until(lambda: len(running.limit_clients.waiting_contexts), 1)
+        asks_for_permit = False  # the pause outlives the worker
+        async with app.run(client):
+            assert await send.at("receipt").result(timeout=PATIENCE) == "sent"
 
 
 @pytest.mark.own_store
