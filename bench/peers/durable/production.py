@@ -20,7 +20,7 @@ CALLERS_OF_PARENTS = 16
 PLAIN = "plain"
 ROWS = {
     PLAIN: "three steps",
-    LIMITED: "the same with a limit on the run that never binds",
+    LIMITED: "three steps, with a limit on the run that never binds",
     PARENTS: f"a parent with {CHILDREN} children of three steps, {CALLERS_OF_PARENTS} callers",
 }
 
