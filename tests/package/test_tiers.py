@@ -77,18 +77,20 @@ def test_plain_run_keeps_the_cheapest_functions_and_one_of_each_file() -> None:
 
 
 def test_failure_of_a_stage_in_the_background_is_reported_with_its_time(tmp_path: Path) -> None:
-    for folder in ("logs", "tree", "costs"):
+    for folder in ("logs", "tree", "cache", "cache/costs", "cache/logs"):
         (tmp_path / folder).mkdir()
     functions = SCRIPT[SCRIPT.index("# Prints the live processes") : SCRIPT.index("# Like `stage`")]
     program = f"""
-        work=$PWD cache=$PWD failed=; declare -A running=()
+        work=$PWD cache=cache failed=; declare -A running=()
         {functions}
         fail() {{ echo reason >&2; false; echo unreachable; }}
         start first fail; stage second echo 'gate: note'; finish_all; echo "failed:$failed"
     """
     output = subprocess.check_output(["bash", "-euo", "pipefail", "-c", program], cwd=tmp_path, text=True)
     times = r" +\d+ s, processor +\d+ s"
-    assert re.fullmatch(f"second{times}\n    note\nreason\nfirst{times} FAILED\nfailed: first\n", output)
+    failure = f"reason\nthe whole log is in cache/logs/first\nfirst{times} FAILED"
+    assert re.fullmatch(f"second{times}\n    note\n{failure}\nfailed: first\n", output)
+    assert (tmp_path / "cache/logs/first").read_text() == "reason\n"
 
 
 def test_build_looks_up_to_date_only_for_equal_sources(tmp_path: Path) -> None:
