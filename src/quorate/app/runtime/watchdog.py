@@ -13,8 +13,10 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterable
-from types import CodeType, FrameType
+from types import CodeType
 from typing import Any, Final, final
+
+from quorate.app.runtime._stacks import FrameCopy, copy_stack
 
 __all__ = ["Watchdog"]
 
@@ -96,11 +98,10 @@ class Watchdog:
                     reported = due
                 seen = due
 
-    def _loop_frames(self) -> list[tuple[FrameType, int]]:
-        innermost = sys._current_frames().get(self._thread_id)
-        return [] if innermost is None else list(traceback.walk_stack(innermost))
+    def _loop_frames(self) -> list[tuple[FrameCopy, int]]:
+        return copy_stack(self._thread_id)
 
-    def _user_frames(self, frames: list[tuple[FrameType, int]]) -> list[tuple[CodeType, int]]:
+    def _user_frames(self, frames: list[tuple[FrameCopy, int]]) -> list[tuple[CodeType, int]]:
         """Return the code object and line number of each frame of the program or its libraries, innermost first."""
         return [
             (frame.f_code, line)
@@ -116,7 +117,8 @@ class Watchdog:
         if needs_method and not methods:
             return False
         self._on_block(asyncio.current_task(self._loop))
-        stack = "".join(traceback.StackSummary.extract(reversed(frames[:FRAMES_SHOWN])).format()).rstrip()
+        shown: Any = reversed(frames[:FRAMES_SHOWN])  # a copy has all that traceback reads of a frame
+        stack = "".join(traceback.StackSummary.extract(shown).format()).rstrip()
         if not places:
             _log.warning(
                 "the event loop has not turned for %.1f s although it runs none of the program's code, so its worker "
@@ -139,7 +141,7 @@ class Watchdog:
         return True
 
 
-def _is_user_code(frame: FrameType) -> bool:
+def _is_user_code(frame: FrameCopy) -> bool:
     """Return whether a frame belongs to the program or to one of its libraries, and not to Python or Quorate."""
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
     if package in sys.stdlib_module_names:  # the program may have a module of the same name

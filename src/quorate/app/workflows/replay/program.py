@@ -25,6 +25,7 @@ from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.members import members_of
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
+from quorate.app.runtime._stacks import FrameCopy
 from quorate.app.values.annotations import Field, name_of
 from quorate.app.values.fidelity import SCALARS
 from quorate.app.values.hidden import needs_concealing
@@ -351,7 +352,7 @@ class Program:
             frame = frame.f_back
         return self.line_in(itertools.takewhile(lambda pair: pair[0] is not outermost, traceback.walk_stack(innermost)))
 
-    def line_in(self, stack: Iterable[tuple[FrameType, int]]) -> str:
+    def line_in(self, stack: Iterable[tuple[FrameType | FrameCopy, int]]) -> str:
         """Return ``file:line`` of the first frame in ``stack`` that belongs to the workflow's own modules.
 
         ``stack`` has the innermost frame first. If no frame belongs to those modules, use the first frame outside of

@@ -117,12 +117,15 @@ def _watch(work: Callable[[], Coroutine[Any, Any, CheckReport]], run_check: RunC
 
 
 def _fail_if_replaying(run_check: RunCheck, thread: threading.Thread, seconds: float) -> None:
-    checker, frame = run_check.checker, sys._current_frames().get(thread.ident or 0)
-    if checker is not None and frame is not None and (id := checker.replaying) is not None:
+    from quorate.app.runtime._stacks import copy_stack
+
+    checker, stack = run_check.checker, copy_stack(thread.ident or 0)
+    if checker is not None and stack and (id := checker.replaying) is not None:
         program = checker.program
+        line = "" if program.task else program.line_in(stack)
         text = (
             f"the replay of {program.name} {id!r} has blocked for {seconds:g} s at "
-            f"{program.line_at(frame) or program.first_line}, so the check has stopped. It would block a worker too: "
+            f"{line or program.first_line}, so the check has stopped. It would block a worker too: "
             "end the loop, or move the work into a @q.step"
         )
         raise click.ClickException(visible(text))
