@@ -1,6 +1,7 @@
 """Reading the stack of a running thread neither crashes the process nor changes it."""
 
 import gc
+import itertools
 import subprocess
 import sys
 import threading
@@ -59,6 +60,44 @@ def test_copy_has_the_innermost_frame_first_and_keeps_no_local_variable():
     assert frame.f_globals is globals()
     assert outer[0][0].f_code is sys._getframe().f_code
     assert local() is None
+
+
+def copies_while_consuming(numbers):
+    """Return the function of a busy thread, and some stacks of that thread."""
+    has_begun, is_over = threading.Event(), False
+
+    def consume():
+        has_begun.set()
+        for number in numbers:
+            if is_over:
+                return
+            if number:
+                del number  # on Python 3.11, the jump that follows has no line
+
+    thread = threading.Thread(target=consume)
+    thread.start()
+    has_begun.wait()
+    stacks = []
+    try:
+        for _ in range(30):
+            thread.join(0.001)  # lets it run
+            stacks.append(copy_stack(thread.ident))
+    finally:
+        is_over = True
+        thread.join()
+    return consume.__code__, stacks
+
+
+def test_busy_loop_always_has_a_line():
+    code, stacks = copies_while_consuming(itertools.count())
+    lines = {line for stack in stacks for frame, line in stack if frame.f_code is code}
+    assert lines
+    assert lines <= set(range(code.co_firstlineno + 1, code.co_firstlineno + 7))
+
+
+def test_generator_that_keeps_yielding_does_not_hide_its_callers():
+    code, stacks = copies_while_consuming(sum(range(20)) for _ in itertools.count())
+    assert all(any(frame.f_code is code for frame, _ in stack) for stack in stacks)
 
 
 def test_unknown_thread_has_no_stack():

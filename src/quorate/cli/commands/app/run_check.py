@@ -122,7 +122,7 @@ def _fail_if_replaying(run_check: RunCheck, thread: threading.Thread, seconds: f
     checker, stack = run_check.checker, copy_stack(thread.ident or 0)
     if checker is not None and stack and (id := checker.replaying) is not None:
         program = checker.program
-        line = "" if program.task else program.line_in(stack)
+        line = "" if program.task else program.line_in(stack)  # a task's run() is not the user's code
         text = (
             f"the replay of {program.name} {id!r} has blocked for {seconds:g} s at "
             f"{line or program.first_line}, so the check has stopped. It would block a worker too: "
