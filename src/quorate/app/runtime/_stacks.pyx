@@ -5,7 +5,7 @@
 A frame points into the memory of its thread. If that thread returns from a function while another one reads the frame,
 the reader uses freed memory. So the thread must not run during the copy. This module keeps the GIL meanwhile, or pauses
 all other threads if Python has no GIL. In both cases the copy must run no Python code, which could release the GIL or
-wait for a paused thread.
+wait for a paused thread. Free-threaded 3.13 offers no pause, so the copy is not safe there.
 """
 
 cimport cython
@@ -16,6 +16,8 @@ import sys
 
 cdef extern from "Python.h":
     """
+    #include "frameobject.h"
+
     #if defined(Py_GIL_DISABLED) && PY_VERSION_HEX >= 0x030E0000
     /* These are private, but exported since 3.14, because asyncio needs them to read the tasks of other threads. */
     PyAPI_FUNC(void) _PyEval_StopTheWorld(PyInterpreterState *interpreter);
@@ -29,21 +31,35 @@ cdef extern from "Python.h":
     #define resume_other_threads()
     #endif
 
+    static PyObject *frame_or_none(PyFrameObject *frame) {
+        return frame || PyErr_Occurred() ? (PyObject *)frame : Py_NewRef(Py_None);
+    }
+
     static PyObject *frame_of_paused_thread(unsigned long thread_id) {
         PyThreadState *thread = PyInterpreterState_ThreadHead(PyInterpreterState_Get());
         while (thread && thread->thread_id != thread_id) thread = PyThreadState_Next(thread);
-        PyFrameObject *frame = thread ? PyThreadState_GetFrame(thread) : NULL;
-        return frame ? (PyObject *)frame : Py_NewRef(Py_None);
+        return frame_or_none(thread ? PyThreadState_GetFrame(thread) : NULL);
     }
 
+    /* A frame's attributes would be simpler, but reading them may run audit hooks or wait for the lock of types. */
+    #if PY_VERSION_HEX < 0x030B0000
+    #define PyFrame_GetGlobals(frame) Py_NewRef((frame)->f_globals)
+    #define PyFrame_GetLasti(frame) ((frame)->f_lasti * (int)sizeof(_Py_CODEUNIT))
+    #endif
     #define code_of_frame(frame) ((PyObject *)PyFrame_GetCode((PyFrameObject *)(frame)))
+    #define globals_of_frame(frame) PyFrame_GetGlobals((PyFrameObject *)(frame))
+    #define offset_of_frame(frame) PyFrame_GetLasti((PyFrameObject *)(frame))
+    #define caller_of_frame(frame) frame_or_none(PyFrame_GetBack((PyFrameObject *)(frame)))
     #define line_of_instruction(code, offset) PyCode_Addr2Line((PyCodeObject *)(code), offset)
     """
     const bint CAN_PAUSE_THREADS
     void pause_other_threads() noexcept
     void resume_other_threads() noexcept
     object frame_of_paused_thread(unsigned long thread_id)
-    object code_of_frame(object frame)  # reading f_code would run audit hooks, which may be Python code
+    object code_of_frame(object frame)
+    object globals_of_frame(object frame)
+    int offset_of_frame(object frame) noexcept
+    object caller_of_frame(object frame)
     int line_of_instruction(object code, int offset) noexcept
     bint PyGC_Disable() noexcept
     bint PyGC_Enable() noexcept
@@ -54,13 +70,13 @@ cdef enum:
 
 @cython.final
 cdef class FrameCopy:
-    """The code and the globals of a frame, which is all that ``traceback`` reads. It holds no local variables."""
+    """The code and the globals of a frame, which is enough to print it. It holds no local variables."""
 
     cdef readonly object f_code, f_globals
     cdef int offset  # of the current instruction
 
     cdef int line(self) noexcept:
-        """Return the current line. The jump at the end of a loop may have none, so it gets the line before it."""
+        """Return the current line. For an instruction without one, such as a loop's jump, use an earlier one's."""
         cdef int offset = self.offset
         while offset >= 0 and line_of_instruction(self.f_code, offset) < 0:
             offset -= INSTRUCTION_BYTES
@@ -74,7 +90,8 @@ def copy_stack(thread_id):
 
 
 cdef list copy_under_gil(thread_id):
-    # Reading f_back allocates. Before Python 3.12, that can start a garbage collection, which runs finalizers.
+    # Finding a frame's caller allocates. Before Python 3.12, that can start a garbage collection, whose finalizers may
+    # release the GIL.
     cdef bint was_collecting = False
     if PY_VERSION_HEX < 0x030C0000:
         was_collecting = PyGC_Disable()
@@ -86,7 +103,7 @@ cdef list copy_under_gil(thread_id):
 
 
 cdef list copy_during_pause(unsigned long thread_id):
-    # sys._current_frames() has a pause of its own. A generator that yielded between the two would lose its callers.
+    # Not sys._current_frames(): threads resume when it returns, and a generator that then yields loses its callers.
     pause_other_threads()
     try:
         return copy_frames(frame_of_paused_thread(thread_id))
@@ -99,7 +116,7 @@ cdef list copy_frames(frame):
     cdef list copies = []
     while frame is not None:
         copy = FrameCopy.__new__(FrameCopy)
-        copy.f_code, copy.f_globals, copy.offset = code_of_frame(frame), frame.f_globals, frame.f_lasti
+        copy.f_code, copy.f_globals, copy.offset = code_of_frame(frame), globals_of_frame(frame), offset_of_frame(frame)
         copies.append(copy)
-        frame = frame.f_back
+        frame = caller_of_frame(frame)
     return copies
