@@ -5,8 +5,10 @@ import time
 
 import pytest
 
+import quorate.aio
 import quorate.app as q
 from app.support.apps.scripted_workflow_app import in_world
+from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, end_session, until
 from quorate.app.delivery import poison
 from quorate.app.placement import plan
@@ -35,6 +37,48 @@ async def test_outages_count_no_attempt(world):
     await world.gates["gate"].reached(6)
     world.gates["gate"].open()
     assert await run.result(timeout=PATIENCE) == "GATE"
+
+
+@pytest.mark.parametrize("kind", ["task", "task from the backlog", "step"])
+@in_event_loop
+async def test_code_does_not_begin_if_the_session_has_expired_during_the_wait_for_a_thread(kind, monkeypatch):
+    app, calls, had_session = q.App("mail"), [], []
+
+    @app.middleware
+    async def note_session(call, proceed):  # a thread that begins too early may be canceled before its first line
+        if call.kind == "step":
+            had_session.append(worker.host.is_alive())
+        return await proceed()
+
+    @app.task(queue=app.queue("default"), retry=q.Retry(attempts=1))
+    def send(address: str) -> None:
+        calls.append(address)
+
+    @app.workflow
+    class Mail(q.Workflow[str, None]):
+        async def run(self, address: str) -> None:
+            await self.deliver(address)
+
+        @q.step(retry=q.Retry(attempts=1))
+        def deliver(self, address: str) -> None:
+            calls.append(address)
+
+    async def acquire_and_lose_session(pool, step):
+        await acquire(pool, step)
+        monkeypatch.setattr(pool_class, "acquire", acquire)
+        session.limit(0)
+        while session.alive:  # as in a paused process, the worker cannot react meanwhile
+            time.sleep(0.01)
+
+    async with quorate.aio.local() as client, app.run(client, ttl=30) as worker:
+        [pool_class] = set(map(type, worker.engine.step_pools.values()))
+        acquire, session = pool_class.acquire, worker.membership._session
+        monkeypatch.setattr(pool_class, "acquire", acquire_and_lose_session)
+        runs = {"task": send.at("a"), "task from the backlog": send.at("a", after=0.2), "step": Mail.at("a")}
+        await runs[kind].start("anna")
+        await runs[kind].result(timeout=PATIENCE)
+        assert not session.alive
+    assert (had_session, calls) == ([True], ["anna"])
 
 
 @in_world(workers=1)

@@ -420,6 +420,9 @@ class Attempt(AttemptResult):
             had_queues = site.engine.has_queues
             await site.engine.step_pools[site.program].acquire(self.step.name)
             self._acquired_pool = site.engine.step_pools[site.program]
+            if not site.engine.poison.is_alive():  # another worker may have the step already
+                await site.engine.await_session()  # or the run would try again and again until the worker drops it
+                return False
             if not had_queues and site.program.queued is not None and site.engine.has_queues:
                 return False  # the app was finalized during the wait, so the task joins its queue
         if site.engine.is_stopping or (self._needs_crash_trial() and not await self._begin_crash_trial()):

@@ -222,6 +222,11 @@ class Engine:
                 if not self.is_stopping:
                     await asyncio.sleep(FINISH_POLL_SECONDS)
 
+    async def await_session(self) -> None:
+        """Wait until this worker has a live session again, or is stopping."""
+        while not (self._is_alive() or self.is_stopping):
+            await asyncio.sleep(FINISH_POLL_SECONDS)
+
     async def finish(self, deadline: float) -> None:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
         had_peers_at = time.monotonic()
