@@ -200,7 +200,11 @@ def slow(session: nox.Session) -> None:
             f"QUORATE_{release.upper()}_PYTHON": stack.enter_context(installed_release(session, release))
             for release in ("0f045d3", "fb1f381", "735118fa", "825cc110")
         }
-        run_tests(session, "-m", "slow", *session.posargs, **pythons)
+        if session.posargs:
+            run_tests(session, "-m", "slow", *session.posargs, **pythons)
+        else:
+            run_tests(session, "-m", "slow and not exclusive", **pythons)
+            run_tests(session, "-m", "exclusive", "-n", "0")
 
 
 @stage

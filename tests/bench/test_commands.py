@@ -87,6 +87,7 @@ def test_documented_commands_exist():
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive  # its starts have the default timeout
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("service", ["nodes", "postgres"])
 def test_usual_app_fails_no_start_in_a_deployment_a_kill_and_a_burst(service):

@@ -25,9 +25,9 @@ LAST_WITH_TESTS = "uhashring==2.1"
 def own_tests(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("uhashring")
     command = [sys.executable, "-m", "pip", "download", "--quiet", "--disable-pip-version-check", "--retries", "0"]
-    command += ["--timeout", "10", "--no-deps", "--no-binary", ":all:", "--dest", str(folder), LAST_WITH_TESTS]
+    command += ["--timeout", "10", "--no-deps", "--no-binary", "uhashring", "--dest", str(folder), LAST_WITH_TESTS]
     try:
-        fetched = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        fetched = subprocess.run(command, capture_output=True, text=True, timeout=400)  # pip builds its metadata
     except subprocess.TimeoutExpired:
         pytest.skip(f"{LAST_WITH_TESTS} could not be fetched in time")
     archives = list(folder.glob("*.tar.gz"))

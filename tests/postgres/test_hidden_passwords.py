@@ -79,7 +79,7 @@ def sample(ports, **counts):
     pytest.fail(f"the generator lacks {+left}")
 
 
-@pytest.mark.parametrize("count", [2000, pytest.param(100_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [2000, pytest.param(100_000, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])])
 def test_parsers_hide_secrets(count, caplog):
     from quorate.postgres.url import parse_url
 
