@@ -56,7 +56,9 @@ def patient_answers(monkeypatch):
 
 
 @in_world
-async def test_execute_takes_one_request_and_one_commit_more_than_its_steps(world, patient_answers):
+async def test_execute_takes_one_request_and_one_commit_more_than_its_steps(world, patient_answers, monkeypatch):
+    monkeypatch.setattr(answers, "DEACTIVATION_DELAY_SECONDS", DAY)  # so a run leaves memory only by its answer
+    world.Flow.__quorate__.passivate = DAY
     await world.run(three_steps, "first")
     commits, before, world.scripts["run"] = tap_commits(world), requests_of(world), three_steps
     assert await world.Flow.at("run", timeout=PATIENCE).execute(None) == ["A", "B", "C"]
