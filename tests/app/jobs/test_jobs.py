@@ -288,19 +288,20 @@ def test_1000_due_times_have_1000_run_ids_while_workers_are_killed(
         lines = [line.split() for line in file.read_text(encoding="utf-8").splitlines()]
         return [(id, float(due), int(attempt), worker) for id, due, attempt, worker in lines]
 
-    killed = 0
+    killed, wanted = 0, 1000
     deadline = time.monotonic() + 100
-    while len({id for id, *_ in runs()}) < 1000:
+    while killed < 2 or len({id for id, *_ in runs()}) < wanted:
         assert time.monotonic() < deadline, len(runs())
         if len(runs()) > 300 * (killed + 1) and killed < 2:
             owner = runs()[-1][3]
             workers[owner].kill()
+            wanted = max(wanted, len(runs()) + 300)  # after a slow restart, the second kill comes late
             (workers[owner],) = start_workers(owner, program=Path(job_worker.__file__))
             killed += 1
         time.sleep(0.05)
     all_runs = runs()
     numbers = sorted(round(due / job_worker.SECONDS) for due in {id: due for id, due, *_ in all_runs}.values())
-    missing = set(range(numbers[0], numbers[0] + 1000)).difference(numbers)
+    missing = set(range(numbers[0], numbers[0] + wanted)).difference(numbers)
     assert not missing, "each due time has its run"
     first_attempts = Counter(id for id, _, attempt, _ in all_runs if attempt == 1)
     assert max(first_attempts.values()) == 1
