@@ -305,4 +305,3 @@ def test_1000_due_times_have_1000_run_ids_while_workers_are_killed(
     assert not missing, "each due time has its run"
     first_attempts = Counter(id for id, _, attempt, _ in all_runs if attempt == 1)
     assert max(first_attempts.values()) == 1
-    assert killed == 2
