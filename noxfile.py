@@ -37,6 +37,7 @@ RELEASES = {
         *("msgspec", "cronsim", "asyncpg", "pytest", "fastapi", "httpx"),
         *("sqlalchemy[asyncio]", "psycopg[binary,pool]", "django", "django-tasks"),
     ],
+    "60881cc4": ["msgspec", "cronsim", "asyncpg", "pytest", "django", "django-tasks"],
 }
 """The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
 LAST_RELEASE = list(RELEASES)[-1]
@@ -215,6 +216,7 @@ def history(session: nox.Session) -> None:
     upgrade_from(session, "fb1f381", "check_mixed.py", [], ["--postgres"])
     upgrade_from(session, "735118fa", "check_mixed.py", [], ["--postgres"])
     upgrade_from(session, "825cc110", "check_mixed.py", [], ["--postgres"])
+    upgrade_from(session, "d0edf7ed", "check_mixed.py", [], ["--postgres"])
     with installed_release(session, "d0edf7ed") as old_python:
         for options in [], ["--postgres"]:
             run_and_report(session, "python", "tests/nightly/queue_upgrade", old_python, *options)
