@@ -94,6 +94,7 @@ class ServiceSession:
         self._activated: Reply[None] = Reply()
         self._owner_pid = os.getpid()
         self._session: Session | None = None
+        self._connecting: Reply[Session] | None = None
         self._latest_deadline = math.inf  # set by limit(), in lease_clock() time; renewals cannot extend it
         self._is_expired = False  # stays true, even if a late renewal succeeds
         self._requests: deque[Request] = deque()
@@ -200,6 +201,12 @@ class ServiceSession:
             (settled(None) if self._session is None else self._session.close()).then(lambda _: closing.set(None))
         return closing
 
+    def abandon(self) -> None:
+        """Stop connecting, because the caller no longer waits for this session."""
+        if (abandon := getattr(self._link.service, "abandon", None)) is not None:
+            with contextlib.suppress(QuorateError):  # the client is closed, and so are its connections
+                self._link.background.call(lambda: abandon(self._connecting))
+
     def outlast_dead_holders(self, name: bytes) -> Flow[bool]:
         """Wait until holders of a permit that seem dead are gone, if that is up to clients. Return whether one is."""
         outlast = getattr(self._session, "outlast_owners", None)
@@ -212,9 +219,8 @@ class ServiceSession:
 
     def _open(self) -> Flow[None]:
         try:
-            session: Session = yield self._link.service.open(
-                self._ttl, self._label, weakly(self._handle_event), self._use
-            )
+            self._connecting = self._link.service.open(self._ttl, self._label, weakly(self._handle_event), self._use)
+            session: Session = yield self._connecting
         except QuorateError as error:
             self.opening.fail(error)
             self.lose(str(error))

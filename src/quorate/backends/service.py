@@ -226,7 +226,11 @@ class MarkingSession(Protocol):
 
 
 class Service(Protocol):
-    """One of the services, with its addresses and credentials."""
+    """One of the services, with its addresses and credentials.
+
+    It has a ``session_bound`` if the end of a large session would harm the servers; see `ownership.py`. If each session
+    has its own connection, the method ``abandon(reply)`` stops the attempts of :meth:`open` to connect.
+    """
 
     revisions_go_back: bool
     """A restored snapshot lowers the revisions of keys, and a watch just continues with that state."""

@@ -94,9 +94,12 @@ class Sessions:
             yield client_session.opening.within(timeout)
         except BaseException as error:
             client_session.close(timeout)
+            message = self._link.explained(
+                f"no session was opened within {timeout:g} s; {self._link.shown} does not answer"
+            )
+            client_session.abandon()
             if isinstance(error, RequestTimeout):
-                message = f"no session was opened within {timeout:g} s; {self._link.shown} does not answer"
-                raise NoQuorum(self._link.explained(message)) from error
+                raise NoQuorum(message) from error
             raise
         return client_session
 

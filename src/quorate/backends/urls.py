@@ -37,7 +37,11 @@ SERVICES: Final = {"zookeeper": 2181, "consul": 8500, "etcd": 2379}
 """The schemes with their default ports."""
 OPTIONS: Final = ("timeout", "label", "namespace", "tls", "ca", "cert", "key", "check_version")
 """The options of all services. ``tls``, ``check_version``: yes or no. ``ca``, ``cert``, ``key``: paths of files."""
-SERVICE_OPTIONS: Final = {"zookeeper": ("sasl", "acl"), "consul": ("catalog", "server_name"), "etcd": ()}
+SERVICE_OPTIONS: Final = {
+    "zookeeper": ("sasl", "acl", "jute_maxbuffer"),
+    "consul": ("catalog", "server_name", "watch_connections"),
+    "etcd": ("session_keys",),
+}
 """The options that only one service has."""
 TLS_OPTIONS: Final = ("ca", "cert", "key", "server_name")
 """Each of these options turns TLS on."""
@@ -92,6 +96,15 @@ class ServiceUrl:
         """Return the value of a yes-or-no option, or ``default`` if the URL lacks it."""
         text = self.options.get(name)
         return default if text is None else parse_switch(name, text, self.shown)
+
+    def number(self, name: str, default: int, minimum: int) -> int:
+        """Return the value of an option that is a whole number, or ``default`` if the URL lacks it."""
+        text = self.options.get(name, str(default))
+        if not re.fullmatch("[0-9]{1,10}", text) or int(text) < minimum:
+            raise ConfigError(
+                f"{self.shown}: invalid value {text!r} for {name}; expected a whole number of at least {minimum}"
+            )
+        return int(text)
 
     @property
     def timeout(self) -> float | None:

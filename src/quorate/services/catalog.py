@@ -12,8 +12,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
+from quorate.backends.consul.blocking import BlockingQuery
 from quorate.backends.consul.catalog import Catalog, check_metadata
-from quorate.backends.consul.wire import AgentConnection
 from quorate.client.flow import Flow, Pause
 from quorate.engine.shutdown import is_over
 from quorate.errors import QuorateError
@@ -102,7 +102,7 @@ class CatalogFollower:
         self._subscriber = subscriber
         self._process = os.getpid()
         self._rows: dict[bytes, KeyChange] = {}
-        self._connection: AgentConnection | None = None
+        self._connection: BlockingQuery | None = None
         self._stop_job: Callable[[], None] | None = None
 
     def start(self, timeout: float | None) -> Flow[None]:

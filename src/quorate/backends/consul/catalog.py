@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from typing import Any, Final, TypeAlias, final
 from urllib.parse import quote
 
+from quorate.backends.consul.blocking import BlockingQuery
 from quorate.backends.consul.service import Consul
 from quorate.backends.consul.wire import AgentConnection, Answer
 from quorate.client.flow import Flow, Pause
@@ -166,7 +167,8 @@ class Catalog:
 
     def abandon(self, id: str) -> None:
         """Try once to remove an instance, even if the client is closed. Blocks."""
-        with contextlib.closing(self.connection()) as connection, contextlib.suppress(QuorateError):
+        connection = AgentConnection(self._consul.agents, leaves=False)
+        with contextlib.closing(connection), contextlib.suppress(QuorateError):
             connection.ask("PUT", f"/v1/agent/service/deregister/{id}", timeout=GOODBYE_SECONDS)
 
     def read(self, service: str | None, timeout: float) -> Flow[list[Record]]:
@@ -184,17 +186,17 @@ class Catalog:
         entries.sort(key=lambda entry: entry["Service"]["ModifyIndex"])
         return [record for entry in entries if (record := _record(entry)) is not None]
 
-    def connection(self) -> AgentConnection:
+    def connection(self) -> BlockingQuery:
         """Return a connection for :meth:`wait`, which another thread can interrupt."""
-        return AgentConnection(self._consul.agents, leaves=False)
+        return BlockingQuery(self._consul.agents)
 
-    def wait(self, connection: AgentConnection, service: str | None, seen: tuple[int, ...]) -> tuple[int, ...]:
+    def wait(self, connection: BlockingQuery, service: str | None, seen: tuple[int, ...]) -> tuple[int, ...]:
         """Block for a while, until the version of a service, or of all, differs from ``seen``. Return the version."""
         self._check_open()
         path = "/v1/health/state/critical" if service is None else _health_path(service)
         seconds = WAIT_ALL_SECONDS if service is None else WAIT_SECONDS
         index = max(seen[0], 1) if seen else 0  # 0 does not block
-        revision = connection.ask("GET", f"{path}?index={index}&wait={seconds}s", timeout=seconds + 5.0).revision
+        revision = connection.ask(f"{path}?", index, seconds).revision
         if service is not None:
             return (revision,)
-        return revision, connection.ask("GET", "/v1/catalog/services").revision
+        return revision, connection.ask("/v1/catalog/services?", 0, seconds).revision

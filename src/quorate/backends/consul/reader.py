@@ -1,18 +1,31 @@
-"""Reads keys and ranges from Consul, under the names that `names.py` gives them."""
+"""Reads keys and ranges from Consul, under the names that `names.py` gives them.
+
+Consul has no pages: it answers with all values of a prefix, and needs a multiple of their size in memory for that. So
+the reader first lists the names, and estimates the size from a sample. It reads a small prefix at once, as a snapshot.
+Of a large one, it reads only the wanted keys, in transactions.
+"""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Sequence
-from typing import Any, final
+from typing import Any, Final, final
 
 from quorate.backends.consul.names import key_of, name_of, names_of, path_of, request_of, rows_of
 from quorate.backends.consul.wire import OPERATIONS_MAX, Agents, Answer
+from quorate.backends.layout import OWN
+from quorate.backends.pages import PAGE_BYTES, next_page_rows
 from quorate.backends.reply import carry, no_pause
 from quorate.backends.service import MANY_KEYS, Found, KeyRow
 from quorate.client.flow import Flow
 from quorate.errors import ConfigError, Rejected
 
 __all__ = ["KeyReader", "not_consul"]
+
+SAMPLE_ROWS: Final = 8
+SMALL_SECONDS: Final = 10.0
+SMALL_PREFIXES_MAX: Final = 1000
+"""For how long a prefix that was small is read without a listing, and how many such prefixes are remembered."""
 
 
 def not_consul(shown: str) -> ConfigError:
@@ -28,6 +41,7 @@ class KeyReader:
         self._agents = agents
         self._absent = absent
         self._shown = shown
+        self._small_until: dict[str, float] = {}
 
     def get(self, keys: Sequence[bytes], fresh: bool) -> Flow[Found]:
         """See :meth:`quorate.backends.service.Session.get`."""
@@ -52,13 +66,61 @@ class KeyReader:
     def range(self, start: bytes, end: bytes, limit: int, fresh: bool, keys_only: bool) -> Flow[Found]:
         """See :meth:`quorate.backends.service.Session.range`."""
         name, query = request_of(start, end)
+        may_be_large = bool(query) and not keys_only and OWN not in start  # the entries of a permit need a snapshot
+        if may_be_large and self._small_until.pop(name, 0.0) < time.monotonic():
+            listing = yield from self._read(name, "keys", fresh)
+            if not listing.body or (yield from self._is_large(listing.body)):
+                return (yield from self._read_pages(listing, start, end, limit, fresh))
         answer = yield from self._read(name, "keys" if keys_only else query, fresh)
+        if may_be_large and answer.size <= PAGE_BYTES:
+            if len(self._small_until) >= SMALL_PREFIXES_MAX:
+                self._small_until.clear()
+            self._small_until[name] = time.monotonic() + SMALL_SECONDS
         if keys_only:
             keys = sorted(set(map(key_of, answer.body or ())))
             rows = [KeyRow(key) for key in keys if start <= key and (not end or key < end)]
         else:
             rows = rows_of(answer.body or (), start, end)
         return Found(rows[:limit] if limit else rows, answer.revision, 0 < limit < len(rows))
+
+    def _is_large(self, names: list[str]) -> Flow[bool]:
+        """Estimate whether the values of some names exceed a page."""
+        if len(names) <= 2 * SAMPLE_ROWS:  # a value has at most 512 KiB
+            return False
+        sample = [names[(len(names) - 1) * at // (SAMPLE_ROWS - 1)] for at in range(SAMPLE_ROWS)]
+        items, size = yield from self._read_listed(sample, False)
+        return size * len(names) > PAGE_BYTES * len(items)
+
+    def _read_pages(self, listing: Answer, start: bytes, end: bytes, limit: int, fresh: bool) -> Flow[Found]:
+        """Read the listed keys that are in a range."""
+        names: dict[bytes, str] = {}
+        for name in listing.body or ():
+            key = key_of(name)
+            if start <= key and (not end or key < end) and (key not in names or name == name_of(key)):
+                names[key] = name
+        unread = [names[key] for key in sorted(names)]
+        rows: list[KeyRow] = []
+        count = SAMPLE_ROWS
+        while page := unread[: min(limit - len(rows), count) if limit else count]:
+            del unread[: len(page)]
+            items, size = yield from self._read_listed(page, fresh)
+            rows += rows_of(items, start, end)
+            count = next_page_rows(len(page), size, OPERATIONS_MAX)
+        return Found(rows, listing.revision, bool(unread))
+
+    def _read_listed(self, names: list[str], fresh: bool) -> Flow[tuple[list[dict[str, Any]], int]]:
+        """Return what Consul stores under those names that still exist, and the size of its answer."""
+        while names:
+            reads = [{"KV": {"Verb": "get", "Key": name}} for name in names]
+            answer: Answer = yield self._agents.ask("PUT", "/v1/txn" + "?consistent" * fresh, reads)
+            if answer.status == 200:
+                return [result["KV"] for result in answer.body["Results"] or ()], answer.size
+            errors = answer.body["Errors"]
+            deleted = {error["OpIndex"] for error in errors if "doesn't exist" in error["What"]}
+            if not deleted:
+                raise Rejected(f"Consul says: {errors[0]['What']}")
+            names = [name for at, name in enumerate(names) if at not in deleted]
+        return [], 0
 
     def names(self, keys: Iterable[bytes]) -> Flow[dict[bytes, list[str]]]:
         """Return the names in use for keys that another program may have stored under a second name."""

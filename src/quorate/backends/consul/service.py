@@ -2,6 +2,7 @@
 
 A session (`session.py`) is kept alive by `leases.py`, and `guard.py` reserves its keys after a loss. `reader.py` and
 `watch.py` read keys, which `names.py` stores as text. `wire.py` sends the requests. `catalog.py` has Consul's services.
+`blocking.py` bounds the connections of watches.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from quorate.backends.consul.guard import Guard, lock_delay
 from quorate.backends.consul.leases import SessionRenewer
 from quorate.backends.consul.reader import KeyReader
 from quorate.backends.consul.session import ConsulSession
-from quorate.backends.consul.wire import Agents
+from quorate.backends.consul.wire import WATCH_CONNECTIONS, Agents
 from quorate.backends.layout import Layout
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Found, Session, Use
@@ -48,6 +49,7 @@ class Consul:
             self._handle_failure,
             self._handle_recovery,
             url.options.get("server_name"),
+            url.number("watch_connections", WATCH_CONNECTIONS, 0),
         )
         self.uses_catalog: Final = url.switch("catalog", False)
         self._url = url

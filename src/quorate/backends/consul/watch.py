@@ -1,4 +1,4 @@
-"""Watches of Consul are blocking queries, each with its own connection and thread.
+"""Watches of Consul are blocking queries, each with its own thread; see `blocking.py`.
 
 They report the latest state, and may skip states in between (consul#4519).
 """
@@ -9,8 +9,9 @@ import threading
 import time
 from typing import Final, final
 
+from quorate.backends.consul.blocking import BlockingQuery
 from quorate.backends.consul.names import path_of, request_of, rows_of
-from quorate.backends.consul.wire import AgentConnection, Agents
+from quorate.backends.consul.wire import Agents
 from quorate.backends.service import Feed
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, NoQuorum, QuorateError
@@ -18,13 +19,14 @@ from quorate.errors import Indeterminate, NoQuorum, QuorateError
 __all__ = ["ConsulWatch"]
 
 WATCH_SECONDS: Final = 60
-"""The timeout of a blocking query. Consul adds up to a sixteenth."""
+"""The timeout of a blocking query."""
 PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts while no agent answers."""
 LARGE_ROWS: Final = 1000
+LARGE_BYTES: Final = 1 << 20
 REST_FACTOR: Final = 4.0
 REST_SECONDS_MAX: Final = 2.0
-"""Each answer has the whole range. After one with ``LARGE_ROWS``, the watch rests for a multiple of the processor time
+"""Each answer has the whole range. After a large one, the watch rests for a multiple of the processor time
 that it took. A burst of changes would otherwise keep this thread busy, and the GIL from the threads that write."""
 
 
@@ -39,7 +41,7 @@ class ConsulWatch:
         self._end = end
         self._feed = feed
         self._alive = Slot(True)  # taken by the call that ends it
-        self._connection = AgentConnection(agents, leaves=False)
+        self._query = BlockingQuery(agents)
         siblings.add(self)
 
     def begin(self) -> None:
@@ -51,11 +53,10 @@ class ConsulWatch:
         index = 0  # 0 does not block
         while self._alive:
             is_strict = self._agents.is_strict
-            path = f"{path_of(name, query, is_strict)}wait={WATCH_SECONDS}s&index={index}"
             timeout_at = time.monotonic() + WATCH_SECONDS
             began = time.thread_time()
             try:
-                answer = self._connection.ask("GET", path, timeout=WATCH_SECONDS * 1.2)
+                answer = self._query.ask(path_of(name, query, is_strict), index, WATCH_SECONDS)
             except (NoQuorum, Indeterminate):
                 index = 0
                 time.sleep(PAUSE_SECONDS)
@@ -71,19 +72,19 @@ class ConsulWatch:
             is_cut_short = answer.revision == index and time.monotonic() < timeout_at
             reported = answer.revision
             index = 0 if is_cut_short else reported
-            if self._alive and len(answer.body or ()) >= LARGE_ROWS:
+            if self._alive and (len(answer.body or ()) >= LARGE_ROWS or answer.size >= LARGE_BYTES):
                 time.sleep(min(REST_FACTOR * (time.thread_time() - began), REST_SECONDS_MAX))
-        self._connection.close()
+        self._query.close()
 
     def interrupt(self) -> None:
         """Repeat the query, possibly with another agent."""
-        self._connection.interrupt()
+        self._query.interrupt()
 
     def stop(self) -> None:
         """End the watch on request of its caller."""
         if self._alive.take():
             self._siblings.discard(self)
-            self._connection.interrupt()
+            self._query.interrupt()
 
     def end(self, refusal: QuorateError | None = None) -> None:
         """End the watch after an error, and report it to the feed."""

@@ -31,10 +31,12 @@ from quorate.errors import (
     Rejected,
 )
 
-__all__ = ["OPERATIONS_MAX", "AgentConnection", "Agents", "Answer"]
+__all__ = ["OPERATIONS_MAX", "WATCH_CONNECTIONS", "AgentConnection", "Agents", "Answer"]
 
 THREADS_MAX: Final = 32
 """The maximum number of concurrent requests, not counting watches."""
+WATCH_CONNECTIONS: Final = 64
+"""The default for the most connections of watches. A client then takes less than half of what an agent accepts."""
 IDLE_SECONDS: Final = 20.0
 """Seconds after which an idle thread ends."""
 OPERATIONS_MAX: Final = 64
@@ -50,6 +52,7 @@ class Answer(NamedTuple):
     status: int
     revision: int
     body: Any
+    size: int = 0  # of the body, in bytes
 
 
 def _error_of(status: int, details: str) -> QuorateError:
@@ -108,7 +111,7 @@ class AgentConnection:
                 agents.trouble = ""
                 agents.on_recovery()
             content = json.loads(read) if read and response.status != 404 else None
-            return Answer(response.status, int(response.getheader(INDEX) or 0), content)
+            return Answer(response.status, int(response.getheader(INDEX) or 0), content, len(read))
         problem = _error_of(response.status, read.decode(errors="replace").strip())
         if isinstance(problem, (NoQuorum, Indeterminate)):
             agents.leave(host, str(problem))
@@ -197,6 +200,7 @@ class Agents:
         on_failure: Callable[[], None],
         on_recovery: Callable[[], None],
         server_name: str | None = None,
+        watch_connections: int = WATCH_CONNECTIONS,
     ) -> None:
         if token and not (token.isascii() and token.isprintable()):  # the error of http.client would quote it
             raise ConfigError(
@@ -206,6 +210,8 @@ class Agents:
         self.hosts: Final = hosts
         self.context: Final = context
         self.headers: Final = {"Content-Type": "application/json"} | ({"X-Consul-Token": token} if token else {})
+        self.watch_budget: Final = threading.Semaphore(watch_connections)  # see `blocking.py`
+        self.polling: Final = threading.Lock()  # held by the watch that polls
         self.current = 0
         self.failures = 0  # since the last answer
         self.trouble = ""  # the last error, until an agent answers

@@ -7,9 +7,12 @@ from typing import Any, Final, final
 
 from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.leases import Lease
+from quorate.backends.etcd.ranges import read_pages
+from quorate.backends.etcd.space import SpaceGuard
 from quorate.backends.etcd.watch import EtcdWatch, WatchSet
 from quorate.backends.etcd.wire import CREATE, MOD, message, range_request, row_of
 from quorate.backends.layout import Layout
+from quorate.backends.ownership import OwnedKeys, SessionBound
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.service import Committed, Feed, Found, KeyRow, Write
 from quorate.client.flow import Flow
@@ -20,13 +23,23 @@ __all__ = ["WRITES_MAX", "EtcdSession"]
 
 WRITES_MAX: Final = 127
 """The maximum number of user writes per transaction. etcd allows 128 by default, and the sentinel takes one."""
+ROW_BYTES: Final = 100
+"""About what etcd stores for a write, besides its key and value."""
 
 
 @final
 class EtcdSession:
     """See :class:`~quorate.backends.service.Session`. The session has the id of its lease."""
 
-    def __init__(self, lease: Lease, channel: MemberChannel, watches: WatchSet, layout: Layout) -> None:
+    def __init__(
+        self,
+        lease: Lease,
+        channel: MemberChannel,
+        watches: WatchSet,
+        layout: Layout,
+        space: SpaceGuard,
+        bound: SessionBound,
+    ) -> None:
         self.id: Final = lease.id
         self.ttl: Final = lease.ttl
         self.soon: Final = channel.soon
@@ -35,6 +48,8 @@ class EtcdSession:
         self._channel = channel
         self._watches = watches
         self._layout = layout
+        self._space = space
+        self._owned = OwnedKeys[bytes](bound)
         lease.ended.then(lambda _: watches.end_all(lease))
 
     @property
@@ -59,14 +74,15 @@ class EtcdSession:
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
         if end and start >= end:
             return self.get((), fresh=True)  # etcd denies an empty range to users with limited rights
-        return carry(self._range(range_request(start, end, limit=limit, keys_only=keys_only), fresh), no_pause)
+        request = range_request(start, end, limit=limit, keys_only=keys_only)
+        return carry(read_pages(request, lambda page: self._read_page(page, fresh)), no_pause)
 
     def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
         return self.range(start, end, limit=limit, fresh=True, keys_only=True)
 
-    def _range(self, request: Any, fresh: bool) -> Flow[Found]:
+    def _read_page(self, request: Any, fresh: bool) -> Flow[tuple[Any, int]]:
         (answer,), revision = yield from self._read([request], fresh)
-        return Found([row_of(kv) for kv in answer.kvs], revision, answer.more)
+        return answer, revision
 
     def _read(self, requests: list[Any], fresh: bool) -> Flow[tuple[list[Any], int]]:
         """Return the answers to range requests, and their revision."""
@@ -86,6 +102,31 @@ class EtcdSession:
 
     def commit(
         self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
+    ) -> Reply[Committed]:
+        owned = {write.key: 1 for write in writes if write.owned and write.value is not None}
+        size = sum(ROW_BYTES + len(write.key) + len(write.value or b"") for write in writes)
+        # Sessions, locks and deletions keep working in a database that is almost full.
+        has_space = self._space.try_add(size) or all(write.unique or write.value is None for write in writes)
+        if has_space and self._owned.try_add(owned):
+            return self._commit(expected, writes, look)
+
+        def check_and_commit() -> Flow[Committed]:
+            if not has_space:
+                yield from self._space.check()
+            if not self._owned.try_add(owned):
+                revision = (yield from self._get((), True)).revision
+                yield from self._owned.recount_and_add(owned, revision, self._list_owned)
+            done: Committed = yield self._commit(expected, writes, look)
+            return done
+
+        return carry(check_and_commit(), no_pause)
+
+    def _list_owned(self) -> Flow[list[bytes]]:
+        answer = yield self._ask("Lease/LeaseTimeToLive", message["LeaseTimeToLiveRequest"](ID=self.id, keys=True))
+        return list(answer.keys)
+
+    def _commit(
+        self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None
     ) -> Reply[Committed]:
         guards = {row.key: row for row in expected}
         request = message["TxnRequest"]()
@@ -129,6 +170,7 @@ class EtcdSession:
                 previous = None if is_large and write.span else next(responses).response_put.prev_kv
                 before = guards.get(write.key) or (write.before if write.unique else None)
                 rows.append(self._written(write, before, previous, revision))
+            self._owned.remove(row.key for row in rows if not row.session)
             seen = None if look is None else tuple(map(row_of, answer.responses[-1].response_range.kvs))
             reply.set(Committed(revision, tuple(rows), seen))
 

@@ -8,9 +8,11 @@ from collections.abc import Callable
 from typing import Any, Final, final
 
 from quorate.backends.etcd.channel import MemberChannel
+from quorate.backends.etcd.ranges import read_pages
 from quorate.backends.etcd.wire import DELETED, PROXY_ADVICE, MemberConnection, message, range_request, row_of
-from quorate.backends.reply import Reply
-from quorate.backends.service import Feed, KeyRow
+from quorate.backends.reply import Reply, carry, no_pause
+from quorate.backends.service import Feed, Found, KeyRow
+from quorate.client.flow import Flow
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, Rejected
 
@@ -46,9 +48,12 @@ class EtcdWatch:
             if (stream := self._watches.stream) is not None:
                 stream.add(self)
         elif self._may_read_range.take():
-            self._channel.ask("KV/Range", range_request(self._start, self._end, revision=self._after)).then(
-                self._handle_snapshot
-            )
+            request = range_request(self._start, self._end, revision=self._after)
+            carry(read_pages(request, self._read_page), no_pause).then(self._handle_snapshot)
+
+    def _read_page(self, request: Any) -> Flow[tuple[Any, int]]:
+        answer = yield self._channel.ask("KV/Range", request)
+        return answer, answer.header.revision
 
     def request(self) -> Any:
         """Return the request for all further changes. Progress reports keep an idle watch ahead of compactions."""
@@ -60,13 +65,12 @@ class EtcdWatch:
             prev_kv=True,
         )
 
-    def _handle_snapshot(self, answered: Reply[Any]) -> None:
+    def _handle_snapshot(self, answered: Reply[Found]) -> None:
         error = answered.error
         self._has_snapshot = error is None
         if self.alive and error is None:
-            answer = answered.wait()
-            self._after = self._after or answer.header.revision
-            self._feed.reset([row_of(kv) for kv in answer.kvs], self._after, self._after)
+            rows, self._after, _ = answered.wait()
+            self._feed.reset(rows, self._after, self._after)
         elif isinstance(error, Rejected) and self._after:
             self._after = 0  # etcd has deleted the history since then
         elif isinstance(error, QuorateError) and not isinstance(error, (NoQuorum, Indeterminate)):

@@ -59,8 +59,10 @@ LeaseRevokeRequest ID=1:int64
 LeaseRevokeResponse header=1:ResponseHeader
 LeaseKeepAliveRequest ID=1:int64
 LeaseKeepAliveResponse ID=2:int64 TTL=3:int64
+LeaseTimeToLiveRequest ID=1:int64 keys=2:bool
+LeaseTimeToLiveResponse keys=5:bytes*
 StatusRequest
-StatusResponse header=1:ResponseHeader version=2:string leader=4:uint64 isLearner=10:bool
+StatusResponse header=1:ResponseHeader version=2:string leader=4:uint64 dbSizeInUse=9:int64 isLearner=10:bool
 AuthenticateRequest name=1:string password=2:string
 AuthenticateResponse token=2:string
 """  # noqa: E501
@@ -87,7 +89,7 @@ def _make_messages() -> dict[str, Any]:
             if kind[0].isupper():
                 added.type, added.type_name = kinds.TYPE_MESSAGE, f".{PACKAGE}.{kind.rstrip('*')}"
             else:
-                added.type = getattr(kinds, f"TYPE_{kind.upper()}")
+                added.type = getattr(kinds, f"TYPE_{kind.rstrip('*').upper()}")
     # The expected revision of a Compare may be 0. Fields of a `oneof` are sent even then.
     compare = next(described for described in file.message_type if described.name == "Compare")
     compare.oneof_decl.add(name="target_union")
@@ -109,6 +111,7 @@ METHODS: Final = {
     "KV/Txn": "TxnResponse",
     "Lease/LeaseGrant": "LeaseGrantResponse",
     "Lease/LeaseRevoke": "LeaseRevokeResponse",
+    "Lease/LeaseTimeToLive": "LeaseTimeToLiveResponse",
     "Maintenance/Status": "StatusResponse",
     "Auth/Authenticate": "AuthenticateResponse",
     "Watch/Watch": "WatchResponse",

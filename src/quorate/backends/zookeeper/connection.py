@@ -12,7 +12,7 @@ import logging
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol, TypeVar, final
 
 from kazoo.exceptions import (
@@ -32,7 +32,7 @@ from kazoo.protocol.states import KazooState, WatchedEvent
 from quorate._system import lease_clock
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.zookeeper.probes import Address, Probes
-from quorate.backends.zookeeper.wire import Handler
+from quorate.backends.zookeeper.wire import Handler, RemoveWatches
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied, ConnectionLost, Indeterminate, LimitExceeded, NoQuorum, SessionLost
 
@@ -46,6 +46,8 @@ SILENCE_SECONDS: Final = 0.2
 PROBE_SHARE: Final = 1 / 4
 """The longest time for which a silent server is skipped, as a share of the timeout."""
 COMMAND_SECONDS: Final = 2.0
+REMOVALS_MAX: Final = 500
+"""The most unused watches that are removed after one renewal."""
 
 SASL_REQUIRED: Final = (
     "ZooKeeper requires SASL; write zookeeper://user:password@host/prefix?sasl=digest-md5, or ?sasl=gssapi for Kerberos"
@@ -61,6 +63,9 @@ class Watcher(Protocol):
 
     def handle_event(self, event: WatchedEvent) -> None:
         """Handle a change of any watched node, or the loss of the connection."""
+
+    def paths(self) -> Iterable[str]:
+        """Return the nodes that are followed."""
 
     def refresh(self) -> None:
         """Read again what is missing, because the state of the connection has changed."""
@@ -129,6 +134,8 @@ class SessionConnection:
         self.client._connection._authenticate_with_sasl = self._log_in
         self._denial_message = "ZooKeeper refused the user or password"
         self._last_answer_at = 0.0  # when the last answer arrived
+        self._last_event: WatchedEvent | None = None
+        self._may_have_unused_watches = False
         self.client.add_listener(self._handle_state)
         self.client.start_async()
 
@@ -161,6 +168,8 @@ class SessionConnection:
             raise AuthFailedError from error
         except Exception as error:
             self._handler.trouble = f"a server did not accept the connection: {error or type(error).__name__}"
+            if isinstance(error, ConnectionDropped):
+                self._handler.trouble += "; it may have no leader, or this host has more sessions than maxClientCnxns"
             raise
         self._handler.trouble = ""
         if isinstance(request, Connect) and answer[0].time_out > 0:
@@ -260,13 +269,21 @@ class SessionConnection:
             self._handler.make_calls()  # they were waiting for a connection
         elif self._renewing_since is None:
             self._renewing_since = time.monotonic()
-            self.call("sync_async", "/").then(self._renewed)
-        elif time.monotonic() - max(self._renewing_since, self._last_answer_at) > max(
+            # The reads of a watch that has stopped are answered before this renewal, so kazoo then knows its nodes.
+            may_have_unused, self._may_have_unused_watches = self._may_have_unused_watches, False
+            renewal = self.call("sync_async", "/")
+            renewal.then(self._renewed)
+            if may_have_unused:
+                renewal.then(lambda _: self.soon(self._remove_unused_watches))
+        elif time.monotonic() - max(self._renewing_since, self._heard_at()) > max(
             self.ttl * SILENCE_SHARE, SILENCE_SECONDS
         ):
             self._renewing_since = None
             with contextlib.suppress(OSError, AttributeError):  # it is being closed
                 self.client._connection._socket.shutdown(socket.SHUT_RDWR)
+
+    def _heard_at(self) -> float:
+        return max(self._last_answer_at, getattr(self.client._connection._socket, "received_at", 0.0))
 
     def _renewed(self, answered: Reply[Any]) -> None:
         self._renewing_since = None
@@ -281,11 +298,11 @@ class SessionConnection:
             return failed(NoQuorum(f"no server of {self._shown} can be reached"))
         return self._sent(getattr(self.client, method)(*arguments, **options), method == "sync_async")
 
-    def write(self, request: Any) -> Reply[Any]:
-        """Send a write request without kazoo's slower methods."""
+    def send(self, request: Any, *, is_write: bool = True) -> Reply[Any]:
+        """Send a request without kazoo's slower methods. Only the answer to a write comes from the leader."""
         result = self._handler.async_result()
         self.client._call(request, result)
-        return self._sent(result, True)
+        return self._sent(result, is_write)
 
     def describe_server(self) -> str:
         """Return the status of the current server."""
@@ -330,5 +347,26 @@ class SessionConnection:
 
     def handle_event(self, event: WatchedEvent) -> None:
         """Pass an event to all watches. kazoo registers one function only once for each node."""
+        if event is self._last_event:
+            return  # kazoo reports a lost connection once for each watched node
+        self._last_event = event
         for watch in list(self.watchers):
             watch.handle_event(event)
+
+    def remove_watcher(self, watch: Watcher) -> None:
+        """Stop passing events to a watch. Any thread may call this."""
+        self.watchers.discard(watch)
+        self._may_have_unused_watches = True
+
+    def _remove_unused_watches(self) -> None:
+        """Free the server's memory. It keeps a watch until the node changes, which may never happen."""
+        if self.is_over or not self.client.connected:
+            return  # the watches have ended with the connection
+        registries = self.client._data_watchers, self.client._child_watchers
+        unused = set().union(*registries).difference(*(watch.paths() for watch in list(self.watchers)))
+        if len(unused) > REMOVALS_MAX:
+            self._may_have_unused_watches = True
+        for path in list(unused)[:REMOVALS_MAX]:
+            for registry in registries:
+                registry.pop(path, None)
+            self.send(RemoveWatches(path), is_write=False)

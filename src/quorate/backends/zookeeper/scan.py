@@ -17,6 +17,7 @@ from typing import Any, Final, final
 from kazoo.exceptions import NoNodeError
 from kazoo.security import make_acl
 
+from quorate.backends.pages import FIRST_ROWS, next_page_rows
 from quorate.backends.service import DELETE_ROWS, Found, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
@@ -30,6 +31,8 @@ WINDOW: Final = 128
 """The maximum number of requests that a range or watch sends at once. The renewals of the session wait behind them."""
 PAGE_ROWS: Final = 2500
 """See :attr:`quorate.backends.service.Service.page_rows`."""
+NAMES_MAX: Final = 5000
+"""How many names of a listing are decoded at a time."""
 TAG: Final = make_acl("world", "anyone")
 TALLY: Final = ".t1"
 """The path of a tally is that of its generation node with this suffix."""
@@ -90,9 +93,11 @@ class Scan:
         if keys_only:
             return Found([KeyRow(key) for key in keys[: limit or None]], self._revision, 0 < limit < len(keys))
         rows: list[KeyRow] = []
-        while window := _take(keys, limit - len(rows) if limit else WINDOW):
+        count = FIRST_ROWS
+        while window := _take(keys, min(limit - len(rows), count) if limit else count):
             answers = yield from self._ask("get_async", [path_of(key) for key in window])
             rows += [row_of(window[at], value, stat, None) for at, (value, stat) in answers]
+            count = next_page_rows(len(window), sum(stat.dataLength for _, (_, stat) in answers), WINDOW)
         return Found(rows, self._revision, bool(keys))
 
     def deletable(self, limit: int) -> Flow[Found]:
@@ -122,14 +127,18 @@ class Scan:
         directories = [self._base]
         keys = []
         while window := _take(directories, WINDOW):
-            for at, names in (
-                yield from self._ask("get_children_async", [directory_of(parts) or "/" for parts in window])
-            ):
-                for key, is_directory in children_of(window[at], names, self._start, self._end):
-                    if is_directory:
-                        directories.append([*window[at], key])
-                    else:
-                        keys.append(key)
+            paths = [directory_of(parts) or "/" for parts in window]
+            for at, names in (yield from self._ask("get_children_async", paths)):
+                self._namespace.check_listing(paths[at], names)
+                for first in range(0, len(names), NAMES_MAX):
+                    if first:  # let this thread handle a renewal
+                        yield self._connection.call("sync_async", "/")
+                    part = names[first : first + NAMES_MAX]
+                    for key, is_directory in children_of(window[at], part, self._start, self._end):
+                        if is_directory:
+                            directories.append([*window[at], key])
+                        else:
+                            keys.append(key)
         if synced is not None:
             yield synced
         return sorted(keys)

@@ -2,7 +2,8 @@
 
 Each session (`session.py`) has its own connection (`connection.py`), which runs kazoo with the handler of `wire.py`
 and avoids silent servers (`probes.py`).
-`names.py` stores keys as nodes, `scan.py` reads them, `watch.py` follows them, and `writer.py` writes them.
+`names.py` stores keys as nodes, `scan.py` reads them, `watch.py` follows them, and `writer.py` writes them,
+within the bounds of `limits.py`.
 """
 
 from __future__ import annotations
@@ -24,19 +25,20 @@ from quorate.backends.service import Session, Use
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
 from quorate.backends.zookeeper.connection import RENEWAL_SHARE, SessionConnection, too_short
+from quorate.backends.zookeeper.limits import BUFFER_BYTES, BUFFER_BYTES_MIN, WRITE_BYTES, session_bound
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.scan import PAGE_ROWS
-from quorate.backends.zookeeper.session import REQUEST_BYTES, ZooKeeperSession
+from quorate.backends.zookeeper.session import ZooKeeperSession
 from quorate.backends.zookeeper.wire import Handler
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
-from quorate.errors import ConfigError, LimitExceeded
+from quorate.errors import ConfigError, LimitExceeded, SessionLost
 
 __all__ = ["ZooKeeper"]
 
 CAPABILITIES: Final = Capabilities(
     service="zookeeper", exactly_once=True, watch="latest", version=True, transaction_operations=256,
-    value_max=REQUEST_BYTES - 10_000, ttl_range=(4.0, 40.0), keepalive="thread", same_host_exit=False,
+    value_max=WRITE_BYTES - 10_000, ttl_range=(4.0, 40.0), keepalive="thread", same_host_exit=False,
 )  # fmt: skip
 TTL_MIN: Final = 0.1
 """The shortest timeout to try. No server accepts a shorter one, and connecting takes longer."""
@@ -88,7 +90,9 @@ class ZooKeeper:
         if self._context is not None:  # accept the same certificates as kazoo
             self._context.load_default_certs()
             self._context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-        self._namespace = Namespace(url.namespace)
+        self._namespace = Namespace(url.namespace, url.number("jute_maxbuffer", BUFFER_BYTES, BUFFER_BYTES_MIN))
+        self.session_bound: Final = session_bound(self._namespace.buffer_bytes)
+        self._opening: dict[Reply[Session], SessionConnection] = {}
         self._connections: set[SessionConnection] = set()
         self._closed = threading.Event()
         self._renewer: threading.Thread | None = None
@@ -120,7 +124,16 @@ class ZooKeeper:
         if self._renewer is None:
             self._renewer = threading.Thread(target=self._renew_sessions, name="quorate-zookeeper", daemon=True)
             self._renewer.start()
-        return carry(self._session_of(connection), no_pause)
+        opening = carry(self._session_of(connection), no_pause)
+        self._opening[opening] = connection
+        opening.then(self._opening.pop)
+        return opening
+
+    def abandon(self, opening: Reply[Session]) -> None:
+        """Stop the attempts of :meth:`open`. They would take each connection that the servers have free."""
+        connection = self._opening.get(opening)
+        if connection is not None and connection.opened.fail(SessionLost("the ZooKeeper session has ended")):
+            connection.close()
 
     def _session_of(self, connection: SessionConnection) -> Flow[Session]:
         try:

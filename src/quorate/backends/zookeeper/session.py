@@ -8,20 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
-from quorate.backends.reply import Reply, failed
+from quorate.backends.reply import Reply
 from quorate.backends.service import Committed, Feed, Found, KeyRow, Write
 from quorate.backends.zookeeper.connection import SessionConnection
-from quorate.backends.zookeeper.names import path_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.scan import Scan, read_keys
 from quorate.backends.zookeeper.watch import ZooKeeperWatch
 from quorate.backends.zookeeper.writer import Writer
-from quorate.errors import LimitExceeded
 
-__all__ = ["REQUEST_BYTES", "ZooKeeperSession"]
-
-REQUEST_BYTES: Final = 1_000_000
-"""ZooKeeper closes the connection on a request above jute.maxbuffer, which is 1 MiB."""
+__all__ = ["ZooKeeperSession"]
 
 
 @final
@@ -56,14 +51,6 @@ class ZooKeeperSession:
     def commit(
         self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
-        size = sum(len(path_of(write.key)) + len(write.value or b"") + 100 for write in writes)
-        if size > REQUEST_BYTES:
-            return failed(
-                LimitExceeded(
-                    f"ZooKeeper allows {REQUEST_BYTES:,} bytes in one transaction, and this one has {size:,}; "
-                    "write less at once"
-                )
-            )
         return self._connection.run(self._writer.commit(expected, writes, look))
 
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
@@ -75,7 +62,7 @@ class ZooKeeperSession:
             self.soon(watch.refresh)
 
         def stop() -> None:
-            self._connection.watchers.discard(watch)
             watch.stopped = True
+            self._connection.remove_watcher(watch)
 
         return stop

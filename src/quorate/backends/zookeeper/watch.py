@@ -9,6 +9,7 @@ from typing import Any, final
 from kazoo.exceptions import NoNodeError
 from kazoo.protocol.states import EventType, WatchedEvent
 
+from quorate.backends.pages import FIRST_ROWS, next_page_rows
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Feed, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
@@ -73,6 +74,10 @@ class ZooKeeperWatch:
                 return  # the caller wanted only the first change
         self.refresh()
 
+    def paths(self) -> list[str]:
+        """Return the nodes that are followed."""
+        return [*self._keys, *self._directories]
+
     def refresh(self) -> None:
         """Read everything that is missing or has changed."""
         self._stale = True
@@ -93,14 +98,19 @@ class ZooKeeperWatch:
         elif done.error is not None:
             _log.error("a range could not be watched", exc_info=done.error)
             self.end(Rejected(f"ZooKeeper refused the watch: {done.error!r}"))
+        if self.stopped:  # the last reads may have set watches
+            self._connection.remove_watcher(self)
         self._idle.put(True)
         self._refresh_if_stale()
 
     def _read_range(self) -> Flow[None]:
+        count = FIRST_ROWS
         while self._unread and not self.stopped:
-            paths = [self._unread.pop() for _ in range(min(len(self._unread), WINDOW))]
+            paths = [self._unread.pop() for _ in range(min(len(self._unread), count))]
             for path, reply in [(path, self._request(path)) for path in paths]:
                 yield from self._store_answer(path, reply)
+            rows = [self._rows[key] for path in paths if (key := self._keys.get(path)) in self._rows]
+            count = next_page_rows(len(paths), sum(len(row.value) for row in rows), WINDOW)
         if self.stopped:
             return
         revision = self._connection.client.last_zxid

@@ -11,18 +11,23 @@ import os
 import select
 import ssl
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, final
 
+from kazoo.exceptions import EXCEPTIONS, ZookeeperError
 from kazoo.handlers.threading import SequentialThreadingHandler
-from kazoo.protocol.serialization import Create
+from kazoo.protocol.serialization import Create, GetChildren, Transaction, int_struct, write_string
 
 from quorate._system import HAS_EVENTFD
 
-__all__ = ["CreateContainer", "Handler"]
+__all__ = ["CreateContainer", "EncodedTransaction", "GetEphemerals", "Handler", "RemoveWatches"]
 
 READ_BYTES: Final = 1 << 14
+HEADER_BYTES: Final = 8
+ANY_WATCH: Final = 3
+NO_WATCHER: Final = -121
 
 _log = logging.getLogger("quorate.backends")
 
@@ -72,9 +77,11 @@ class _Socket:
         self._connected = connected
         self._decrypted = connected.pending if isinstance(connected, ssl.SSLSocket) else int  # int() is 0
         self._received = b""
+        self.received_at = 0.0  # when bytes last arrived; a large answer may take longer than a server may be silent
 
     def recv(self, size: int) -> bytes:
-        received = self._received or self._connected.recv(max(size, READ_BYTES))
+        if not (received := self._received):
+            received, self.received_at = self._connected.recv(max(size, READ_BYTES)), time.monotonic()
         self._received = received[size:]
         return received[:size]
 
@@ -167,3 +174,43 @@ class CreateContainer(Create):  # type: ignore[misc]
     """Creates a directory that ZooKeeper deletes when it is empty. kazoo has no such request."""
 
     type = 19
+
+
+class EncodedTransaction(Transaction):  # type: ignore[misc]
+    """A transaction that is encoded at once, so that its size is known before it is sent."""
+
+    def __init__(self, operations: list[Any]) -> None:
+        self._encoded: bytes = super().serialize()
+        self.size: Final = HEADER_BYTES + len(self._encoded)
+
+    def serialize(self) -> bytes:
+        return self._encoded
+
+
+class GetEphemerals:
+    """Lists the paths of all nodes of the session. kazoo has no such request."""
+
+    type = 103
+    deserialize = GetChildren.deserialize
+
+    def serialize(self) -> bytes:
+        return bytes(write_string("/"))
+
+
+class RemoveWatches:
+    """Removes the watches of the connection from a node. kazoo has no such request."""
+
+    type = 18
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def serialize(self) -> bytes:
+        return bytes(write_string(self._path) + int_struct.pack(ANY_WATCH))
+
+    def deserialize(self, answer: bytes, offset: int) -> None:
+        """The answer is empty."""
+
+
+# kazoo's thread ends on an error code that it does not know. With this one, the watch has just fired.
+EXCEPTIONS.setdefault(NO_WATCHER, ZookeeperError)

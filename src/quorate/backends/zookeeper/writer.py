@@ -20,22 +20,26 @@ from kazoo.exceptions import (
     RolledBackError,
     RuntimeInconsistency,
 )
-from kazoo.protocol.serialization import CheckVersion, Create, Delete, SetData, Transaction
+from kazoo.protocol.serialization import CheckVersion, Create, Delete, SetData
 from kazoo.security import make_acl
 
+from quorate.backends.ownership import OwnedKeys
 from quorate.backends.service import Committed, KeyRow, Write
 from quorate.backends.zookeeper.connection import SessionConnection
+from quorate.backends.zookeeper.limits import WRITE_BYTES, check_transaction, session_bound, string_bytes
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.scan import TAG, TALLY, read_keys
-from quorate.backends.zookeeper.wire import CreateContainer
+from quorate.backends.zookeeper.wire import CreateContainer, EncodedTransaction, GetEphemerals
 from quorate.client.flow import Flow
-from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected
+from quorate.errors import AccessDenied, ConfigError, LimitExceeded, QuorateError, Rejected
 
 __all__ = ["Writer"]
 
 EPHEMERAL_FLAG: Final = 1
 CONTAINER_FLAG: Final = 4
+DEPTH_MAX: Final = 1000
+"""The most directories above a node. A server writes its snapshots by recursion."""
 NEIGHBORS: Final = make_acl("world", "anyone", read=True, create=True)
 """Added to the directories above a namespace, so that other users can create their own beside it."""
 
@@ -51,6 +55,7 @@ class Writer:
         self._connection = connection
         self._namespace = namespace
         self._acl = acl
+        self._owned = OwnedKeys[str](session_bound(namespace.buffer_bytes))
 
     def _inherited_acl(self) -> Flow[list[Any]]:
         root = self._namespace.root or "/"
@@ -66,15 +71,19 @@ class Writer:
         self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None
     ) -> Flow[Committed]:
         """See :meth:`quorate.backends.service.Session.commit`."""
+        check_transaction(sum(len(path_of(write.key)) + len(write.value or b"") + 100 for write in writes), WRITE_BYTES)
         self._acl = self._acl or (yield from self._inherited_acl())
         rows = {row.key: row for row in expected}
         known = {write.key: write.before for write in writes}  # corrected after errors
         while True:
             steps = list(self._steps(rows, writes, known))
+            transaction = EncodedTransaction([operation for _, _, operation in steps])
+            check_transaction(transaction.size, self._namespace.buffer_bytes)  # with conditions, ACLs and generations
+            yield from self._count_new_nodes(steps)
             if not self._connection.client.connected or self._connection.is_over:
                 yield self._connection.call("sync_async", "/")  # raises the reason
                 continue
-            committing = self._connection.write(Transaction([operation for _, _, operation in steps]))
+            committing = self._connection.send(transaction)
             # This request follows at once, so its answer has the state after the transaction.
             listing = (
                 None
@@ -107,6 +116,8 @@ class Writer:
                 unread = [key, *(key for key, row in known.items() if row is None)]
                 fetched = yield from read_keys(self._connection, self._namespace, unread, fresh=False, stamped=False)
                 known.update((row.key, row) for row in fetched.rows)
+        deleted = {key: operation.path for purpose, key, operation in steps if purpose == "delete"}
+        self._owned.remove(deleted[write.key] for write in writes if write.key in deleted and not write.owned)
         done = self._committed(steps, results, writes, known, revision)
         self._namespace.revision = max(self._namespace.revision, done.revision)
         if look is None or listing is None:
@@ -118,6 +129,20 @@ class Writer:
         keys = [key for key, _ in children_of(base_of(*look), names, *look)]
         alone = tuple(row for row in done.rows if row.exists and [row.key] == keys)
         return done._replace(seen=alone) if alone else done  # otherwise other rows would have to be read
+
+    def _count_new_nodes(self, steps: Sequence[tuple[str, bytes, Any]]) -> Flow[None]:
+        """Count the nodes that a transaction gives to the session. Raise LimitExceeded if they do not fit."""
+        sizes = {
+            operation.path: string_bytes(operation.path)
+            for purpose, _, operation in steps
+            if purpose == "create" and operation.flags == EPHEMERAL_FLAG
+        }
+        if sizes and not self._owned.try_add(sizes):
+            yield self._connection.call("sync_async", "/")
+            yield from self._owned.recount_and_add(sizes, self._connection.client.last_zxid, self._list_owned)
+
+    def _list_owned(self) -> Flow[list[str]]:
+        return list((yield self._connection.send(GetEphemerals(), is_write=False)))
 
     def _steps(
         self, expected: dict[bytes, KeyRow], writes: Sequence[Write], known: dict[bytes, KeyRow | None]
@@ -198,17 +223,24 @@ class Writer:
 
     def _make_directory(self, path: str) -> Flow[None]:
         """Create a directory and its parents."""
-        try:
-            yield from self._make(path, container=True)
-        except NoNodeError:
-            yield from self._make_directory(path.rpartition("/")[0])
-            yield from self._make_directory(path)
+        if (depth := path.count("/")) > DEPTH_MAX:
+            raise LimitExceeded(
+                f"a key on ZooKeeper may have {DEPTH_MAX:,} slashes, and this one has {depth:,}; use fewer"
+            )
+        missing = [path]
+        while missing:
+            try:
+                yield from self._make(missing[-1], container=True)
+            except NoNodeError:  # noqa: PERF203
+                missing.append(missing[-1].rpartition("/")[0])
+            else:
+                missing.pop()
 
     def _make(self, *paths: str, container: bool) -> Flow[None]:
         """Create nodes unless they exist."""
         kind, flags = (CreateContainer, CONTAINER_FLAG) if container else (Create, 0)
         acl = [*self._acl, NEIGHBORS] if self._namespace.root.startswith(f"{paths[0]}/") else self._acl
-        replies = [self._connection.write(kind(path, b"", acl, flags)) for path in paths if path]
+        replies = [self._connection.send(kind(path, b"", acl, flags)) for path in paths if path]
         for reply in replies:
             with contextlib.suppress(NodeExistsError):
                 yield reply

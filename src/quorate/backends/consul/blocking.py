@@ -1,0 +1,93 @@
+"""Blocking queries, within a budget of connections.
+
+Each blocking query occupies a connection, and an agent accepts 200 from one address. If watches took them all, no
+program on this host could reach the agent, or renew its sessions. So the watches beyond the budget poll, one at a time.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final, final
+
+from quorate.backends.consul.wire import AgentConnection, Agents, Answer
+from quorate.errors import ConnectionLost, Overloaded
+
+__all__ = ["BlockingQuery"]
+
+POLL_SECONDS: Final = 0.5
+REFUSED_SECONDS: Final = 2.0
+"""How long a query polls after two of its connections have failed in a row. Others may have filled the agent."""
+
+
+@final
+class BlockingQuery:
+    """The repeated query of one watch. One thread uses it, and any thread may interrupt it."""
+
+    def __init__(self, agents: Agents) -> None:
+        self._agents = agents
+        self._connection: AgentConnection | None = None  # set while this query has a part of the budget
+        self._is_interrupted = False
+        self._failures = 0
+        self._polls_until = 0.0
+
+    def ask(self, path: str, index: int, seconds: float) -> Answer:
+        """Return the answer once its index is not ``index``, or after ``seconds``. ``path`` ends with "?" or "&"."""
+        until = time.monotonic() + seconds
+        pause = 0.0
+        while (connection := self._take_connection(pause)) is None:
+            # The names of a prefix have the same index as its values.
+            if (
+                not index
+                or time.monotonic() >= until
+                or self._poll(path.replace("?recurse", "?keys")).revision != index
+            ):
+                return self._poll(path)
+            pause = POLL_SECONDS
+        self._check_interrupted()
+        try:
+            # Consul adds up to a sixteenth to the wait.
+            answer = connection.ask("GET", f"{path}wait={seconds}s&index={index}", timeout=seconds * 1.1 + 5.0)
+        except (ConnectionLost, Overloaded) as error:
+            self._check_interrupted()
+            self._failures += 1
+            if self._failures > 1:
+                self.close()
+                self._polls_until = time.monotonic() + REFUSED_SECONDS
+            raise ConnectionLost(str(error)) from error
+        self._failures = 0
+        return answer
+
+    def _take_connection(self, seconds: float) -> AgentConnection | None:
+        """Return the connection of this query, or None if it gets none within ``seconds``."""
+        if time.monotonic() < self._polls_until:
+            time.sleep(seconds)
+        elif self._connection is None and self._agents.watch_budget.acquire(timeout=seconds):
+            self._connection = AgentConnection(self._agents, leaves=False)
+        return self._connection
+
+    def _poll(self, path: str) -> Answer:
+        with self._agents.polling:
+            self._check_interrupted()
+            try:
+                return self._agents.ask("GET", path).wait(self._agents.timeout)
+            except Overloaded as error:  # after ConnectionLost, the watch asks again
+                raise ConnectionLost(str(error)) from error
+
+    def _check_interrupted(self) -> None:
+        if self._is_interrupted:
+            self._is_interrupted = False
+            self.close()
+            raise ConnectionLost("the watch was interrupted; ask again")
+
+    def interrupt(self) -> None:
+        """Make the current query fail, or the next one if there is none."""
+        self._is_interrupted = True  # set it before reading `_connection`; `ask` does it in the opposite order
+        if (connection := self._connection) is not None:
+            connection.interrupt()
+
+    def close(self) -> None:
+        """Close the connection, and leave it to another query."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+            self._agents.watch_budget.release()

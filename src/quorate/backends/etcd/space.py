@@ -1,0 +1,102 @@
+"""Stops the writes of a client before they fill etcd.
+
+At its quota, etcd refuses the writes of all programs until an operator disarms its alarm. By default it keeps every old
+value, so even a small app gets there. The client never compacts that history, because other programs may need it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import logging
+import math
+import re
+import threading
+import time
+from typing import Final, final
+
+from quorate.backends.etcd.channel import MemberChannel
+from quorate.backends.etcd.wire import message
+from quorate.backends.reply import Reply
+from quorate.backends.service import NoSpace
+from quorate.backends.tls import context_of
+from quorate.backends.urls import ServiceUrl
+from quorate.client.flow import Flow
+from quorate.errors import AccessDenied, Indeterminate, NoQuorum
+
+__all__ = ["SpaceGuard"]
+
+WARNING_SHARE: Final = 0.8
+FULL_SHARE: Final = 0.95
+MEASURE_BYTES: Final = 256 << 10
+"""A client measures the database each time that it has written this much."""
+METRICS_SECONDS: Final = 1.0
+QUOTA_SECONDS: Final = 60.0
+"""The pause before a quota is read again that is unknown, or that an operator may have raised."""
+QUOTA: Final = re.compile(rb"(?m)^etcd_server_quota_backend_bytes (\S+)")
+REMEDY: Final = (
+    "delete keys and run `etcdctl compact`, and start the servers with --auto-compaction-retention or a larger "
+    "--quota-backend-bytes"
+)
+
+_log = logging.getLogger("quorate.backends")
+
+
+@final
+class SpaceGuard:
+    """The size of the database, as one client knows it. If etcd hides its size or quota, nothing is refused."""
+
+    def __init__(self, url: ServiceUrl, channel: MemberChannel) -> None:
+        self._context = context_of(url)
+        self._channel = channel
+        self._unmeasured_bytes = 0
+        self._quota = 0.0
+        self._quota_read_at = -math.inf
+        self._has_warned = False
+
+    def try_add(self, size: int) -> bool:
+        """Count the bytes of a write. Return False if it has to pass :meth:`check` first."""
+        self._unmeasured_bytes += size
+        return self._unmeasured_bytes < MEASURE_BYTES
+
+    def check(self) -> Flow[None]:
+        """Measure the database, and raise NoSpace if it is almost full."""
+        try:
+            # The file grows only if it has no free pages, so a compaction is enough to continue.
+            used = (yield self._channel.ask("Maintenance/Status", message["StatusRequest"]())).dbSizeInUse
+        except AccessDenied:
+            used = 0
+        except Indeterminate as error:  # the write itself has not been sent
+            raise NoQuorum(str(error)) from error
+        if used > self._quota * WARNING_SHARE and time.monotonic() - self._quota_read_at >= QUOTA_SECONDS:
+            self._quota_read_at = time.monotonic()
+            read: Reply[None] = Reply()
+            threading.Thread(target=self._read_quota, args=(read,), name="quorate-etcd-quota", daemon=True).start()
+            yield read
+        share = used / self._quota if self._quota > 0 else 0.0
+        if share >= FULL_SHARE:
+            raise NoSpace(
+                f"database space exceeded: etcd uses {share:.0%} of its quota, and Quorate leaves the rest to other "
+                f"programs; {REMEDY}"
+            )
+        if share >= WARNING_SHARE and not self._has_warned:
+            _log.warning("etcd uses %.0f%% of its quota, and writes will soon be refused; %s", share * 100, REMEDY)
+        self._has_warned, self._unmeasured_bytes = share >= WARNING_SHARE, 0
+
+    def _read_quota(self, read: Reply[None]) -> None:
+        """Read the quota from the metrics on the clients' port. Before etcd 3.6, only they report it."""
+        try:
+            if (member := self._channel.connection) is not None:
+                with contextlib.closing(self._connect(member.address)) as connection:
+                    connection.request("GET", "/metrics")
+                    if match := QUOTA.search(connection.getresponse().read()):
+                        self._quota = float(match[1])
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            _log.debug("cannot read the quota of etcd: %s", error)
+        finally:
+            read.set(None)
+
+    def _connect(self, address: str) -> http.client.HTTPConnection:
+        if self._context is None:
+            return http.client.HTTPConnection(address, timeout=METRICS_SECONDS)
+        return http.client.HTTPSConnection(address, timeout=METRICS_SECONDS, context=self._context)
