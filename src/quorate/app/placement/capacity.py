@@ -1,0 +1,97 @@
+"""Whether the slots of an app fit into one worker's session, on a service that bounds it; see `backends/ownership.py`.
+
+Any worker may become the last one, so all slots that it may host have to fit. Earlier releases did not check that. An
+app that they have declared with more slots keeps running, as long as enough workers share those.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping
+from typing import Final, final
+
+from quorate.aio import Client
+from quorate.app.core.records.slots import Declaration, claim_key
+from quorate.app.placement.table import WORKERS, Worker
+from quorate.app.placement.watcher import TableWatcher
+from quorate.backends.ownership import SessionBound
+from quorate.errors import ConfigError
+
+__all__ = ["SessionCapacity"]
+
+SPARE_KEYS: Final = 8
+"""Room for the worker's own rows, and for the slots of components that it adds later."""
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class SessionCapacity:
+    """The checks at the start of a worker. They pass if the service has no bound."""
+
+    def __init__(
+        self, client: Client, watcher: TableWatcher, worker: Worker, declarations: Mapping[str, Declaration]
+    ) -> None:
+        service, prefix = getattr(client._core.backend, "service", None), client._core.prefix
+        self._bound: Final[SessionBound | None] = getattr(service, "session_bound", None)
+        self._watcher = watcher
+        self._sizes: dict[str, int] = {}  # the size of all claims of each component that the worker may host
+        self._room = 0
+        if self._bound is None:
+            return
+        size_of, place = self._bound.size_of, worker.name or worker.node
+        self._room = self._bound.limit - SPARE_KEYS * size_of(prefix + (WORKERS + place).encode())
+        for name, declaration in declarations.items():
+            if watcher.table.may_host(worker, worker.offers[name]):
+                slots = {place: 1} if declaration.kind.startswith("daemon") else _count_by_length(declaration.slots)
+                self._sizes[name] = sum(
+                    count * size_of(prefix + claim_key(name, slot).encode()) for slot, count in slots.items()
+                )
+
+    def check_new_components(self) -> None:
+        """Raise ConfigError if this worker would make the app too large.
+
+        Call this before the components are declared. Afterwards, only a migration changes their number of slots.
+        """
+        declared = sum(size for name, size in self._sizes.items() if name in self._watcher.table.declarations)
+        if declared <= self._room < sum(self._sizes.values()):
+            raise ConfigError(self._explain())
+
+    async def wait_for_workers(self, worker: Worker, seconds: float) -> None:
+        """Wait until the share of a worker that has joined fits. Raise ConfigError if too few others join in time."""
+        if sum(self._sizes.values()) <= self._room:
+            return
+        deadline = time.monotonic() + seconds
+        while self._share_of(worker) > self._room:
+            if (left := deadline - time.monotonic()) <= 0:
+                raise ConfigError(f"{self._explain()}. Until then, start several workers within {seconds:g} s")
+            await self._watcher.change(left)
+        _log.warning("some slots will have no owner if too few workers remain, because %s", self._explain())
+
+    def _share_of(self, worker: Worker) -> float:
+        share = 0.0
+        for name, size in self._sizes.items():
+            weights = {candidate.name: candidate.weight for candidate in self._watcher.table.candidates(name)}
+            if weights.get(worker.name):
+                share += size * worker.weight / sum(weights.values())
+        return share
+
+    def _explain(self) -> str:
+        assert self._bound is not None, "the app exceeds a bound"
+        return (
+            f"the app has too many slots for one worker: they need {sum(self._sizes.values()):,} {self._bound.unit}, "
+            f"and {self._bound.describe()}. Give tasks a queue= or slots=8, and components fewer slots; for those that "
+            "have run before, also stop the app and run `quorate app migrate APP --slots NAME=8`. Or "
+            f"{self._bound.how_to_raise}"
+        )
+
+
+def _count_by_length(slots: int) -> dict[int, int]:
+    """Return the first slot of each number of digits, with the number of such slots. Their claims have equal sizes.
+
+    >>> _count_by_length(256)
+    {0: 10, 10: 90, 100: 156}
+    """
+    firsts = [0, *(10**digits for digits in range(1, len(str(slots - 1))))]
+    return {first: end - first for first, end in zip(firsts, [*firsts[1:], slots], strict=True)}
