@@ -23,6 +23,7 @@ from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.core.repeats import Repeats
+from quorate.app.placement.capacity import SessionCapacity
 from quorate.app.placement.claims import create_claims, delete_claims, read_claims
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
@@ -45,7 +46,7 @@ from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.transport.waiting import wait_for
 from quorate.backends.service import KeyReserved
 from quorate.client.backend import ClientSession
-from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost
+from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost, Unsupported
 
 __all__ = ["Membership"]
 
@@ -152,9 +153,16 @@ class Membership:
     # Joining
 
     async def start(self) -> None:
-        """Join the app. Raises ConfigError if the cluster knows different declarations of the components."""
+        """Join the app. Raises ConfigError if the cluster knows different declarations, or the app is too large."""
+        capacity = SessionCapacity(self._client, self._watcher, self.worker, self._declarations)
+        capacity.check_new_components()
         self._watcher.listen(self._changed.set)
         self._session = await self._join()
+        try:
+            await capacity.wait_for_workers(self.worker, 2 * self._ttl)
+        except BaseException:
+            await self._session.close()
+            raise
         self._task = asyncio.get_running_loop().create_task(self._run(), name="quorate.app worker")
 
     def _check_declarations(self) -> None:
@@ -443,6 +451,8 @@ class Membership:
                 return True
             if limit > known_limit:
                 return True
+            reason = str(exceeded)
+        except Unsupported:  # only Quorate's nodes have that limit
             reason = str(exceeded)
         except QuorateError as error:
             reason = f"session_keys={wanted} cannot be set: {error}"
