@@ -125,8 +125,26 @@ def test_pages_of_consul_skip_keys_that_were_deleted_after_the_listing(deploymen
     url, real = deployments.new(CONSUL, "plain").url, KeyReader._is_large
     with connect(url) as client, connect(url) as other:
         other.put_many(dict.fromkeys(KEYS, bytes(1000)))
-        monkeypatch.setattr(KeyReader, "_is_large", lambda *given: other.delete_range(prefix="k/00") and real(*given))
+        monkeypatch.setattr(KeyReader, "_is_large", lambda *given: (other.delete_range(prefix="k/00"), real(*given))[1])
         assert [row.key for row in client.range(prefix="k/", limit=5)] == KEYS[10:15]
+
+
+@pytest.mark.usefixtures("small_pages")
+@pytest.mark.parametrize("changes", [2, 1000])
+def test_pages_of_consul_are_one_snapshot(deployments, monkeypatch, changes):
+    url, real, numbers = deployments.new(CONSUL, "plain").url, KeyReader._read_listed, iter(range(changes + 1))
+
+    def change_and_read(*given):
+        if (number := next(numbers, None)) is not None:
+            other.transaction().then(*(op.put(key, b"%1000d" % number) for key in (KEYS[0], KEYS[-1]))).commit()
+        return real(*given)
+
+    with connect(url) as client, connect(url) as other:
+        other.put_many(dict.fromkeys(KEYS, bytes(1000)))
+        monkeypatch.setattr(KeyReader, "_read_listed", change_and_read)
+        rows = client.range(prefix="k/")
+    assert [row.key for row in rows] == KEYS
+    assert rows[0].value == rows[-1].value != bytes(1000)
 
 
 def test_listing_above_jute_maxbuffer_is_read_and_reported(deployments, caplog, monkeypatch):

@@ -1,8 +1,9 @@
 """Reads keys and ranges from Consul, under the names that `names.py` gives them.
 
 Consul has no pages: it answers with all values of a prefix, and needs a multiple of their size in memory for that. So
-the reader first lists the names, and estimates the size from a sample. It reads a small prefix at once, as a snapshot.
-Of a large one, it reads only the wanted keys, in transactions.
+the reader first lists the names, and estimates the size from a sample. It reads a small prefix at once. Of a large one,
+it reads only the wanted keys, in transactions. The result must be a snapshot, so the reader starts again if one of them
+has changed since the listing. If they keep changing, it reads the whole prefix after all.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from quorate.errors import ConfigError, Rejected
 __all__ = ["KeyReader", "not_consul"]
 
 SAMPLE_ROWS: Final = 8
+LISTINGS_MAX: Final = 3
 SMALL_SECONDS: Final = 10.0
 SMALL_PREFIXES_MAX: Final = 1000
 """For how long a prefix that was small is read without a listing, and how many such prefixes are remembered."""
@@ -68,9 +70,12 @@ class KeyReader:
         name, query = request_of(start, end)
         may_be_large = bool(query) and not keys_only and OWN not in start  # the entries of a permit need a snapshot
         if may_be_large and self._small_until.pop(name, 0.0) < time.monotonic():
-            listing = yield from self._read(name, "keys", fresh)
-            if not listing.body or (yield from self._is_large(listing.body)):
-                return (yield from self._read_pages(listing, start, end, limit, fresh))
+            for _ in range(LISTINGS_MAX):
+                listing = yield from self._read(name, "keys", fresh)
+                if listing.body and not (yield from self._is_large(listing.body)):
+                    break
+                if (snapshot := (yield from self._read_pages(listing, start, end, limit, fresh))) is not None:
+                    return snapshot
         answer = yield from self._read(name, "keys" if keys_only else query, fresh)
         if may_be_large and answer.size <= PAGE_BYTES:
             if len(self._small_until) >= SMALL_PREFIXES_MAX:
@@ -91,8 +96,8 @@ class KeyReader:
         items, size = yield from self._read_listed(sample, False)
         return size * len(names) > PAGE_BYTES * len(items)
 
-    def _read_pages(self, listing: Answer, start: bytes, end: bytes, limit: int, fresh: bool) -> Flow[Found]:
-        """Read the listed keys that are in a range."""
+    def _read_pages(self, listing: Answer, start: bytes, end: bytes, limit: int, fresh: bool) -> Flow[Found | None]:
+        """Read the listed keys that are in a range. Return None if one has changed since the listing."""
         names: dict[bytes, str] = {}
         for name in listing.body or ():
             key = key_of(name)
@@ -104,6 +109,8 @@ class KeyReader:
         while page := unread[: min(limit - len(rows), count) if limit else count]:
             del unread[: len(page)]
             items, size = yield from self._read_listed(page, fresh)
+            if len(items) < len(page) or any(item["ModifyIndex"] > listing.revision for item in items):
+                return None
             rows += rows_of(items, start, end)
             count = next_page_rows(len(page), size, OPERATIONS_MAX)
         return Found(rows, listing.revision, bool(unread))
