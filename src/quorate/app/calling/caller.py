@@ -34,7 +34,7 @@ from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import Method
 from quorate.app.model.topics import matches
-from quorate.app.placement.table import FORMAT, NOT_DEDICATED, Table
+from quorate.app.placement.table import FORMAT, NOT_DEDICATED, Table, advise_worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.peers import Answer, Peer, Peers
 from quorate.app.transport.waiting import wait_for
@@ -372,7 +372,7 @@ class Caller(BaseCaller):
             labels = min(missing, key=len)
             return Unreachable(
                 f"{reference}: {name} needs a worker with the labels {', '.join(workers[0].offers[name].where)}, and "
-                f"none has them; start one with `quorate app run {' '.join(f'--label {label}' for label in labels)}`"
+                f"none has them; {advise_worker(is_django=self._table.is_django, labels=labels)}"
             )
         return refusal or Unreachable(
             f"{reference}: no worker claimed its slot {reference.slot} in time; see `quorate app status {app}`"

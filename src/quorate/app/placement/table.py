@@ -178,7 +178,7 @@ def advise_worker(*, is_django: bool, queue: str = "", labels: Sequence[str] = (
     """Return how to start a worker. Django's command gives a worker the label ``queue-NAME`` of each of its queues.
 
     >>> advise_worker(is_django=False, queue="pdf", labels=["gpu"])
-    'start one with `quorate app run --queue pdf --label gpu`'
+    'start one with `quorate app run MODULE:APP --queue pdf --label gpu`'
     >>> advise_worker(is_django=True, labels=["queue-pdf"])
     'start one with `python manage.py quorate_worker --queue pdf`'
     """
@@ -186,8 +186,16 @@ def advise_worker(*, is_django: bool, queue: str = "", labels: Sequence[str] = (
     for label in labels:
         is_queue = is_django and label.startswith("queue-")
         options.append(f"--queue {label.removeprefix('queue-')}" if is_queue else f"--label {label}")
-    command = "python manage.py quorate_worker" if is_django else "quorate app run" + " MODULE:APP" * (not options)
+    command = "python manage.py quorate_worker" if is_django else "quorate app run MODULE:APP"
     return f"start one with `{' '.join([command, *dict.fromkeys(options)])}`"
+
+
+def explain_undeclared(component: str, app: str = "APP") -> str:
+    """Return what to do about a component, workflow or task that was deleted from the code."""
+    return (
+        f"no worker declares {component}: run a version of the app that has it, or erase all that it has stored with "
+        f"`quorate app remove {app} {component}`"
+    )
 
 
 def component_key(component: str) -> str:
@@ -510,6 +518,11 @@ class Table:
         if offer.task is None or worker.dedicated:
             return offer.is_standby
         return self.finalized_format >= QUEUES_FORMAT
+
+    def is_undeclared(self, component: str) -> bool:
+        """Return whether workers run, and none of them has a component that is stored."""
+        workers = self.workers.values()
+        return bool(workers) and component in self.declarations and all(component not in one.offers for one in workers)
 
     def explain_no_host(self, component: str) -> str:
         """Return which worker to start if the labels of all workers rule out a component, or else an empty string."""
