@@ -298,6 +298,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     """Set while the run is stuck because ``run()`` has raised an error."""
     first_parent: tuple[str, bytes, str, str] | None = None
     """From format 6 on, the first of the ``parents``: its workflow, id, incarnation and subscription."""
+    enqueued: float | None = None
+    """When ``enqueue`` or an outbox stored the start. Quorate 0.6.0 ignores this field, and drops it in a write."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

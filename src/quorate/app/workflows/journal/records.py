@@ -21,10 +21,12 @@ __all__ = [
     "Journal",
     "Parent",
     "Rejoin",
+    "RelayedOptions",
     "StartOptions",
     "WorkflowStatus",
     "compute_step_id",
     "describe_queue",
+    "enqueue_time",
     "find_child",
     "identity_of",
     "is_child_failure",
@@ -48,6 +50,7 @@ KINDS_WITH_ATTEMPTS: Final = ("step", "call", "read")
 _SUBSCRIPTION: Final = re.compile(r"""(.+?) ('.*'|".*")\.(?:start|follow)""")
 """Matches the name of a call that subscribes to a child, such as ``Bill 'order-17'.start``."""
 
+_UNKNOWN_TIME: Final = datetime.fromtimestamp(0, timezone.utc)
 _QUEUED_PREFIXES: Final = ("admission to the limit", "its start at")
 """The two prefixes that :func:`describe_queue` uses. No name of a step or wait begins with either, so they identify
 a queued run in ``WorkflowStatus.waits``."""
@@ -62,6 +65,14 @@ def shorten(text: str) -> str:
 def to_datetime(seconds: float) -> datetime:
     """Convert a stored time, in seconds since 1970, to a datetime in UTC."""
     return datetime.fromtimestamp(seconds, timezone.utc)
+
+
+def enqueue_time(record: RunRecord) -> float:
+    """Return the time from which the age of a run counts. It is never after ``started``, whatever the sender's clock.
+
+    In a record that Quorate 0.6.0 has written, only a task's position in its queue can tell of an earlier time.
+    """
+    return min(record.enqueued or record.due or record.started, record.started)
 
 
 def compute_step_id(incarnation: str, key: str, generation: int) -> str:
@@ -158,7 +169,7 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """For a start that was first written to an outbox and sent later: the time of that write, in seconds since 1970.
     ``after`` and ``deadline`` count from this time, and so does the position of a task in its queue."""
 
-    def counted_from(self, now: float) -> StartOptions:
+    def counted_from(self, now: float) -> RelayedOptions:
         """Return these options with ``after`` and ``deadline`` reduced by the time between ``since`` and ``now``.
 
         If the delay has ended, ``since`` becomes the time of that end, and otherwise None.
@@ -166,12 +177,18 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
         elapsed = 0.0 if self.since is None else max(now - self.since, 0.0)
         deadline = None if self.deadline is None else max(self.deadline - elapsed, 0.0)
         due = None if self.since is None or elapsed <= self.after else self.since + self.after
-        return StartOptions(self.group, self.priority, max(self.after - elapsed, 0.0), deadline, due)
+        return RelayedOptions(self.group, self.priority, max(self.after - elapsed, 0.0), deadline, due, self.since)
 
     def with_parent_defaults(self, group: str, priority: int) -> StartOptions:
         """Return these options with the parent's group and priority as the defaults."""
         priority = priority if self.priority is None else self.priority
         return StartOptions(self.group or group, priority, self.after, self.deadline)
+
+
+class RelayedOptions(StartOptions, frozen=True):
+    """The options of a start that has waited as a row since the time ``enqueued``. They never leave the run's owner."""
+
+    enqueued: float | None = None
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -238,6 +255,9 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
 
     ``stage`` says where a queued or running task is: "delayed", "waiting", "executing" or "retrying". It is None for
     any other run.
+
+    ``started`` is when a worker stored the run. ``enqueued`` is when ``enqueue`` or an outbox stored its start, and
+    equals ``started`` for any other run.
     """
 
     workflow: str
@@ -253,8 +273,11 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
     group: str | None = None
     priority: int = 0
     stage: Stage | None = None
+    enqueued: datetime = _UNKNOWN_TIME
 
     def __post_init__(self) -> None:
+        if self.enqueued is _UNKNOWN_TIME:  # the worker is of Quorate 0.6.0 or earlier
+            msgspec.structs.force_setattr(self, "enqueued", self.started)
         if self.status == "running" and self.waits[:1] and self.waits[0].startswith(_QUEUED_PREFIXES):
             msgspec.structs.force_setattr(self, "status", "queued")
 
@@ -282,7 +305,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
         return cls(
             workflow, id, record.status, to_datetime(record.started), ended, record.steps,
             bool(record.cancel) and ended is None, waits, record.reason, record.line, record.group or None,
-            record.priority, record.stage if record.status == "running" else None,
+            record.priority, record.stage if record.status == "running" else None, to_datetime(enqueue_time(record)),
         )  # fmt: skip
 
 

@@ -329,6 +329,8 @@ def begin_to_wait(run: RunState) -> None:
     program, limit = run.program, next(iter(run.program.step_limits.values()), None)
     awaited = "a free worker" if limit is None else f"a place in the limit {limit.name}"  # the text of Quorate 0.5
     wait = JournalEntry("sleep", f"{program.task_step.name}: {awaited}", run.record.due, program.first_line)
+    if run.record.stage == "retrying" and run.record.waits:  # operators select tasks by their last error
+        wait.failures = run.record.waits[0].failures
     run.change(stage="waiting", is_queued=False, waits=(wait,))
     run.phase = "asleep"
 
@@ -355,6 +357,8 @@ def _return_to_backlog(run: RunState, open_step: OpenStep) -> None:
         run.change(waits=(entry.summary(),))
     else:
         enter_backlog(run, "waiting", (entry and entry.until) or due)
+        if entry is not None and entry.failures:  # the pause before its retry is already over
+            run.change(waits=(msgspec.structs.replace(run.record.waits[0], failures=entry.failures[-1:]),))
     run.steps, run.permits, run.alarm = OpenSteps(), (), math.inf
     run.unload()
 

@@ -17,7 +17,14 @@ from quorate.app.limits.records import PREFIX, join_run_name
 from quorate.app.placement.table import QUEUES_FORMAT, TASKS_FORMAT
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, RunCommit
 from quorate.app.workflows.journal.earlier import earlier_map_names, keep_earlier_outcomes
-from quorate.app.workflows.journal.records import CHILD, Parent, StartOptions, identity_of, split_subscription
+from quorate.app.workflows.journal.records import (
+    CHILD,
+    Parent,
+    RelayedOptions,
+    StartOptions,
+    identity_of,
+    split_subscription,
+)
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.commits import (
     begin_to_wait,
@@ -199,6 +206,7 @@ def _start(run: RunState, event: Start) -> None:
         waits_for_clean_up=format >= TASKS_FORMAT, format=format if format > TASKS_FORMAT else 0,
         stage="executing" if event.has_permit else None,
         creator=identify_start(event.parent) if event.parent is not None and format >= TASKS_FORMAT else None,
+        enqueued=event.options.enqueued if isinstance(event.options, RelayedOptions) else None,
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
     run.phase, run.is_past_deadline = "starting", False

@@ -17,7 +17,7 @@ from quorate.app.core.records.runs import END, INPUT, JournalEntry, Kind, Status
 from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import Table, explain_undeclared
 from quorate.app.values.hidden import conceal
 from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.journal.records import Journal, Parent, WorkflowStatus, to_datetime
@@ -166,9 +166,11 @@ class RunControl:
 
     def _reference(self, workflow: str, id: str, idempotency_key: str | None = None) -> Any:
         if not hosts_workflow(self._table, workflow):
+            if self._table.is_undeclared(workflow):
+                raise InvalidArgument(explain_undeclared(workflow, self._app))
             known = workflows_of(self._table)
             raise InvalidArgument(
-                f"no worker hosts a workflow {workflow!r}: expected one of {list_names(known, like=workflow)}"
+                f"no worker hosts a workflow or task {workflow!r}: expected one of {list_names(known, like=workflow)}"
             )
         definition = _stand_in_definition(self._app, workflow, self._table.declarations[workflow])
         key = definition.encode_key(id)
@@ -288,7 +290,7 @@ def _steps_of(journal: Journal, under_way: dict[str, JournalEntry]) -> Iterator[
     if not under_way:
         for entry in journal.record.waits:
             if entry.kind in ("sleep", "signal", "child"):
-                yield _report_of(entry, "waiting")
+                yield _report_of(msgspec.structs.replace(entry, failures=()), "waiting")  # its step lists those
 
 
 def _report_of(entry: JournalEntry, state: Any) -> StepReport:

@@ -7,6 +7,7 @@ import time
 import msgspec
 
 from quorate.app.core.batches import read_each
+from quorate.app.core.records.runs import RunRecord
 from quorate.app.health.status import WorkCount
 from quorate.app.indexes.builds import watched_builds
 from quorate.app.indexes.client import READY_SECONDS
@@ -14,20 +15,15 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.search import Count, Find, Page, Query
 from quorate.app.placement.table import Table
 from quorate.app.values.terms import encode_part
+from quorate.app.workflows.journal.records import enqueue_time
 from quorate.app.workflows.operations.control import workflows_of
 from quorate.errors import QuorateError
 
 __all__ = ["count_stuck_runs"]
 
 
-class _RecordFields(msgspec.Struct):
-    """The only field of a ``RunRecord`` that the count needs."""
-
-    started: float
-
-
 async def count_stuck_runs(table: Table, runtime: Runtime) -> dict[str, WorkCount | str]:
-    """Return, for each workflow, how many runs are stuck and how long ago the oldest of them was started.
+    """Return, for each workflow, how many runs are stuck and how long ago the oldest of them was enqueued.
 
     If the search for a workflow's runs fails, its value is the text of the error.
     """
@@ -51,5 +47,5 @@ async def _count(workflow: str, runtime: Runtime) -> WorkCount | str:
         hits = (await runtime.search(Find(query, 1), Page)).hits if count else []
     except QuorateError as error:
         return str(error)
-    ages = [runtime.clock.now() - msgspec.msgpack.decode(hit.value, type=_RecordFields).started for hit in hits]
+    ages = [runtime.clock.now() - enqueue_time(msgspec.msgpack.decode(hit.value, type=RunRecord)) for hit in hits]
     return WorkCount(count, max([0.0, *ages]))
