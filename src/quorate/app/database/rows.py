@@ -68,7 +68,7 @@ _BY_AGE: Final[dict[Dialect, str]] = {
     "sqlite": f"{_FROM_APP_ROWS} AND component = ? AND component = ? ORDER BY number",
 }
 _BY_RECEIVER: Final = f"{_FROM_APP_ROWS} AND component = ? AND receiver >= ? ORDER BY receiver, number"
-_COLUMNS: Final = "number, id, component, receiver, method, format, length(message)"
+_COLUMNS: Final = "number, id, component, receiver, method, format, length(message), sent_at"
 
 # A list of numbers is passed as one string, so that all drivers can pass it, and the statement's text is constant.
 _IN_LIST: Final[dict[Dialect, str]] = {
@@ -90,6 +90,7 @@ class OutboxRow(NamedTuple):
     method: str
     format: int
     size: int
+    sent_at: float
 
 
 def app_column_value(app: str, database: str) -> str:
