@@ -94,6 +94,7 @@ from quorate.app.tasks.queues import WorkerQueues
 from quorate.app.tasks.relay import IncomingTasks, find_missing_relay
 from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
+from quorate.app.tasks.undeclared import add_undeclared_runs
 from quorate.app.tasks.worker_counts import WorkerCounts
 from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
@@ -357,7 +358,8 @@ class Running:
         runtime = host.environment.runtime
         self.monitor = monitor = HealthMonitor(host, self.watcher, lambda: count_stuck_runs(table, runtime))
         monitor.get_limit_loads = clients.loads
-        monitor.unrelayed_counters.extend(rows.add_rows_to_backlog for rows in (self.databases, self.incoming) if rows)
+        monitor.extra_counters.extend(rows.add_rows_to_backlog for rows in (self.databases, self.incoming) if rows)
+        monitor.extra_counters.append(functools.partial(add_undeclared_runs, self.client, table, host.storage.store))
         if self.app._schedules:
             monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:

@@ -131,9 +131,9 @@ def warn_undeclared(app: str, table: Table, known: set[str]) -> float:
     for name in undeclared[:UNDECLARED_LINES_MAX]:
         _log.warning(
             "the app %s has a stored component %s that no worker declares, so its state and reminders are not "
-            "used; if its class was renamed, declare it with name=%r",
-            app, name, name,
+            "used; if its class was renamed, declare it with name=%r; `quorate app remove %s %s` erases it",
+            app, name, name, app, name,
         )  # fmt: skip
     if more := undeclared[UNDECLARED_LINES_MAX:]:
-        _log.warning("no worker declares %d more stored components; see `quorate app status %s`", len(more), app)
+        _log.warning("no worker declares %d more of the stored components; see `quorate app status %s`", len(more), app)
     return PAUSE_SECONDS

@@ -121,8 +121,8 @@ class HealthMonitor:
         """Names the schedules that are blocked by stuck runs. None if the app has no schedules."""
         self.get_limit_loads: Callable[[], dict[str, LimitLoad]] = dict
         """Returns the load of each limit that this worker hosts."""
-        self.unrelayed_counters: Final[list[Callable[[dict[str, Backlog]], Awaitable[None]]]] = []
-        """Each adds the rows of one source to a backlog: those of ``quorate_outbox``, or those of ``enqueue``."""
+        self.extra_counters: Final[list[Callable[[dict[str, Backlog]], Awaitable[None]]]] = []
+        """Each adds to a backlog: the rows of ``quorate_outbox`` or of ``enqueue``, or the runs of deleted tasks."""
         self.read_queues: Callable[[], Awaitable[list[QueueLoad]]] | None = None
         """Returns the queues of the whole app. None if this worker has none."""
         self.task_queues: Mapping[str, str] = {}
@@ -159,7 +159,7 @@ class HealthMonitor:
         report, queues = self._facts(backlog_age_max=pause + STALE_SECONDS), self._recent_queues()
         verdict = judge(self.table, {name: report}, queues)
         known_queues = () if isinstance(queues, str) else queues
-        self._snapshot = Snapshot(now, verdict, report, unowned_slots(self.table), known_queues)
+        self._snapshot = Snapshot(now, verdict, report, unowned_slots(self.table, report.backlog), known_queues)
         return TICK_SECONDS
 
     def close(self) -> None:
@@ -265,8 +265,8 @@ class HealthMonitor:
         start = time.monotonic()
         try:
             backlog = await self._counter.count()
-            for add_unrelayed_rows in self.unrelayed_counters:
-                await add_unrelayed_rows(backlog)
+            for add_counts in self.extra_counters:
+                await add_counts(backlog)
             stuck = await self._count_stuck_runs()
             deadlocks = {} if self.find_deadlocks is None else await self.find_deadlocks()
             held_up = {} if self.find_held_up is None else await self.find_held_up(stuck)

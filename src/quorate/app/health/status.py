@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from quorate.app.placement.history import Event
-from quorate.app.placement.table import Table, advise_worker
+from quorate.app.placement.table import Table, advise_worker, explain_undeclared
 from quorate.app.stats.traffic import RecentCalls, kind_of_error
 
 __all__ = [
@@ -36,7 +36,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("no_owner", "store_down"), "unavailable"),
     **dict.fromkeys(("no_worker", "cut_off", "unreachable", "calls_failing", "keys_unhealthy"), "needs attention"),
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
-    **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "store_filling"), "needs attention"),
+    **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "runs_undeclared", "store_filling"), "needs attention"),
     **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock", "schedule_held_up"), "needs attention"),
     **dict.fromkeys(("queue_behind", "queue_paused", "queue_no_worker"), "needs attention"),
     "threads_overdue": "needs attention",
@@ -69,6 +69,8 @@ class Backlog(msgspec.Struct):
     """For a limit: why some of its queued runs can never begin."""
     held_up: str = ""
     """For a workflow: a message that says which schedules its stuck runs block."""
+    undeclared_runs: int | None = None
+    """For a workflow or task that no worker declares: the number of its open runs."""
 
     def counts_by_kind(self) -> dict[str, WorkCount]:
         """Return the fields that hold a ``WorkCount``, by field name."""
@@ -201,6 +203,8 @@ def _describe_unowned(table: Table, component: str, slots: int) -> str:
     text = f"{component} has {_count(slots, 'slot')} without an owner"
     if reason := table.explain_no_host(component):
         return f"{text}: {reason}"
+    if table.is_undeclared(component) and not component.startswith("limit:"):
+        return f"{text}, because {explain_undeclared(component)}"
     is_orphan = component.startswith("limit:") and table.workers and not table.candidates(component)
     return f"{text}; restart one worker, which then lets the queued runs of that limit go on" if is_orphan else text
 
@@ -216,14 +220,15 @@ def judge(
 
     ``reports`` has the report of each worker, or the reason why there is none. ``queues`` may be such a reason too.
     """
+    known = {name: report for name, report in sorted(reports.items()) if isinstance(report, Report)}
+    backlog = next((report.backlog for report in known.values() if report.backlog is not None), None)
     reasons = [
         Reason("no_owner", component, _describe_unowned(table, component, slots))
-        for component, slots in unowned_slots(table).items()
+        for component, slots in unowned_slots(table, backlog).items()
         if slots
     ]
     if not table.workers:
         reasons.append(Reason("no_worker", "", f"no worker runs; {advise_worker(is_django=is_django)}"))
-    known = {name: report for name, report in sorted(reports.items()) if isinstance(report, Report)}
     reasons += _judge_store(known)
     if not isinstance(queues, str):
         reasons += _judge_queues(queues)
@@ -233,7 +238,6 @@ def judge(
     reasons += _judge_forecasts([item for report in known.values() for item in report.forecasts.items()])
     for text, names in _group({name: text for name, text in reports.items() if isinstance(text, str)}).items():
         reasons.append(Reason("unknown", "", f"no report from {names}: {text}"))
-    backlog = next((report.backlog for report in known.values() if report.backlog is not None), None)
     if backlog is not None:
         reasons += _judge_backlog(backlog)
     elif known and all(report.is_store_up is not False for report in known.values()):
@@ -243,12 +247,24 @@ def judge(
     return Health(reasons[0].status if reasons else "healthy", reasons, backlog)
 
 
-def unowned_slots(table: Table) -> dict[str, int]:
-    """Return the number of slots without an owner, by component. A daemon has a slot only where it runs."""
+def unowned_slots(table: Table, backlog: Mapping[str, Backlog] | None) -> dict[str, int]:
+    """Return the number of slots that lack an owner, by component. A daemon has a slot only where it runs.
+
+    A workflow or task that was deleted from the code needs no owner. Until the backlog is known, any component with an
+    index may be one of those.
+    """
+
+    def is_deleted_workflow(component: str) -> bool:
+        if not table.is_undeclared(component):
+            return False
+        if backlog is None:
+            return component in table.index_rows
+        return component in backlog and backlog[component].undeclared_runs is not None
+
     return {
         component: max(declaration.slots - len(table.claims.get(component, ())), 0)
         for component, declaration in sorted(table.declarations.items())
-        if not declaration.kind.startswith("daemon")
+        if not (declaration.kind.startswith("daemon") or is_deleted_workflow(component))
     }
 
 
@@ -354,6 +370,9 @@ def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:
             yield Reason("messages_set_aside", component, _describe(component, piles.set_aside, "set-aside message"))
         if piles.overdue.age > LATE_SECONDS:
             yield Reason("reminders_overdue", component, _describe(component, piles.overdue, "overdue reminder"))
+        if piles.undeclared_runs:
+            text = f"{component} has {_count(piles.undeclared_runs, 'open run')}, but {explain_undeclared(component)}"
+            yield Reason("runs_undeclared", component, text)
         if piles.deadlock:
             yield Reason("limit_deadlock", component, piles.deadlock)
         if piles.held_up:
@@ -361,7 +380,8 @@ def _judge_backlog(backlog: Mapping[str, Backlog]) -> Iterator[Reason]:
         if isinstance(piles.stuck, str):
             yield Reason("unknown", component, f"the stuck runs of {component} are unknown: {piles.stuck}")
         elif piles.stuck is not None and piles.stuck.count:
-            text = f"{component} has {_count(piles.stuck.count, 'stuck run')}; see `quorate app runs list`"
+            command = f"quorate app runs list APP {component} --status stuck"
+            text = f"{component} has {_count(piles.stuck.count, 'stuck run')}; see `{command}`"
             yield Reason("runs_stuck", component, text)
 
 

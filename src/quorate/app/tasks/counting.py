@@ -33,7 +33,7 @@ from quorate.app.workflows.journal.backlog import DELAYED, RETRYING, WAITING, du
 from quorate.client.keys import prefix_end
 from quorate.errors import QuorateError
 
-__all__ = ["MeasureOutbox", "SearchableStore", "take_census"]
+__all__ = ["MeasureOutbox", "SearchableStore", "count_enqueued", "take_census"]
 
 RELAYS: Final = "outbox:"
 """The common prefix of the relays' components. The name of its database follows, or ``:enqueue``."""
@@ -120,6 +120,18 @@ async def take_census(
     return Census(now, programs, busy, gaps, {}, seconds_max)
 
 
+async def count_enqueued(client: Client, now: float) -> dict[str, WorkCount]:
+    """Return the rows of ``enqueue`` by task. ``client`` is in the app's namespace."""
+    piles: dict[str, WorkCount] = {}
+    start = incoming.INCOMING
+    while rows := await client.range(start, prefix_end(incoming.INCOMING), limit=1):
+        name = rows[0].key
+        task, folder = incoming.task_of(name), incoming.folder_of(incoming.task_of(name))
+        piles[task] = WorkCount(await client.count(prefix=folder), max(now - (incoming.time_of(name) or now), 0.0))
+        start = prefix_end(folder) if name.startswith(folder) else name + b"\0"
+    return piles
+
+
 @final
 class _Arrivals:
     """The starts that have no run yet, by task. ``enqueued`` has those that are still rows of ``enqueue``."""
@@ -136,13 +148,9 @@ class _Arrivals:
         pile.count, pile.age = pile.count + count, max(pile.age, age)
 
     async def add_enqueued(self, client: Client) -> None:
-        start = incoming.INCOMING
-        while rows := await client.range(start, prefix_end(incoming.INCOMING), limit=1):
-            name = rows[0].key
-            task, folder = incoming.task_of(name), incoming.folder_of(incoming.task_of(name))
-            self.enqueued[task] = pile = WorkCount(await client.count(prefix=folder))
-            self._add(task, pile.count, self._now - (incoming.time_of(name) or self._now))
-            start = prefix_end(folder) if name.startswith(folder) else name + b"\0"
+        self.enqueued.update(await count_enqueued(client, self._now))
+        for task, pile in self.enqueued.items():
+            self._add(task, pile.count, pile.age)
 
     async def add_outbox(self, database: str, measure_outbox: MeasureOutbox) -> None:
         try:

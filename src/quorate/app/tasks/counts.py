@@ -10,7 +10,7 @@ import msgspec
 
 from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.health.status import QueueLoad, StageLoad
-from quorate.app.placement.table import Table, advise_worker
+from quorate.app.placement.table import Table, advise_worker, explain_undeclared
 from quorate.app.tasks.programs import Programs
 from quorate.app.tasks.roster import may_execute, pause_name
 
@@ -174,10 +174,13 @@ def _describe(queue: str, names: list[str], census: Census, table: Table, age: f
         if (counts.incoming or counts.waiting) and not any(may_execute(table, worker, task) for worker in workers)
     )
     no_worker = ""
-    if (task := next(unserved, None if workers else names[0])) is not None:
+    declared = (task for task in names if not table.is_undeclared(task))
+    if (task := next(unserved, None if workers else next(declared, None))) is not None:
         subject = f"the task {task} of the queue {queue}" if workers else f"the queue {queue}"
         advice = advise_worker(is_django=census.programs.is_django, queue=queue, labels=entries[task].where)
         no_worker = f"no worker executes {subject}: {advice}"
+        if table.is_undeclared(task):
+            no_worker = f"tasks wait in the queue {queue}, because {explain_undeclared(task)}"
     status = QueueStatus(
         queue, workers=tuple(sorted(worker.name for worker in workers)), no_worker=no_worker, tasks=tasks, age=age,
         oldest_wait=max(counts.oldest_wait for counts in tasks.values()),
