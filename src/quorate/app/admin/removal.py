@@ -66,6 +66,8 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
     record = await StoreRecord.read(admin.client)
     if component is not None or job is not None:
         record.check_finished(admin.name)
+    if component is not None and not await admin.client.count(prefix=folder_of(component)):
+        admin.declaration(component)  # a task that no worker has ever declared has only enqueued rows
     is_database = record.identity not in ("", CLUSTER) and not record.is_custom
     with open_catalog(admin.name, store_of(admin.client, url) if is_database else CLUSTER) as catalog:
         removal = Removal(admin, record, catalog, component, job)
@@ -99,7 +101,6 @@ class Removal:
         if job is not None:
             self.target = f"the job {job} of {self.target}"
         elif component is not None:
-            admin.declaration(component)
             self.target = f"the component {component} of {self.target}"
 
     async def check_undeclared(self) -> None:
@@ -133,6 +134,8 @@ class Removal:
         await self.check_undeclared()
         if self._component is None:
             await self._remove_app()
+        elif self._job is None and self._component not in self._admin.table.declarations:
+            await self._admin.client.delete_range(prefix=folder_of(self._component))
         elif self._job is None:
             await self._remove_component(self._component)
         elif self._admin.table.candidates(JOBS):

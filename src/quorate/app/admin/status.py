@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter, defaultdict
 from typing import Final
 
@@ -15,12 +16,13 @@ from quorate.app.admin.queues import read_overview
 from quorate.app.admin.requests import Examine, Measure
 from quorate.app.admin.state import Document
 from quorate.app.health.monitor import RUNNING_MAX
-from quorate.app.health.status import QueueLoad, Report, judge
+from quorate.app.health.status import Backlog, QueueLoad, Report, judge
 from quorate.app.placement.history import History
 from quorate.app.placement.table import Table, Worker
 from quorate.app.stats.problems import read_problems
 from quorate.app.stats.traffic import Tally, Traffic
 from quorate.app.stores.binding import CLUSTER, StoreRecord
+from quorate.app.tasks.counting import count_enqueued
 from quorate.app.tasks.counts import CountQueues, load_of
 from quorate.app.transport.waiting import wait_for
 from quorate.app.values.json import timestamp
@@ -99,12 +101,7 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
             "state": "down" if False in probes else "up" if True in probes else "unknown",
             "error": max((report.store_error for report in reports.values()), default="") or None,
         },
-        "backlog": None if verdict.backlog is None else [
-            {"component": component, "kind": kind, **msgspec.structs.asdict(pile)}
-            for component, piles in verdict.backlog.items()
-            for kind, pile in piles.counts_by_kind().items()
-            if pile.count or pile.is_partial
-        ],
+        "backlog": await _describe_backlog(admin, verdict.backlog),
         "running": sorted(running, key=lambda call: -call["seconds"])[:RUNNING_MAX] if reports else None,
         "events": [
             {"at": timestamp(event.at), "kind": event.kind, "worker": event.worker, "to": event.to or None,
@@ -112,6 +109,20 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
             for event in reversed(events)
         ],
     }  # fmt: skip
+
+
+async def _describe_backlog(admin: Admin, backlog: dict[str, Backlog] | None) -> list[Document] | None:
+    """Return the rows of the backlog. While no worker runs, only the enqueued tasks are known."""
+    counts = {component: piles.counts_by_kind() for component, piles in (backlog or {}).items()}
+    if admin.table.has_incoming and not admin.table.workers:
+        counts = {task: {"incoming": pile} for task, pile in (await count_enqueued(admin.client, time.time())).items()}
+    rows = [
+        {"component": component, "kind": kind, **msgspec.structs.asdict(pile)}
+        for component, piles in counts.items()
+        for kind, pile in piles.items()
+        if pile.count or pile.is_partial
+    ]
+    return None if backlog is None and not rows else rows
 
 
 async def _read_queue_loads(admin: Admin, seconds: float, store: str) -> list[QueueLoad] | str:
