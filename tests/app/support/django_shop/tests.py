@@ -724,7 +724,7 @@ class Settings(SimpleTestCase):
         self.assertEqual([one.name for one in run.params if one.opts[0] not in text], ["target", "parent"])
         for options, error in [
             ({"workers": 0}, "'--workers': 0 is not in the range"),
-            ({"stop_seconds": "soon"}, "'soon' is not a valid float"),
+            ({"stop_seconds": "soon"}, "'soon' is not a valid duration"),
             ({"queue": ["mail"]}, "unknown queue 'mail'"),
             ({"workers": 2, "advertise": "host:1"}, "omit the port"),
         ]:
