@@ -119,7 +119,9 @@ groups:
           summary: "A key of {{ $labels.component }} gets more calls than it can handle."
 
       - alert: QuorateBacklog
-        expr: max by (app, component, reason) (quorate_app_health_reason{reason=~"messages_waiting|reminders_overdue"})
+        expr: >
+          max by (app, component, reason)
+          (quorate_app_health_reason{reason=~"messages_waiting|reminders_overdue|runs_undeclared"})
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -163,7 +163,7 @@ async def test_large_app_is_finalized_exported_imported_and_removed(url, tmp_pat
 async def test_task_without_a_worker_for_its_label_hides_no_other_runs(without_queues):
     app, tasks = large_app(2)
     declare_tasks(app, [7, 8], slots=2, where=["gpu"])
-    advice = "no worker has the labels gpu; start one with `quorate app run --label gpu`"
+    advice = "no worker has the labels gpu; start one with `quorate app run MODULE:APP --label gpu`"
 
     async def completed():
         page = json.loads((await command(url, "runs", "list", "large", "--json")).stdout)

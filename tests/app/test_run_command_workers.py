@@ -68,7 +68,7 @@ def test_component_with_labels_runs_only_on_workers_that_have_them(url: str, run
         assert await workers_of(Model) == {"first"}
         assert await in_thread(first.end, signal.SIGTERM) == 0
         with pytest.raises(
-            Unreachable, match=r"Model needs a worker with the labels gpu.*`quorate app run --label gpu`"
+            Unreachable, match=r"Model needs a worker with the labels gpu.*`quorate app run MODULE:APP --label gpu`"
         ):
             await Model.at("a", timeout=0.5).where()
         assert await workers_of(Page) == {"plain"}

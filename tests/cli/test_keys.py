@@ -79,7 +79,7 @@ def test_range_prints_lists_and_json(client: Client) -> None:
     report = run_json("range", "--prefix", "a/", "--limit", "1", "--keys-only")
     assert report["more"] is True
     assert [set(key) & {"key", "value"} for key in report["keys"]] == [{"key"}]
-    assert "only the first 1 keys are shown" in run("range", "--limit", "1").stdout
+    assert "only the first key is shown" in run("range", "--limit", "1").stdout
     assert run("range", "--count", "--prefix", "a/").stdout == "2\n"
     assert run_json("range", "--count", "--local") == {"count": 3}
     assert "not both" in run("range", "a", "--prefix", "b", code=2).output

@@ -177,3 +177,11 @@ def test_first_page_of_a_large_app_in_trouble_fits_the_screen(url, page):
             pass
         with page.expect_response("**/app"):
             assert page.locator("#failures details").first.get_attribute("open") is None
+
+
+def test_link_with_a_condition_that_would_be_ignored_changes_nothing(post):
+    for conditions in "error=smtp", "older_than=60", "id=letter-0", "group=south&group=", "reason=+", "arguments=+":
+        for link in CANCEL_ALL, "/action?action=resume_all&app=post&status=failed":
+            assert post.http.get(f"{link}&{conditions}").status_code == 400, (link, conditions)
+    form = post.http.get("/runs", params={"since": "2026-03-01T12:00+02:00"}).text
+    assert 'value="2026-03-01T10:00:00"' in form  # a browser would drop a value that has an offset

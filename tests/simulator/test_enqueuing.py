@@ -47,6 +47,11 @@ BUGS = {
         (relay.IncomingRelay, "_wake_at_change", never_wake),
         [ENQUEUE, Event(3, "enqueue", run="T/e2")],
     ),
+    "young": (
+        "the age of a run counts from its row",
+        (StartOptions, "counted_from", lambda options, now: StartOptions()),
+        [Event(0, "kill", down=4.0), Event(0.1, "enqueue", run="T/e1")],
+    ),
     "late": (
         "after= counts from send",
         (StartOptions, "counted_from", lambda options, now: StartOptions(after=options.after)),

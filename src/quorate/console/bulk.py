@@ -19,10 +19,11 @@ from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Literal, final
 
+from quorate.app.admin.arrivals import describe_omissions
 from quorate.app.admin.run_reader import open_runs
 from quorate.app.admin.run_search import Selection
 from quorate.app.admin.runs import Outcome, cancel_runs, resume_runs, select_for_cancel, select_for_resume
-from quorate.console.filters import conditions_in, read_filter
+from quorate.console.filters import check_conditions, conditions_in, read_filter
 from quorate.console.query import Query
 from quorate.console.source import Source
 from quorate.errors import InvalidArgument, QuorateError
@@ -44,6 +45,7 @@ class BulkAction:
     """One cancel or resume by a filter. It begins to count at once. Raises InvalidArgument for an invalid filter."""
 
     def __init__(self, source: Source, query: Query) -> None:
+        check_conditions(query, others=("action", "app", "deadline"))
         self.id: Final = secrets.token_hex(8)
         self.app: Final = source.admin.name
         self.verb: Final = BULK_ACTIONS[query["action"]]
@@ -55,6 +57,8 @@ class BulkAction:
         self.incoming = 0
         """How many tasks that were enqueued earlier the count still waits for."""
         self.counted_at = 0.0
+        self.omissions: list[str] = []
+        """Notes on the tasks that the count lacks."""
         self.outcomes: Final = Counter[str]()
         self.refusals: Final[list[Outcome]] = []
         """The first of the runs that were refused or did not answer."""
@@ -120,15 +124,17 @@ class BulkAction:
                 selection = await select_for_cancel(reader, filter, on_waiting=note_incoming, on_progress=note_progress)
             else:
                 selection = await select_for_resume(reader, filter, on_progress=note_progress)
+            self.omissions = await describe_omissions(reader, filter)
         if not selection:
-            raise InvalidArgument(f"no {filter.stage or filter.status} run matches, so there is nothing to {self.verb}")
+            problem = f"no {filter.stage or filter.status} run matches, so there is nothing to {self.verb}"
+            raise InvalidArgument("; ".join([problem, *self.omissions]))
         self.selection, self.state, self.counted_at = selection, "asking", time.time()
 
     async def _change(self) -> None:
         if self.verb == "cancel":
-            await cancel_runs(self._admin, self.selection.runs, on_outcome=self._note_outcome)
+            await cancel_runs(self._admin, self.selection, on_outcome=self._note_outcome)
         else:
-            await resume_runs(self._admin, self.selection.runs, deadline=self.deadline, on_outcome=self._note_outcome)
+            await resume_runs(self._admin, self.selection, deadline=self.deadline, on_outcome=self._note_outcome)
         self.state = "done"
         _log.warning("done: %r", self.title)
 

@@ -9,12 +9,23 @@ from quorate.app.admin.run_rows import RunFilter
 from quorate.console.query import Query
 from quorate.errors import InvalidArgument
 
-__all__ = ["conditions_in", "conditions_of", "read_filter"]
+__all__ = ["check_conditions", "conditions_in", "conditions_of", "read_filter"]
 
 TEXTS: Final = ("workflow", "queue", "status", "stage", "group", "reason", "failure", "line", "arguments")
 """These parameters have the names of the filter's fields."""
 TIMES: Final = ("older", "since", "before")
 """``older`` is an age in minutes."""
+
+
+def check_conditions(query: Query, *, others: tuple[str, ...]) -> None:
+    """Raise InvalidArgument for a parameter that an action would ignore, and so select more runs than were meant."""
+    for name, text in query.items():
+        if name not in (*TEXTS, *TIMES, *others):
+            raise InvalidArgument(f"unknown condition {name!r}: expected one of {', '.join((*TEXTS, *TIMES))}")
+        if name in query.repeated:
+            raise InvalidArgument(f"this link has {name!r} more than once: keep one value")
+        if text.isspace():
+            raise InvalidArgument(f"a blank {name!r} would select every run: enter a text, or clear the field")
 
 
 def conditions_in(query: Query) -> dict[str, str]:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timezone
+from collections.abc import Sequence
+from datetime import datetime
 
+from quorate.app.admin.times import parse_time
 from quorate.errors import InvalidArgument
 
 __all__ = ["Query"]
@@ -11,6 +13,16 @@ __all__ = ["Query"]
 
 class Query(dict[str, str]):
     """Parameters by name. A missing or malformed one raises InvalidArgument."""
+
+    repeated: frozenset[str] = frozenset()
+    """The parameters that had several values. The last one is kept."""
+
+    @classmethod
+    def from_pairs(cls, pairs: Sequence[tuple[str, str]]) -> Query:
+        """Return the parameters of a link, and note those that it repeats."""
+        query = cls(pairs)
+        query.repeated = frozenset(name for name, text in pairs if text != query[name])
+        return query
 
     def __missing__(self, name: str) -> str:
         raise InvalidArgument(f"this link lacks the parameter {name!r}: check that it was copied whole")
@@ -34,7 +46,6 @@ class Query(dict[str, str]):
         if not self.get(name):
             return None
         try:
-            moment = datetime.fromisoformat(self[name])
-        except ValueError:
-            raise InvalidArgument(f"invalid {name} {self[name]!r}: expected a time such as 2030-01-31T12:00") from None
-        return moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)
+            return parse_time(self[name])
+        except InvalidArgument as error:
+            raise InvalidArgument(f"invalid {name}: {error}") from None

@@ -22,7 +22,7 @@ from quorate.app.tasks.programs import Programs
 from quorate.app.workflows.operations.control import RepairReport, RunReport
 from quorate.app.workflows.outputs import Retried
 from quorate.console.display import without_django_step
-from quorate.console.filters import conditions_in, read_filter
+from quorate.console.filters import TIMES, conditions_in, read_filter
 from quorate.console.folding import Row, fold, is_troubled, place_repairs, unfolded
 from quorate.console.query import Query
 from quorate.console.queues import QueuePages
@@ -107,7 +107,7 @@ class RunPages:
     async def _list(self, filter: RunFilter, query: Query, sections: tuple[str, ...], workflows: int) -> Document:
         """Return ``pages`` by their headings, or None while the first search for them is under way."""
         conditions, after = conditions_in(query), query.get("after")
-        is_scan = bool(conditions.keys() & {"reason", "failure", "line", "arguments"}) or "." in filter.workflow
+        is_scan = bool(conditions.keys() & {"reason", "failure", "line", "arguments", *TIMES}) or "." in filter.workflow
         is_overview = conditions.keys() <= {"workflow", "queue", "group"} and "." not in filter.workflow
         filters = {filter.stage or filter.status or "all": filter}
         if is_overview:

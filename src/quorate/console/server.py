@@ -161,7 +161,7 @@ class Console:
         return {"app": name, "apps": names, **await (await self._apps.get(name)).read(page, query)}
 
     async def _action(self, request: Request) -> Response:
-        query = Query(request.query_params)
+        query = Query.from_pairs(request.query_params.multi_items())
         try:
             if not self._allow_actions:
                 raise AccessDenied("this console is read-only: start it with `quorate console --allow-actions`")

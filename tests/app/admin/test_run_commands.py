@@ -67,7 +67,7 @@ def test_runs_of_a_task_are_listed_by_stage(shell, staged):
         assert (run["id"], run["stage"]) == (stage, stage)
     assert "executing" in shell.run("runs list office mail --stage executing").output.split("executing", 1)[1]
     for mistake, advice in [
-        ("mail --stage queued", "expected one of delayed, waiting, executing, retrying"),
+        ("mail --stage busy", "expected one of delayed, waiting, executing, retrying"),
         ("mail --stage waiting --status failed", "leave the status out"),
     ]:
         assert advice in shell.run(f"runs list office {mistake}", code=2).output
@@ -218,7 +218,7 @@ def test_mistakes_are_named(shell, start):
         (["resume", "Trip"], "pass an ID, or a filter"),
         (["resume", "Trip", "a", "--status=stuck"], "either an ID or a filter"),
         (["resume", "Trip", "--reason="], "would select every run"),
-        (["resume", "Trip", "--status=running"], "'running' is not one of"),
+        (["resume", "Trip", "--status=running"], "only stuck and failed runs"),
         (["resume", "Trip", "--since=yesterday"], "is not a time"),
         (["resume", "Tour", "--status=stuck"], "expected one of Trip"),
         (["resume", "Trip", "a", "--from-step=0"], "not in the range"),

@@ -104,7 +104,7 @@ async def test_waiting_messages_are_a_reason_once_they_are_old_or_too_many(patie
     async with quorate.aio.local() as client, worker(patient, client, labels=[]):
         await patient.ward("a").refer("lab", 30)
         document = await health_with(client, "no_owner", where=lambda document: document["backlog"])
-        cause = "no worker has the labels lab; start one with `quorate app run --label lab`"
+        cause = "no worker has the labels lab; start one with `quorate app run MODULE:APP --label lab`"
         assert (document["backlog"][0]["count"], texts(document)) == (
             30,
             [f"Lab has 2 slots without an owner: {cause}"],

@@ -268,7 +268,7 @@ async def test_health_names_a_queue_that_is_paused_behind_or_without_a_worker():
             reasons = await reasons_of(admin)
         assert reasons["queue_behind"].startswith("the queue pdf is behind: it has 1 waiting task, the oldest for ")
         assert reasons["queue_paused"] == "the queue pdf is paused, with 1 waiting task"
-        assert reasons["queue_no_worker"].endswith("the queue pdf: start one with `quorate app run --queue pdf`")
+        assert reasons["queue_no_worker"].endswith("queue pdf: start one with `quorate app run MODULE:APP --queue pdf`")
         await until(kinds, {"no_owner", "no_worker", *reasons})
 
 

@@ -260,7 +260,9 @@ async def test_worker_executes_only_its_queues_and_the_status_says_so():
     shop = Shop()
     async with quorate.aio.local() as client, shop.app.run(client, name="web", queues=["default"]):
         [run] = await shop.start("one")
-        assert (await run.status()).reason == "no worker executes it: start one with `quorate app run --queue jobs`"
+        assert (
+            await run.status()
+        ).reason == "no worker executes it: start one with `quorate app run MODULE:APP --queue jobs`"
         async with shop.app.run(client, name="jobs", queues=["default, jobs"]) as worker:
             assert (await results([run]), shop.places["one"]) == (["one"], worker)
     assert "--queue=pdf" in worker_command(WorkerSettings("a:b", queues=("pdf",)))
@@ -272,7 +274,7 @@ async def test_task_waits_for_a_worker_with_its_labels():
     async with quorate.aio.local() as client, shop.app.run(client, name="web") as web:
         async with shop.app.run(client, name="ssd", labels=["ssd"], dedicated=True) as dedicated:
             [run] = await shop.start("one")
-            advice = "no worker executes it: start one with `quorate app run --queue jobs --label gpu`"
+            advice = "no worker executes it: start one with `quorate app run MODULE:APP --queue jobs --label gpu`"
             assert ((await run.status()).reason, dedicated.host.owned) == (advice, {})
         async with shop.app.run(client, name="gpu", labels=["gpu"], dedicated=True) as gpu:
             assert (await results([shop.work.at("one")]), shop.places) == (["one"], {"one": gpu})

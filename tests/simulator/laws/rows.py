@@ -54,6 +54,9 @@ def _check_times(judge, row, history):
     if row.is_enqueued and record.due and abs(record.due - row.wall_time - row.options.get("after", 0)) > spread + 1e-6:
         text = f"{history.name} is due {record.due - row.wall_time:.3f} s after it"
         yield Violation("order", "the position in a queue counts from enqueue", text)
+    if abs(record.enqueued - row.wall_time) > spread + 1e-6:
+        text = f"{history.name} counts as enqueued {record.enqueued - row.wall_time:.3f} s after it"
+        yield Violation("time", "the age of a run counts from its row", text)
     for option, stored in (("after", record.begins or record.started), ("deadline", record.deadline)):
         if option in row.options and abs(stored - max(row.wall_time + row.options[option], record.started)) > spread:
             yield Violation("time", f"{option}= counts from send", f"{history.name} has {stored - row.wall_time:.3f} s")

@@ -17,6 +17,7 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import RunFilter
+from quorate.app.core.names import list_names
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database.relay import PREFIX, define_relay
 from quorate.app.model.definition import Declarer
@@ -27,7 +28,7 @@ from quorate.app.tasks.relay import RELAY
 from quorate.client.keys import prefix_end
 from quorate.errors import Unreachable, Unsupported
 
-__all__ = ["describe_arrivals", "wait_for_arrivals"]
+__all__ = ["describe_omissions", "wait_for_arrivals"]
 
 POLL_SECONDS: Final = 0.1
 STALL_SECONDS: Final = 30.0
@@ -42,9 +43,9 @@ async def wait_for_arrivals(
 
     ``on_progress`` gets an estimate of how many tasks are left.
     """
-    admin, names = reader.admin, set(workflows)
+    admin, names = reader.admin, {name for name in workflows if not reader.admin.table.is_undeclared(name)}
     revision = (await admin.client.range(INCOMING, prefix_end(INCOMING), limit=1)).revision
-    relays = _relays_of(admin)
+    relays = reader.relays
     last_rows = {relay: await _read_last_rows(admin, relay, names) for relay in relays if relay != RELAY}
 
     async def count_rows() -> int:
@@ -60,25 +61,31 @@ async def wait_for_arrivals(
     await _wait_for_none(admin, count_messages, on_progress)
 
 
-async def describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
-    """Say which tasks a list lacks while no worker runs, or return an empty string."""
+async def describe_omissions(reader: AppRuns, filter: RunFilter) -> list[str]:
+    """Return notes on the tasks that a list or a selection lacks, although they may match its filter."""
+    notes = [] if {"queued", "running"}.isdisjoint(filter.statuses) else [await _describe_arrivals(reader, filter)]
+    unreadable = [] if filter.workflow else await reader.find_unreadable()
+    if names := [name for name in unreadable if filter.queue in ("", await reader.queue_of(name))]:
+        advice = "run a version of the app that does" if reader.is_direct else "pass --store to read them"
+        notes.append(f"this leaves out any runs of {list_names(names)}, which no worker declares: {advice}")
+    return [note for note in notes if note]
+
+
+async def _describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
     admin, workflows = reader.admin, await reader.select_workflows(filter)
     if filter.workflow or filter.queue:
-        folders = await _find_folders(admin, workflows)
+        folders = await _find_folders(admin, workflows or [filter.workflow])
     else:  # this includes tasks that no worker has declared yet
         folders = [INCOMING]
     count = sum([await admin.client.count(prefix=folder) for folder in folders])
-    relays = _relays_of(admin)
+    relays = [] if admin.table.workers else reader.relays
     count += len(await _find_undelivered(reader, relays, workflows))
+    has_outbox = any(relay != RELAY for relay in relays)
     parts = [f"{count:,} enqueued task{'s' * (count != 1)}"] * bool(count)
-    parts += ["the tasks in the database's outbox"] * any(relay != RELAY for relay in relays)
-    return f"no worker runs, so this leaves out {' and '.join(parts)}, which have no runs yet" if parts else ""
-
-
-def _relays_of(admin: Admin) -> list[str]:
-    """Return the app's relays, including that of ``enqueue`` even if no worker has declared it yet."""
-    names = {name for name in admin.table.declarations if name.startswith(PREFIX)}
-    return sorted(names | {RELAY} if admin.table.has_incoming else names)
+    parts += ["the tasks in the database's outbox"] * has_outbox
+    cause = "" if admin.table.workers else "no worker runs, so "
+    lack = "has no run" if count == 1 and not has_outbox else "have no runs"
+    return f"{cause}this leaves out {' and '.join(parts)}, which {lack} yet" if parts else ""
 
 
 async def _wait_for_none(
@@ -93,8 +100,9 @@ async def _wait_for_none(
             former, changed_at = left, time.monotonic()
         elif time.monotonic() - changed_at >= STALL_SECONDS:
             raise Unreachable(
-                f"nothing was canceled, because earlier tasks have no runs yet, and {left:,} of them have not moved "
-                f"for {STALL_SECONDS:g} s: `quorate app status {admin.name}` says why; --no-wait leaves them out"
+                f"nothing was canceled, because earlier tasks have no runs yet, and none has arrived for "
+                f"{STALL_SECONDS:g} s ({left:,} left): `quorate app status {admin.name}` says why; --no-wait leaves "
+                "them out"
             )
         if on_progress is not None:
             on_progress(left)

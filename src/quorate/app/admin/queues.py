@@ -25,7 +25,7 @@ from quorate.app.tasks.roster import counters_of, pause_name
 from quorate.app.values.json import timestamp
 from quorate.errors import ConfigError, Indeterminate, InvalidArgument, Moved, Unreachable
 
-__all__ = ["pause_queue", "read_overview", "read_queues", "resume_queue"]
+__all__ = ["check_names", "pause_queue", "read_overview", "read_queues", "resume_queue"]
 
 WORKERS_ASKED: Final = 2
 
@@ -67,13 +67,13 @@ async def read_queues(
     ``queue`` those of :func:`pause_queue`.
     """
     if queue is not None:
-        await _check_names(admin, queue, None)
+        await check_names(admin, queue, None)
     overview = await read_overview(admin, CountQueues(queue, wants_fresh), store, database)
     queues = [with_pauses(status, admin.table) for status in overview.queues]
     return {
         "counted_at": timestamp(overview.at),
         "age": overview.age,
-        "notes": overview.gaps,
+        "notes": overview.gaps + (_describe_unknown_pauses(admin, queues) if queue is None else []),
         "queues": [_describe_queue(status, overview.trends[status.name]) for status in queues],
         "attempts": [
             {"task": attempt.task, "id": attempt.id, "queue": attempt.queue, "worker": attempt.worker,
@@ -81,6 +81,13 @@ async def read_queues(
             for attempt in overview.attempts
         ],
     }  # fmt: skip
+
+
+def _describe_unknown_pauses(admin: Admin, queues: list[QueueStatus]) -> list[str]:
+    """Name the pauses that belong to none of the queues, such as a misspelled one from before the first worker."""
+    known = {pause_name(queue.name, task) for queue in queues for task in (None, *queue.paused_tasks)}
+    unknown = sorted(set(admin.table.pauses) - known)
+    return [f"the {pause.replace('/', ' ', 1)} is paused, but no worker has declared it" for pause in unknown]
 
 
 def _describe_queue(status: QueueStatus, trend: Trend) -> Document:
@@ -111,19 +118,22 @@ async def pause_queue(admin: Admin, queue: str, task: str | None = None) -> None
 
     Raises InvalidArgument for an unknown name, and Unsupported until the app is finalized.
     """
-    await _check_names(admin, queue, task)
+    await check_names(admin, queue, task)
     await store_pause(admin.client, admin.watcher, pause_name(queue, task), is_paused=True)
 
 
 async def resume_queue(admin: Admin, queue: str, task: str | None = None) -> None:
     """End the pause of a queue, or that of one ``task``. Raises the errors of :func:`pause_queue`."""
     if pause_name(queue, task) not in admin.table.pauses:  # a pause may outlive its queue
-        await _check_names(admin, queue, task)
+        await check_names(admin, queue, task)
     await store_pause(admin.client, admin.watcher, pause_name(queue, task), is_paused=False)
 
 
-async def _check_names(admin: Admin, queue: str, task: str | None) -> None:
-    """Refuse a mistyped name. Any valid name passes while no worker has stored the real ones, as after an import."""
+async def check_names(admin: Admin, queue: str, task: str | None) -> str:
+    """Raise InvalidArgument for a mistyped name.
+
+    Before the first worker and after an import, the real names are not stored. The result is then a warning.
+    """
     try:
         check_queue_name(queue)
     except ConfigError as error:
@@ -131,8 +141,14 @@ async def _check_names(admin: Admin, queue: str, task: str | None) -> None:
     check_finalized(admin.table, admin.name, queue)
     programs = await known_programs(admin)
     queues = programs.tasks_by_queue()
-    if (programs.entries or admin.table.workers) and queue not in queues:
+    if not (programs.entries or admin.table.workers):
+        if task is not None and not (task.strip() and task.isprintable()):
+            raise InvalidArgument(f"invalid task {task!r}: expected the name of a task")
+        subject = f"the queue {queue}" if task is None else f"the task {task}"
+        return f"{subject} is unknown, because no worker has declared the app's queues yet: check its spelling"
+    if queue not in queues:
         known = list_names(queues, like=queue)
         raise InvalidArgument(f"the app {admin.name} has no queue {queue!r}: expected one of {known}")
-    if task is not None and task not in (tasks := queues.get(queue, list(admin.table.declarations))):
+    if task is not None and task not in (tasks := queues[queue]):
         raise InvalidArgument(f"the queue {queue} has no task {task!r}: expected one of {list_names(tasks, like=task)}")
+    return ""

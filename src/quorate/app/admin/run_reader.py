@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Final, NamedTuple, final
 
@@ -23,16 +24,20 @@ from quorate.app.core.batches import in_batches, read_each
 from quorate.app.core.names import list_names
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.core.records.runs import INPUT, NEXT_OWNER, JournalEntry, RunRecord, is_for_next_owner
+from quorate.app.database.relay import PREFIX
 from quorate.app.indexes.builds import watched_builds
 from quorate.app.indexes.queries import describe_progress
 from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query, index_prefix
+from quorate.app.placement.table import explain_undeclared
 from quorate.app.state.store import Address, IndexRange, IndexStore, scan_page
 from quorate.app.stores.binding import CLUSTER
+from quorate.app.tasks.counting import count_enqueued
 from quorate.app.tasks.programs import Programs
+from quorate.app.tasks.relay import RELAY
 from quorate.app.tasks.roster import explain_wait, find_pause
 from quorate.app.workflows.journal.reading import JournalReader
 from quorate.app.workflows.journal.records import Journal, to_datetime
-from quorate.app.workflows.operations.control import RunControl, RunReport, build_report, to_plain_data, workflows_of
+from quorate.app.workflows.operations.control import RunControl, RunReport, build_report, to_plain_data
 from quorate.errors import Indeterminate, InvalidArgument, NoSuchRun, NotHappened, QuorateError, Unsupported
 
 __all__ = ["BY_GROUP", "BY_STATUS", "AppRuns", "FoundRun", "Span", "open_runs"]
@@ -100,13 +105,29 @@ class AppRuns:
         """Whether this process reads the store itself."""
         return self._index_store is not None
 
+    @functools.cached_property
+    def relays(self) -> list[str]:
+        """The app's relays, including that of ``enqueue`` even if no worker has declared it yet."""
+        table = self.admin.table
+        names = {name for name in table.declarations if name.startswith(PREFIX)}
+        return sorted(names | {RELAY} if table.has_incoming else names)
+
+    def is_idle(self, workflow: str) -> bool:
+        """Return whether no worker owns any run of a workflow, so that the stored stages do not change."""
+        return not self.admin.table.claims.get(workflow)
+
     # Names
 
+    async def find_unreadable(self) -> list[str]:
+        """Return the workflows and tasks that were deleted from the code, and whose runs this process cannot search."""
+        deleted = sorted(filter(self.admin.table.is_undeclared, (await self._read_programs()).entries))
+        return [name for name in deleted if not (self.is_direct and self.has_index(name, BY_STATUS))]
+
     async def workflows(self) -> list[str]:
-        """Return the workflows and tasks that the workers declare, or without workers those in the store."""
+        """Return the workflows and tasks that the workers declare, and those in the store."""
         table = self.admin.table
         if table.workers:
-            return workflows_of(table)
+            return sorted((await self._read_programs()).entries.keys() - await self.find_unreadable())
         if entries := (await self._read_programs()).entries:
             return sorted(entries)
         # Neither an import nor a worker of Quorate 0.5 stores the names.
@@ -144,13 +165,14 @@ class AppRuns:
         elif filter.workflow:
             names = [name for name in known if name == filter.workflow]
         if filter.workflow and not names:
-            problem = "no worker hosts a workflow" if self.admin.table.workers else "there is no workflow or task"
-            raise InvalidArgument(
-                f"{problem} {filter.workflow!r}: expected one of {list_names(known, like=filter.workflow)}"
-            )
+            if self.admin.table.is_undeclared(filter.workflow):
+                raise InvalidArgument(explain_undeclared(filter.workflow, self.admin.name))
+            if filter.workflow not in (enqueued := await count_enqueued(self.admin.client, time.time())):
+                expected = list_names(sorted({*known, *enqueued}), like=filter.workflow)
+                raise InvalidArgument(f"there is no workflow or task {filter.workflow!r}: expected one of {expected}")
         if not filter.queue:
             return names
-        queues = {name: await self.queue_of(name) for name in known}
+        queues = {name: await self.queue_of(name) for name in (*known, *await self.find_unreadable())}
         if filter.queue not in queues.values():
             expected = list_names(sorted({queue for queue in queues.values() if queue}), like=filter.queue)
             raise InvalidArgument(f"unknown queue {filter.queue!r}: expected one of {expected}")
@@ -161,6 +183,8 @@ class AppRuns:
         names = await self.select_workflows(RunFilter(name))
         if name in names:
             return name
+        if "." not in name:
+            raise NoSuchRun(f"the run {id!r} does not exist, because no worker has declared {name!r}: check the name")
         if (workflow := DJANGO_PREFIX + id.rpartition("-")[0]) not in names:
             raise NoSuchRun(f"{name} {id!r} does not exist: the id of a task of Django begins with its queue")
         return workflow
@@ -253,7 +277,12 @@ class AppRuns:
         """Return the positions and the rows of those runs that match. See also :meth:`complete`."""
         rows = []
         for run in runs:
-            if not filter.matches_record(run.record):
+            record = run.record
+            # The counts of queues include a due task among the waiting ones, and so will the next worker's cancel. A
+            # search for retries still finds them, because their errors may be why the workers were stopped.
+            if filter.stage in ("delayed", "waiting") and self.is_idle(run.workflow) and _is_due(record):
+                record = msgspec.structs.replace(record, stage="waiting", is_queued=False)
+            if not filter.matches_record(record):
                 continue
             journal = self._journal(run)
             entry = journal.entries_in_head().get(INPUT)
@@ -261,9 +290,7 @@ class AppRuns:
             task, arguments = describe_call(run.workflow, to_plain_data(input))
             if filter.matches_call(task, arguments) or filter.matches_call(run.workflow, arguments):
                 queue = await self.queue_of(run.workflow)
-                rows.append(
-                    (run.position, make_row(run.workflow, run.key.decode(), run.record, queue, task, arguments))
-                )
+                rows.append((run.position, make_row(run.workflow, run.key.decode(), record, queue, task, arguments)))
         return rows
 
     async def complete(self, rows: Sequence[RunRow]) -> list[RunRow]:
@@ -280,6 +307,8 @@ class AppRuns:
 
     def _explain_wait(self, queue: str, task: str) -> str:
         table = self.admin.table
+        if table.is_undeclared(task):
+            return explain_undeclared(task, self.admin.name)
         return explain_wait(table, queue, task) if table.workers else find_pause(table, queue, task) or "no worker runs"
 
     async def _locate(self, row: RunRow) -> RunRow:
@@ -317,7 +346,7 @@ class AppRuns:
         ``name`` is as in :meth:`workflow_of`. Raises NoSuchRun.
         """
         admin, workflow = self.admin, await self.workflow_of(name, id)
-        if not admin.table.claims.get(workflow):
+        if self.is_idle(workflow):
             return await self.read_journal(workflow, id), {}
         return await RunControl(admin.name, admin.caller(), admin.table, admin.timeout).read(workflow, id)
 
@@ -329,6 +358,10 @@ class AppRuns:
         call = describe_call(workflow, report.input)
         [row] = await self.complete([make_row(workflow, id, journal.record, await self.queue_of(workflow), *call)])
         return msgspec.structs.replace(report, status=msgspec.structs.replace(row, steps=report.status.steps))
+
+
+def _is_due(record: RunRecord) -> bool:
+    return record.stage in ("delayed", "retrying") and record.due <= time.time()
 
 
 def _with_attempt(row: RunRow, owner: str, entry: JournalEntry | None) -> RunRow:

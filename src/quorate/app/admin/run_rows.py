@@ -16,7 +16,7 @@ import msgspec
 from quorate.app.core.records.runs import RunRecord, Stage, Status
 from quorate.app.limits.records import check_group
 from quorate.app.values.hidden import MASK
-from quorate.app.workflows.journal.records import WorkflowStatus
+from quorate.app.workflows.journal.records import WorkflowStatus, enqueue_time, to_datetime
 from quorate.errors import InvalidArgument
 
 __all__ = [
@@ -32,7 +32,11 @@ DJANGO_PREFIX: Final = "queue-"
 """The tasks of one queue of Django are the runs of one workflow, whose name is this prefix and that of the queue."""
 ARGUMENTS_CHARACTERS_MAX: Final = 80
 
-_GAVE_UP: Final = re.compile(r"^\S+ failed after \d+ attempts?: ")
+_ATTEMPTS: Final = re.compile(r"failed after \d+ attempts?")
+_STEP: Final = r"""[^\s:]+(?: (?:b?'.*?'|b?".*?"|[^\s:]+)\.\w+)?"""
+"""The name of a step, or that of a call, as in ``Bill 'order-17'.pay``."""
+_GAVE_UP: Final = re.compile(rf"^(?:{_STEP} {_ATTEMPTS.pattern}:|the compensation {_STEP} raised) ")
+_ADVICE: Final = "; remove the cause, and resume the run"
 _PLACE: Final = re.compile(r"^(?P<step>\S+): (?:a place in )?(?P<where>a free worker|its worker|the limit .*)$")
 _VARYING: Final = re.compile(
     r"(?P<code>\b(?:HTTP|[Ss]tatus|[Cc]ode|Errno|Error)[ :=]+\d{1,3}\b"
@@ -67,12 +71,12 @@ class RunFilter:
     status: str = ""
     """A status, or "open" for all runs that have not ended."""
     reason: str = ""
-    """Text that the reason or the error contains, or the error's whole :func:`failure_of`. Case is ignored."""
+    """Text that the error contains, or the error's whole :func:`failure_of`. Case is ignored."""
     line: str = ""
     """The line of code at which the run is stuck, exactly as its status shows it."""
     since: datetime | None = None
     before: datetime | None = None
-    """The run has started at or after ``since``, and before ``before``."""
+    """The run was enqueued at or after ``since``, and before ``before``."""
     queue: str = ""
     stage: str = ""
     group: str = ""
@@ -82,6 +86,10 @@ class RunFilter:
     """Text that the arguments contain. Case is ignored."""
 
     def __post_init__(self) -> None:
+        if (word := self.status.lower()) in STAGES:
+            raise InvalidArgument(f"invalid status {self.status!r}: that is a stage, so write --stage {word}")
+        if (word := self.stage.lower()) in ("open", *get_args(Status)):
+            raise InvalidArgument(f"invalid stage {self.stage!r}: that is a status, so write --status {word}")
         if self.status not in ("", "open", *get_args(Status)):
             raise InvalidArgument(
                 f"invalid status {self.status!r}: expected one of {', '.join(get_args(Status))}, or open"
@@ -125,12 +133,32 @@ class RunFilter:
             return False
         if self.line not in ("", record.line):
             return False
-        if not (self.reason or self.failure):
-            return True
-        error = _error_of(record)
+        if self.since is not None and to_datetime(enqueue_time(record)) < self.since:
+            return False
+        if self.before is not None and to_datetime(enqueue_time(record)) >= self.before:
+            return False
+        return not (self.reason or self.failure) or self._matches_error(_error_of(record), record.reason)
+
+    def _matches_error(self, error: str, reason: str) -> bool:
         failure, text = failure_of(error), self.reason.casefold()
-        has_text = text == failure.casefold() or text in record.reason.casefold() or text in error.casefold()
-        return has_text and self.failure in ("", failure)
+        has_text = text in error.casefold() or text == failure.casefold()
+        # A reason also names the step and its attempts. Those words count only in a text that quotes them.
+        is_quote = text in reason.casefold() and bool(_ATTEMPTS.search(text) or _GAVE_UP.match(text) or _ADVICE in text)
+        return (has_text or is_quote) and self.failure in ("", failure)
+
+    def describe_change(self, run: WorkflowStatus) -> str:
+        """Say why an action has to spare a run that matched when it was counted, or return an empty string.
+
+        A task that goes on waiting or retrying is still the one that the operator meant, in whichever stage.
+        """
+        was_pending = self.stage in ("delayed", "waiting") or self.status == "queued"
+        has_begun = run.status == "running" and run.stage in (None, "executing", "retrying")
+        if (was_pending and has_begun) or (self.status in RESUMABLE and run.status != self.status):
+            return f"it is {run.stage or run.status} now, and no longer matches"
+        if run.status not in RESUMABLE:
+            return ""
+        is_same = self.line in ("", run.line) and self._matches_error(_error_in(run.reason), run.reason)
+        return "" if is_same else "its error has changed since it was counted"
 
     def matches_call(self, task: str, arguments: str) -> bool:
         """Return whether the result of :func:`describe_call` meets the conditions."""
@@ -148,12 +176,16 @@ def failure_of(error: str) -> str:
         return "*" if match["word"] and re.search(r"[\d@]", match["word"]) else match[0]
 
     name, colon, text = error.partition("\n")[0].partition(": ")
-    return name + colon + _VARYING.sub(generalize, text)
+    return name + colon + _VARYING.sub(generalize, text) or "(no error)"  # as a filter, "" would select every group
+
+
+def _error_in(reason: str) -> str:
+    return _GAVE_UP.sub("", reason).removesuffix(_ADVICE)
 
 
 def _error_of(record: RunRecord) -> str:
     if record.status in RESUMABLE:
-        return _GAVE_UP.sub("", record.reason)
+        return _error_in(record.reason)
     return next((wait.failures[-1].text for wait in record.waits if wait.failures), "")
 
 
@@ -193,7 +225,7 @@ def make_row(workflow: str, id: str, record: RunRecord, queue: str | None, task:
     if status.stage == "waiting":
         since = _to_time(record.due, status.started)
     elif status.stage == "delayed":
-        since, until = status.started, _to_time(record.due, status.started)
+        since, until = status.enqueued, _to_time(record.due, status.started)
     elif status.stage == "retrying":
         failed_at = max((wait.failures[-1].ended for wait in record.waits if wait.failures), default=record.started)
         since, until = _to_time(failed_at, status.started), _to_time(record.due, status.started)

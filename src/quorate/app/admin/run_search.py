@@ -1,7 +1,7 @@
 """Lists, counts and selects the runs that match a filter.
 
-Indexes narrow a search by status, start time and stage, and by group if the workflow has a limit. Every other condition
-is checked run by run. Such a scan rests after each page for as long as the page took, to spare the store.
+Indexes narrow a search by status, start time and stage, and by group if the workflow has a limit. The conditions are
+then checked run by run. A scan that skips runs rests after each page for as long as the page took, to spare the store.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from quorate.app.admin.run_reader import BY_GROUP, BY_STATUS, AppRuns, FoundRun,
 from quorate.app.admin.run_rows import RunFilter, RunRow
 from quorate.app.core.batches import in_batches, read_each
 from quorate.app.model.search import IndexNotReady
+from quorate.app.placement.table import explain_undeclared
 from quorate.app.values.terms import encode_part
 from quorate.app.workflows.journal.backlog import RETRYING
 from quorate.client.keys import prefix_end
@@ -48,6 +49,8 @@ PAGE_BYTES: Final = 4 << 20
 SPANS_AT_ONCE: Final = 16
 REST_SECONDS_MAX: Final = 0.5
 EXAMPLES_MAX: Final = 100
+ROUNDING_SECONDS: Final = 1e-6
+"""A filter compares the times that a list shows, which are rounded to this unit."""
 
 
 class RowPage(NamedTuple):
@@ -106,9 +109,11 @@ def find_spans(reader: AppRuns, workflow: str, filter: RunFilter) -> list[Span]:
     index, group = (BY_GROUP, encode_part(filter.group)) if has_group else (BY_STATUS, b"")
     if len(filter.statuses) == len(STATUSES) and not has_times:
         return [Span(workflow, index, group, group + b"\xff")]
-    start = b"" if filter.since is None else encode_part(filter.since.timestamp())
-    end = b"\xff" if filter.before is None else encode_part(filter.before.timestamp())
-    prefixes = [group + encode_part(status) for status in filter.statuses]
+    # The index has the start of a run, which may be any time after its enqueue if a relay has brought it.
+    start = b"" if filter.since is None else encode_part(filter.since.timestamp() - ROUNDING_SECONDS)
+    end = b"\xff" if filter.before is None or reader.relays else encode_part(filter.before.timestamp())
+    statuses = ("queued", "running") if filter.stage == "waiting" and reader.is_idle(workflow) else filter.statuses
+    prefixes = [group + encode_part(status) for status in statuses]
     return [Span(workflow, index, prefix + start, prefix + end) for prefix in prefixes]
 
 
@@ -249,6 +254,8 @@ async def count_all_runs(reader: AppRuns, statuses: Sequence[str]) -> dict[str, 
             return await count_by_status(reader, workflow, statuses)
         except IndexNotReady:
             table = reader.admin.table
+            if table.is_undeclared(workflow):
+                return explain_undeclared(workflow, reader.admin.name)
             advice = "try again" if table.workers else "start a worker"
             return table.explain_no_host(workflow) or f"their indexes are not complete yet; {advice}"
 

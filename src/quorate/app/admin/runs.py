@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from datetime import datetime
-from typing import Any, Final, Literal, TypeAlias
+from typing import Any, Final, Literal
 
 import msgspec
 
@@ -37,9 +36,6 @@ __all__ = [
     "Effects", "Outcome", "cancel_run", "cancel_runs", "check_may_change", "control_runs", "read_effects",
     "read_signal", "resume_runs", "select_for_cancel", "select_for_resume", "to_document",
 ]  # fmt: skip
-
-CountedRuns: TypeAlias = Mapping[tuple[str, str], datetime]
-"""The runs of a selection. Their start times tell them from later runs with the same ids."""
 
 RESUMES_MAX: Final = 16
 """How many requests to resume a run are under way at a time."""
@@ -155,7 +151,7 @@ async def read_effects(
 
 
 async def resume_runs(
-    admin: Admin, runs: CountedRuns, *, from_step: int | None = None, deadline: float | None = None,
+    admin: Admin, selection: Selection, *, from_step: int | None = None, deadline: float | None = None,
     on_outcome: Callable[[Outcome], None] | None = None,
 ) -> list[Outcome]:  # fmt: skip
     """Resume each run once, and return the outcomes in order.
@@ -166,7 +162,7 @@ async def resume_runs(
     resume = functools.partial(control_runs(admin).resume, from_step=from_step)
     if deadline is not None:
         resume = functools.partial(resume, deadline=deadline)
-    return await _change_each(admin, runs, resume, "resumed", RESUMES_MAX, on_outcome)
+    return await _change_each(admin, selection, resume, "resumed", RESUMES_MAX, on_outcome)
 
 
 async def cancel_run(reader: AppRuns, name: str, id: str) -> WorkflowStatus:
@@ -182,18 +178,19 @@ async def cancel_run(reader: AppRuns, name: str, id: str) -> WorkflowStatus:
 
 
 async def cancel_runs(
-    admin: Admin, runs: CountedRuns, *, on_outcome: Callable[[Outcome], None] | None = None
+    admin: Admin, selection: Selection, *, on_outcome: Callable[[Outcome], None] | None = None
 ) -> list[Outcome]:
     """Store a cancel for each run, and return the outcomes in order. A run that has ended meanwhile is refused."""
     await check_may_change(admin, "cancel")
-    return await _change_each(admin, runs, control_runs(admin).cancel, "canceled", CANCELS_MAX, on_outcome)
+    return await _change_each(admin, selection, control_runs(admin).cancel, "canceled", CANCELS_MAX, on_outcome)
 
 
 async def _change_each(
-    admin: Admin, runs: CountedRuns, change: Callable[[str, str], Awaitable[None]],
+    admin: Admin, selection: Selection, change: Callable[[str, str], Awaitable[None]],
     success: Literal["resumed", "canceled"], concurrency: int, on_outcome: Callable[[Outcome], None] | None,
 ) -> list[Outcome]:  # fmt: skip
     """Send a request to each run. A refusal does not stop the others, and the caller may cancel at any time."""
+    runs = selection.runs
     pending, control = iter(runs), control_runs(admin)
     outcomes: dict[tuple[str, str], Outcome] = {}
 
@@ -207,6 +204,8 @@ async def _change_each(
                     raise InvalidArgument("another run has this id now: repeat the command if that one should change")
                 if success == "canceled" and status.status in ("completed", "failed"):
                     raise InvalidArgument(f"it has ended as {status.status} since it was counted")
+                if difference := selection.filter.describe_change(status):
+                    raise InvalidArgument(difference)
                 await change(workflow, id)
                 outcome = Outcome(id, success, "", workflow)
             except QuorateError as error:

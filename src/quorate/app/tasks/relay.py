@@ -79,7 +79,7 @@ class IncomingTasks:
         definition = self._definitions.get(task)
         program = None if definition is None else getattr(definition.cls, "__quorate_program__", None)
         if definition is None or not (is_stand_in(definition) or (program is not None and program.task is not None)):
-            return f"no worker has a task {task}: run a version of the app that has it"
+            return f"no worker has a task {task}: run a version that has it, or `quorate app remove APP {task}`"
         if self._table.claims.get(task):
             return ""
         return f"no worker hosts {task}: {self._table.explain_no_host(task) or 'start one'}"

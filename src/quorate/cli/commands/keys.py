@@ -208,7 +208,8 @@ def range_(
     ]
     click.echo(aligned([header, *rows], left=1 if keys_only else 2))
     if entries.more:
-        click.echo(f"only the first {len(entries)} keys are shown; raise --limit to see more")
+        subject = "key is" if len(entries) == 1 else f"{len(entries)} keys are"
+        click.echo(f"only the first {subject} shown; raise --limit to see more")
 
 
 def _value_width(entries: list[KeyValue]) -> int:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quorate.cli.inputs.options import json_option
+from quorate.cli.inputs.options import Seconds, json_option
 
 if TYPE_CHECKING:
     from quorate.testing.simulation.seeds import Outcome
@@ -50,7 +50,7 @@ class Seeds(click.ParamType[list[int]] if TYPE_CHECKING else click.ParamType):  
     "--nodes", type=click.IntRange(1, 15), default=3, show_default=True, help="Number of voters at the start."
 )
 @click.option("--minutes", type=click.FloatRange(0, min_open=True), help="Simulated minutes of faults in each run.")
-@click.option("--seconds", type=click.FloatRange(0, min_open=True), help="Like --minutes, in seconds.  [default: 30]")
+@click.option("--seconds", type=Seconds(0, min_open=True), help="Like --minutes, in seconds.  [default: 30]")
 @click.option(
     "--profile",
     type=click.Choice(PROFILES, case_sensitive=False),

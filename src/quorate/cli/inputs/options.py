@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 import os
 import re
 from collections.abc import Callable
@@ -12,7 +14,7 @@ import click
 
 from quorate._system import expand_home
 
-__all__ = ["KEY", "PathParam", "Seconds", "combine", "console_option", "json_option"]
+__all__ = ["KEY", "PathParam", "Seconds", "combine", "console_option", "json_option", "single_option"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -58,25 +60,51 @@ class PathParam(click.Path):
 
 
 class Seconds(click.FloatRange):
-    """A duration in seconds, or with its unit: ``90``, ``500ms``, ``1.5h``."""
+    """A duration in seconds, or with units: ``90``, ``500ms``, ``1.5h``, ``1h30m``."""
 
+    name = "duration"
     UNITS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
+    PART: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+)\s*([A-Za-z]+)\s*")
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and (match := re.fullmatch(r"\s*(\d*\.?\d+)\s*([a-z]+)\s*", value.lower())):
-            number, unit = match.groups()
-            if unit not in self.UNITS:
-                self.fail(
-                    f"{value!r} has the unknown unit {unit!r}; write seconds, or one of {', '.join(self.UNITS)}",
-                    param,
-                    ctx,
-                )
-            value = float(number) * self.UNITS[unit]
-        return super().convert(value, param, ctx)
+        try:
+            seconds = self._parse(value.strip()) if isinstance(value, str) else value
+        except ValueError as error:
+            self.fail(f"{value!r} {error}; write seconds, or one of {', '.join(self.UNITS)}, as in 1h30m", param, ctx)
+        return super().convert(seconds, param, ctx)
+
+    def _parse(self, text: str) -> float:
+        with contextlib.suppress(ValueError):
+            if not math.isnan(seconds := float(text)):
+                return seconds
+        if not (parts := self.PART.findall(text)) or self.PART.sub("", text):
+            raise ValueError("is not a valid duration")
+        seconds, previous_size = 0.0, math.inf
+        for number, unit in parts:
+            if (size := self.UNITS.get(unit.lower())) is None:
+                raise ValueError(f"has the unknown unit {unit!r}")
+            if size >= previous_size:  # 1m2d was meant to be over a month
+                raise ValueError("does not begin with its largest unit")
+            seconds, previous_size = seconds + float(number) * size, size
+        number, unit = parts[0]
+        if unit == "M":
+            click.echo(f"{number}M is read as {number} minute{'s' * (number != '1')}; for a month, write 30d", err=True)
+        return seconds
 
     def _describe_range(self) -> str:
         """Return the range for the help text. For one without bounds, click would print ``x<=None``."""
         return "" if self.min is None and self.max is None else super()._describe_range()
+
+
+def single_option(*names: str, **settings: Any) -> Callable[[F], F]:
+    """Return an option that selects what a command changes. By itself, click would ignore all but its last value."""
+
+    def take_one(context: click.Context, option: click.Parameter, values: tuple[Any, ...]) -> Any:
+        if len(set(values)) > 1:
+            raise click.BadParameter("this option can be given only once: pass one value")
+        return values[0] if values else None
+
+    return click.option(*names, multiple=True, callback=take_one, **settings)
 
 
 def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:

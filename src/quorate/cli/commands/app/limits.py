@@ -12,7 +12,7 @@ from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_a
 from quorate.cli.commands.app.state import print_page
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import Seconds
-from quorate.cli.output.formats import report_done
+from quorate.cli.output.formats import counted, report_done
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
@@ -70,8 +70,8 @@ async def limits(
 def _show_limit(status: LimitStatus, state: str) -> None:
     facts = {
         "allows": str(status.bounds), "state": state,
-        "holders": f"{status.running_steps:,} steps, {status.admitted_runs:,} runs",
-        "waiters": f"{status.waiting_steps:,} steps, {status.queued_runs:,} runs",
+        "holders": f"{counted(status.running_steps, 'step')}, {counted(status.admitted_runs, 'run')}",
+        "waiters": f"{counted(status.waiting_steps, 'step')}, {counted(status.queued_runs, 'run')}",
         "oldest wait": _seconds(status.oldest_seconds) if status.lanes else "",
         "starts per second": f"{status.starts_per_second:,.1f}",
     }  # fmt: skip

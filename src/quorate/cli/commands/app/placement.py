@@ -25,6 +25,7 @@ REPORT_SECONDS: Final = 3.0
 """How long ``status`` waits for a worker."""
 REASONS_MAX: Final = 10
 BACKLOG_KINDS: Final = {
+    "incoming": "enqueued tasks",
     "waiting": "waiting messages",
     "set_aside": "set-aside messages",
     "overdue": "overdue reminders",

@@ -12,6 +12,7 @@ import click
 from quorate.cli import visible
 from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value, store_option
 from quorate.cli.inputs.connection import client_options
+from quorate.cli.inputs.options import single_option
 from quorate.cli.output.formats import report_done
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument, NoSuchRun
@@ -33,7 +34,7 @@ FRESH_SECONDS: Final = 1.0
 @click.argument("queue", required=False)
 @click.option("--pause", is_flag=True, help="Let no worker begin a task of QUEUE until --resume.")
 @click.option("--resume", is_flag=True, help="End the pause of QUEUE.")
-@click.option("--task", metavar="NAME", help="Pause or resume only this task of QUEUE.")
+@single_option("--task", metavar="NAME", help="Pause or resume only this task of QUEUE.")
 @click.option("--metrics", metavar="HOST:PORT", help="Serve the counts at /metrics until SIGTERM or Ctrl-C.")
 @click.option("--database", default="", metavar="URL", help="Without workers, count the outbox in this PostgreSQL.")
 @store_option
@@ -47,7 +48,7 @@ async def queues(
 
     No worker has to run. During a pause, running attempts go on, and new tasks are still accepted.
     """
-    from quorate.app.admin.queues import pause_queue, read_queues, resume_queue
+    from quorate.app.admin.queues import check_names, pause_queue, read_queues, resume_queue
     from quorate.app.tasks.roster import pause_name
 
     if pause and resume:
@@ -61,6 +62,9 @@ async def queues(
             await _serve_metrics(admin, metrics, store, database)
             return
         if queue is not None and (pause or resume):
+            is_paused = pause_name(queue, task) in admin.table.pauses
+            if (pause or not is_paused) and (warning := await check_names(admin, queue, task)):
+                click.echo(visible(warning), err=True)
             await (pause_queue if pause else resume_queue)(admin, queue, task)
             text = f"the queue {queue}" if task is None else f"the task {task}"
             text += " is paused" if pause else " is not paused"

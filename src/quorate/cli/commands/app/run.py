@@ -11,7 +11,7 @@ import click
 
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, ClusterDirectory
 from quorate.cli.inputs.local_cluster import local_url
-from quorate.cli.inputs.options import console_option
+from quorate.cli.inputs.options import Seconds, console_option
 from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.console import console_process
 from quorate.client.urls import VARIABLE
@@ -69,7 +69,7 @@ __all__ = ["run"]
     help="Where to store state: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
 )  # fmt: skip
 @click.option(
-    "--stop-seconds", type=float, default=30, show_default=True, metavar="SECONDS",
+    "--stop-seconds", type=Seconds(), default=30, show_default=True, metavar="SECONDS",
     help="How long a stopping worker may take to hand over its keys and to finish its steps.",
 )  # fmt: skip
 @click.option("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics of all workers at this address.")

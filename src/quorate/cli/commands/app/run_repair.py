@@ -23,10 +23,11 @@ from quorate.cli.commands.app.run_selection import (
     make_filter,
     pop_conditions,
     print_selection,
+    report_omissions,
     report_outcomes,
 )
 from quorate.cli.inputs.connection import client_options
-from quorate.cli.inputs.options import Seconds
+from quorate.cli.inputs.options import Seconds, single_option
 from quorate.cli.output.formats import counted, report_done
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument
@@ -46,7 +47,7 @@ LISTED_CHILDREN_MAX: Final = 100
 @app_argument
 @click.argument("workflow", required=False)
 @click.argument("id", required=False)
-@click.option("--status", metavar="STATUS", help="Select the runs that are queued, running or stuck; open selects all.")
+@single_option("--status", metavar="STATUS", help="Select queued, running or stuck runs; open selects all.")
 @filter_options
 @click.option("--no-wait", is_flag=True, help="Leave out the enqueued tasks that have no run yet.")
 @yes_option
@@ -77,17 +78,19 @@ def cancel(
     async def survey() -> Selection:
         async with connect_runs(store, action="cancel", **target) as reader:
             with Progress() as progress:
-                return await select_for_cancel(
+                selection = await select_for_cancel(
                     reader, filter, waits=not no_wait, on_progress=progress.show_selection,
                     on_waiting=lambda left: progress.show(f"waiting for {counted(left, 'incoming task')}"),
                 )  # fmt: skip
+            await report_omissions(reader, filter)
+            return selection
 
     if selection := asyncio.run(survey()):
         print_selection(selection)
         if not yes:
             confirm("A canceled run cannot be resumed. Cancel them?")
     outcomes = change_selection(
-        target, selection, "canceled", lambda admin, count: cancel_runs(admin, selection.runs, on_outcome=count)
+        target, selection, "canceled", lambda admin, count: cancel_runs(admin, selection, on_outcome=count)
     )
     report_outcomes(filter, outcomes, "canceled", as_json)
 
@@ -106,9 +109,9 @@ async def _cancel_one(target: dict[str, Any], store: str, name: str, id: str, as
 @app_argument
 @click.argument("workflow", required=False)
 @click.argument("id", required=False)
-@click.option("--status", type=click.Choice(["stuck", "failed"]), help="Select the runs with this status.")
+@single_option("--status", metavar="STATUS", help="Select the runs that are stuck or failed.")
 @filter_options
-@click.option(
+@single_option(
     "--from-step", type=click.IntRange(min=1), metavar="N",
     help="Forget the outcomes from position N of `runs show` on. Those steps take effect again.",
 )  # fmt: skip
@@ -215,6 +218,7 @@ def _resume_many(
     async def survey(progress: Progress) -> Selection:
         async with connect_runs(store, action="resume", **target) as reader:
             selection = await select_for_resume(reader, filter, on_progress=progress.show_selection)
+            await report_omissions(reader, filter)
             for workflow, ids in selection.ids_by_workflow().items():
                 # The only step of a task is the one that has failed.
                 if from_step is not None or (filter.status == "failed" and not await reader.queue_of(workflow)):
@@ -240,7 +244,7 @@ def _resume_many(
             confirm("Resume them?")
     resume_all = functools.partial(resume_runs, from_step=from_step, deadline=deadline)
     return change_selection(
-        target, selection, "resumed", lambda admin, count: resume_all(admin, selection.runs, on_outcome=count)
+        target, selection, "resumed", lambda admin, count: resume_all(admin, selection, on_outcome=count)
     )
 
 
@@ -267,7 +271,7 @@ def _print_effects(columns: list[str], rows: list[list[str]], children: list[str
     for line in children[:LISTED_CHILDREN_MAX]:
         click.echo(visible(line), err=True)
     if len(children) > LISTED_CHILDREN_MAX:
-        click.echo(f"and {len(children) - LISTED_CHILDREN_MAX:,} more children", err=True)
+        click.echo(f"and {len(children) - LISTED_CHILDREN_MAX:,} more", err=True)
 
 
 def _confirm(subject: str, from_step: int, list_effects: Callable[[], None], yes: bool) -> None:

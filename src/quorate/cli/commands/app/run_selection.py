@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -15,8 +14,8 @@ import click
 
 from quorate.cli import visible
 from quorate.cli.commands.app.admin import connect_admin, report_masks
-from quorate.cli.inputs.options import Seconds, combine
-from quorate.cli.output.formats import counted, print_json
+from quorate.cli.inputs.options import Seconds, combine, single_option
+from quorate.cli.output.formats import counted, print_json, utc_time
 from quorate.cli.output.tables import aligned
 from quorate.errors import InvalidArgument
 
@@ -29,7 +28,7 @@ if TYPE_CHECKING:  # the framework has optional dependencies
 
 __all__ = [
     "Progress", "change_selection", "confirm", "connect_runs", "filter_options", "has_terminal", "make_filter",
-    "pop_conditions", "print_selection", "report_outcomes",
+    "pop_conditions", "print_selection", "report_omissions", "report_outcomes",
 ]  # fmt: skip
 
 LISTED_MAX: Final = 20
@@ -47,41 +46,27 @@ _CONDITIONS: Final = (
 )  # fmt: skip
 
 
-def _parse_time(context: click.Context, option: click.Parameter, text: str | None) -> datetime | None:
-    if text is None:
-        return None
+def _parse_time(text: str) -> datetime:
+    from quorate.app.admin.times import parse_time
+
     try:
-        moment = datetime.fromisoformat(text.replace("Z", "+00:00"))
-    except ValueError:
-        raise click.BadParameter(f"{text!r} is not a time: write 2026-03-01 or 2026-03-01T12:00:00Z") from None
-    return moment if moment.tzinfo else moment.replace(tzinfo=timezone.utc)
-
-
-def _take_one(context: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> str | None:
-    """By itself, click would drop all but the last condition, and so select more runs than the user has asked for."""
-    if len(set(texts)) > 1:
-        raise click.BadParameter("a filter has this condition only once: pass one value")
-    return texts[0] if texts else None
-
-
-def _condition(*names: str, metavar: str, help: str) -> Callable[[Any], Any]:
-    return click.option(*names, metavar=metavar, help=help, multiple=True, callback=_take_one)
+        return parse_time(text)
+    except InvalidArgument as error:
+        raise click.BadParameter(str(error)) from None
 
 
 _AGE: Final = Seconds(min=0, max=AGE_SECONDS_MAX)
 filter_options = combine(
-    _condition("--stage", metavar="STAGE", help="Select the tasks that are delayed, waiting, executing or retrying."),
-    _condition("--queue", metavar="QUEUE", help="Select the tasks of this queue."),
-    _condition("--group", metavar="GROUP", help="Select the runs of this group."),
-    _condition("--reason", "--error", metavar="TEXT", help="Select the runs whose error contains this text."),
-    _condition("--line", metavar="FILE:NUMBER", help="Select the runs that are stuck at this line."),
-    _condition("--arguments", metavar="TEXT", help="Select the runs whose arguments contain this text."),
-    click.option("--since", metavar="TIME", callback=_parse_time, help="Select the runs that started then or later."),
-    click.option("--before", metavar="TIME", callback=_parse_time, help="Select the runs that started earlier."),
-    click.option(
-        "--older-than", type=_AGE, metavar="AGE", help="Select the runs that started this long ago, as in 2h."
-    ),
-    click.option("--newer-than", type=_AGE, metavar="AGE", help="Select the runs that started since then."),
+    single_option("--stage", metavar="STAGE", help="Select delayed, waiting, executing or retrying tasks."),
+    single_option("--queue", metavar="QUEUE", help="Select the tasks of this queue."),
+    single_option("--group", metavar="GROUP", help="Select the runs of this group."),
+    single_option("--reason", "--error", metavar="TEXT", help="Select the runs whose error contains this text."),
+    single_option("--line", metavar="FILE:NUMBER", help="Select the runs that are stuck at this line."),
+    single_option("--arguments", metavar="TEXT", help="Select the runs whose arguments contain this text."),
+    single_option("--since", type=_parse_time, metavar="TIME", help="Select the runs enqueued then (UTC) or later."),
+    single_option("--before", type=_parse_time, metavar="TIME", help="Select the runs enqueued earlier."),
+    single_option("--older-than", type=_AGE, metavar="AGE", help="Select the runs enqueued this long ago, as in 2h."),
+    single_option("--newer-than", type=_AGE, metavar="AGE", help="Select the runs enqueued since then."),
 )
 """A command adds its own ``--status``."""
 
@@ -97,12 +82,10 @@ def make_filter(workflow: str | None, conditions: dict[str, Any], id: str | None
     from quorate.app.admin.run_rows import RunFilter
 
     for name, value in conditions.items():
-        option = f"--{name.replace('_', '-')}"
+        option = "--reason or --error" if name == "reason" else f"--{name.replace('_', '-')}"
         if id is not None:
             raise InvalidArgument(f"{option} selects many runs: pass either an ID or a filter")
-        if isinstance(value, float) and math.isnan(value):
-            raise InvalidArgument(f"invalid {option} nan: expected an age, such as 90, 15m or 2h")
-        if value == "" or (name == "arguments" and value.isspace()):  # probably an unset shell variable
+        if isinstance(value, str) and not value.strip():  # probably an unset shell variable
             raise InvalidArgument(f"an empty {option} would select every run: pass a text, or leave the option out")
     if workflow == "":
         raise InvalidArgument("an empty WORKFLOW would select the runs of all: pass a name, or leave it out")
@@ -157,7 +140,7 @@ class Progress:
 
     def show_selection(self, selection: Selection) -> None:
         """Show how far the search for matches has come."""
-        self.show(f"counting: {len(selection):,} of {counted(selection.scanned, 'run')} match")
+        self.show(f"counting: {len(selection):,} of {counted(selection.scanned, 'run')} selected")
 
 
 def print_selection(selection: Selection) -> None:
@@ -168,9 +151,20 @@ def print_selection(selection: Selection) -> None:
     click.echo(aligned(rows, left=2), err=True)
     if rest := sum(count for _, count in counts[LISTED_MAX:]):
         click.echo(f"  and {rest:,} more", err=True)
+    bounds = {"since": selection.filter.since, "before": selection.filter.before}
+    if period := [f"{word} {utc_time(moment.timestamp())}" for word, moment in bounds.items() if moment is not None]:
+        click.echo(f"enqueued {' and '.join(period)}", err=True)
     examples = [f"{row.task}({row.arguments})" for row in selection.examples[:EXAMPLES_SHOWN]]
     click.echo(visible(f"such as {', '.join(examples)}"), err=True)
     report_masks(examples)
+
+
+async def report_omissions(reader: AppRuns, filter: RunFilter) -> None:
+    """Say on standard error which tasks a list or a selection may lack."""
+    from quorate.app.admin.arrivals import describe_omissions
+
+    for note in await describe_omissions(reader, filter):
+        click.echo(visible(note), err=True)
 
 
 def has_terminal() -> bool:
@@ -205,7 +199,7 @@ def change_selection(
         with Progress() as progress:
             return asyncio.run(run()) if selection else []
     except KeyboardInterrupt:
-        done = f"at least {changed:,} of {counted(len(selection), 'run')} were {success}"
+        done = f"at least {changed:,} of {counted(len(selection), 'run')} {'was' if changed == 1 else 'were'} {success}"
         click.echo(f"interrupted after {done}: repeat the command for the others", err=True)
         raise click.exceptions.Exit(INTERRUPTED) from None
 

@@ -22,18 +22,24 @@ from quorate.cli.commands.app.admin import (
 from quorate.cli.commands.app.erase import yes_option
 from quorate.cli.commands.app.run_check import check
 from quorate.cli.commands.app.run_repair import cancel, resume
-from quorate.cli.commands.app.run_selection import Progress, connect_runs, filter_options, make_filter, pop_conditions
+from quorate.cli.commands.app.run_selection import (
+    Progress,
+    connect_runs,
+    filter_options,
+    make_filter,
+    pop_conditions,
+    report_omissions,
+)
 from quorate.cli.commands.app.state import after_option, limit_option, print_page
 from quorate.cli.inputs.connection import client_options
-from quorate.cli.inputs.options import KEY
+from quorate.cli.inputs.options import KEY, single_option
 from quorate.cli.output.formats import counted, print_json, report_done, utc_time
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.failures import FailureGroup
-    from quorate.app.admin.run_reader import AppRuns
-    from quorate.app.admin.run_rows import RunFilter, RunRow
+    from quorate.app.admin.run_rows import RunRow
     from quorate.app.workflows.operations.control import RunReport, StepReport
 
 __all__ = ["runs"]
@@ -57,7 +63,7 @@ def runs() -> None:
 @runs.command("list")
 @app_argument
 @click.argument("workflow", required=False)
-@click.option("--status", metavar="STATUS", help="queued, running, stuck, completed, failed or canceled; or open.")
+@single_option("--status", metavar="STATUS", help="queued, running, stuck, completed, failed or canceled; or open.")
 @filter_options
 @click.option("--reverse", is_flag=True, help="List the newest first.")
 @limit_option
@@ -79,29 +85,27 @@ async def list_command(
     conditions = pop_conditions(target)
     filter, is_count = make_filter(workflow, conditions), workflow is None and conditions.keys() <= {"status"}
     if is_count and (reverse or after is not None):
-        raise InvalidArgument("these options belong to a list of runs: add the name of a workflow, or a filter")
+        raise InvalidArgument("these options belong to a list of runs: add the name of a workflow or task, or a filter")
     async with connect_runs(**target) as reader:
         if is_count:
             statuses: list[str] = [status for status in STATUSES if status in filter.statuses]
             _print_counts(await count_all_runs(reader, statuses), statuses, as_json)
-            if note := await _describe_incoming(reader, filter):
-                click.echo(note, err=True)
+            await report_omissions(reader, filter)
             return
         with Progress() as progress:
             page = await list_page(
                 reader, filter, after=after, limit=limit, reverse=reverse,
                 on_progress=lambda scanned: progress.show(f"searched {counted(scanned, 'run')}"),
             )  # fmt: skip
-        note = "" if page.next else await _describe_incoming(reader, filter)
-    columns = ["id", "task", "arguments", "status", "started", "ended", "detail"]
-    document = {"runs": to_document(page.rows), "next": page.next}
-    print_page(document, as_json, "runs", columns, list(map(_cells_of, page.rows)), wrapped="detail")
-    if note:
-        click.echo(note, err=True)
+        columns = ["id", "task", "arguments", "status", "enqueued", "ended", "detail"]
+        document = {"runs": to_document(page.rows), "next": page.next}
+        print_page(document, as_json, "runs", columns, list(map(_cells_of, page.rows)), wrapped="detail")
+        if not page.next:
+            await report_omissions(reader, filter)
 
 
 def _cells_of(run: RunRow) -> list[str]:
-    times = _time(run.started), _time(run.ended)
+    times = _time(run.enqueued), _time(run.ended)
     return [run.id, run.task, run.arguments, run.stage or run.status, *times, _describe(run, has_stage=False)]
 
 
@@ -117,18 +121,10 @@ def _describe(run: RunRow, *, has_stage: bool = True) -> str:
     return "; ".join(filter(None, parts))
 
 
-async def _describe_incoming(reader: AppRuns, filter: RunFilter) -> str:
-    """Return a note if the list may lack tasks because no worker has made runs of them."""
-    from quorate.app.admin.arrivals import describe_arrivals
-
-    may_lack_tasks = not (reader.admin.table.workers or {"queued", "running"}.isdisjoint(filter.statuses))
-    return await describe_arrivals(reader, filter) if may_lack_tasks else ""
-
-
 @runs.command()
 @app_argument
 @click.argument("workflow", required=False)
-@click.option("--status", metavar="STATUS", help="failed or stuck.")
+@single_option("--status", metavar="STATUS", help="failed or stuck.")
 @filter_options
 @click.option("--limit", type=click.IntRange(1, 1000), default=20, show_default=True, help="The number of groups.")
 @store_option
@@ -153,7 +149,7 @@ async def failures(workflow: str | None, limit: int, as_json: bool, **target: An
         "\n\n".join(map(_describe_group, report.groups)) or f"no failures{' among the newest' * report.is_partial}"
     )
     if report.more_groups:
-        click.echo(f"there are {report.more_groups:,} more groups: raise --limit, or add a filter", err=True)
+        click.echo(f"and {counted(report.more_groups, 'more group')}: raise --limit, or add a filter", err=True)
 
 
 def _describe_group(group: FailureGroup) -> str:
@@ -209,7 +205,8 @@ def _print_report(report: RunReport) -> None:
     input = {"arguments": _shorten(describe_call(run.workflow, report.input)[1])} if is_django else {}
     facts = {
         "task": run.task if run.queue else "", "queue": run.queue or "",
-        "status": run.status, "detail": _describe(run) or report.error, "started": _time(run.started),
+        "status": run.status, "detail": _describe(run) or report.error,
+        "enqueued": _time(run.enqueued) if run.enqueued < run.started else "", "started": _time(run.started),
         "group": run.group or "", "priority": str(run.priority or ""),
         "ended": _time(run.ended), **(input or {"input": _value(report.input)}),
         "result": _value(report.result) if run.status == "completed" else "",

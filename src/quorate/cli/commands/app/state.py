@@ -22,7 +22,7 @@ from quorate.cli.commands.app.admin import (
     store_option,
 )
 from quorate.cli.inputs.connection import client_options
-from quorate.cli.inputs.options import KEY
+from quorate.cli.inputs.options import KEY, single_option
 from quorate.cli.output.formats import print_json, readable, report_done
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument, QuorateError, Rejected, Unsupported
@@ -39,8 +39,8 @@ limit_option = click.option(
     "--limit", type=click.IntRange(1, 1000), default=100, show_default=True, help="Rows per page."
 )
 after_option = click.option("--after", metavar="CURSOR", help="Continue after the page that returned this cursor.")
-map_option = click.option("--map", "map_name", metavar="NAME", help="Use this map of the key instead of its value.")
-item_option = click.option("--item", metavar="KEY", help="Use this item of the map.")
+map_option = single_option("--map", "map_name", metavar="NAME", help="Use this map of the key instead of its value.")
+item_option = single_option("--item", metavar="KEY", help="Use this item of the map.")
 if_value_option = click.option(
     "--if-value", type=KEY, metavar="JSON|@FILE", help="Change nothing unless this is still the stored value."
 )
@@ -330,8 +330,8 @@ async def reminders(
 @app_argument
 @click.argument("component", required=False)
 @key_argument
-@click.option("--retry", metavar="ID", help="Resend this message now; `all` resends the ones that were set aside.")
-@click.option("--drop", metavar="ID", help="Delete this message; `all` deletes the ones that were set aside.")
+@single_option("--retry", metavar="ID", help="Resend this message now; `all` resends the ones that were set aside.")
+@single_option("--drop", metavar="ID", help="Delete this message; `all` deletes the ones that were set aside.")
 @click.option("--waiting", is_flag=True, help="Let `all` include the messages that wait for their receivers.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask before retrying a message that later ones have overtaken.")
 @limit_option
@@ -351,6 +351,9 @@ async def messages(
         raise InvalidArgument("choose either --retry or --drop")
     id = retry if drop is None else drop
     id = None if id is None else id.strip().lower()
+    has_limit = click.get_current_context().get_parameter_source("limit") is click.core.ParameterSource.COMMANDLINE
+    if id == "all" and (has_limit or after is not None):
+        raise InvalidArgument("--limit and --after do not narrow `all`: leave them out, and pass COMPONENT or KEY")
     if waiting and id != "all":
         raise InvalidArgument("--waiting belongs to `--drop all` or `--retry all`: add one of them, or leave it out")
     async with _inspect(**target) as inspector:
@@ -392,7 +395,7 @@ def _warn_of_order(overtaken: list[Document], *, asks: bool) -> None:
 @click.command()
 @app_argument
 @click.argument("component", required=False)
-@click.option("--job", metavar="JOB", help="Remove the record of this job.")
+@single_option("--job", metavar="JOB", help="Remove the record of this job.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 @store_option
 @client_options

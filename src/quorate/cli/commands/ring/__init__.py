@@ -18,7 +18,7 @@ from quorate.cli.commands.ring.members import NOTATION, parse_members
 from quorate.cli.commands.ring.picture import CIRCLE, color_of, letter_of, svg, terminal_lines
 from quorate.cli.inputs.options import PathParam, combine, json_option
 from quorate.cli.inputs.text import read_lines
-from quorate.cli.output.formats import percent, print_json
+from quorate.cli.output.formats import counted, percent, print_json
 from quorate.cli.output.tables import bar, console, is_terminal, table
 from quorate.errors import InvalidArgument
 from quorate.limits import RING_VNODES_MAX
@@ -163,7 +163,7 @@ def where(
         raise click.UsageError("no KEY given, and standard input is a terminal; name keys or pipe them in")
     hash_ring = build_ring(parse_members(nodes), vnodes, seed)
     if len(hash_ring) < count:
-        raise InvalidArgument(f"invalid --count {count}: the ring has only {len(hash_ring)} nodes")
+        raise InvalidArgument(f"invalid --count {count}: the ring has only {counted(len(hash_ring), 'node')}")
     colors = {name: color_of(index) for index, name in enumerate(hash_ring)}
     totals: Counter[str] = Counter(dict.fromkeys(hash_ring, 0))
     terminal = console() if is_terminal() and not as_json else None
