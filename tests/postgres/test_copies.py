@@ -8,6 +8,7 @@ import pytest
 
 from app.support.fault_rig import Gate, end_session, until
 from cli.running import invoke
+from postgres.copying import database, dump_of
 from postgres.ledger import PATIENCE, deposit, make_app
 from postgres.setups import connect
 from postgres.test_upgrade import create_old_tables
@@ -24,19 +25,6 @@ def adopt(tmp_path):
         return result.exit_code, " ".join(result.output.split())
 
     return run
-
-
-def database(postgres, name, dump=None):
-    """Create a database anew, and return its URL."""
-    postgres.sql(f"DROP DATABASE IF EXISTS {name} WITH (FORCE)", f"CREATE DATABASE {name}")
-    url = postgres.url.removesuffix("postgres") + name
-    if dump is not None:
-        subprocess.run([postgres._programs / "pg_restore", "--single-transaction", "-d", url], input=dump, check=True)
-    return url
-
-
-def dump_of(postgres, url):
-    return subprocess.run([postgres._programs / "pg_dump", "-Fc", url], stdout=subprocess.PIPE, check=True).stdout
 
 
 @pytest.mark.parametrize("is_upgraded", [True, False])

@@ -22,8 +22,10 @@ from quorate.app.core.records.slots import Declaration
 from quorate.app.core.records.wire import ADMIN, Call, Failure, Reply
 from quorate.app.jobs.control import JobControl
 from quorate.app.model.extensions import Extensions
+from quorate.app.placement.copies import ClusterStamps
 from quorate.app.placement.table import FORMAT, SECRET, Worker
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.stores.binding import CLUSTER, StoreRecord, postgres_of
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.peers import Peers
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, RequestTimeout, Unreachable, Unsupported
@@ -84,6 +86,7 @@ class Admin:
         self._secret = secret
         self._peers: dict[bool, Peers] = {}
         self._callers: dict[Peers, Caller] = {}
+        self._store_name: tuple[StoreRecord, str] | None = None
         self._failed_at: dict[str, float] = {}
         self._answers: weakref.WeakSet[QuorateError] = weakref.WeakSet()
         """The errors that workers have sent."""
@@ -99,6 +102,17 @@ class Admin:
         """Return False if the app has been removed since. Raises if the cluster does not answer."""
         row = await self.client.get(SECRET)
         return row is not None and row.value == self._secret
+
+    async def store_name(self) -> str:
+        """Return the app's store for messages. The database of this client is named by the URL that was given."""
+        record = await StoreRecord.read(self.client)
+        if self._store_name is None or self._store_name[0] != record:
+            service = postgres_of(self.client)
+            if service is None or service.database.shown == record.shown:
+                return record.shown
+            async with record.open_database(self.client, self.name, CLUSTER) as catalog:
+                self._store_name = record, record.shown if catalog is None else catalog.shown
+        return self._store_name[1]
 
     def declaration(self, component: str) -> Declaration:
         """Return the declaration of a component. Raises InvalidArgument."""
@@ -184,7 +198,8 @@ class Admin:
         if peers is None:
             encryption = Encryption(self.table.certificates) if is_encrypted else None
             name, deadlines = f"operator {socket.gethostname()} {os.getpid()}", Deadlines(asyncio.get_running_loop())
-            peers = self._peers[is_encrypted] = Peers(self.name, name, self._secret, deadlines, encryption)
+            stamps = ClusterStamps(self.client, self.table)
+            peers = self._peers[is_encrypted] = Peers(self.name, name, self._secret, deadlines, encryption, stamps)
         elif peers.encryption is not None:
             peers.encryption.update(self.table.certificates)
         return peers

@@ -24,6 +24,7 @@ from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.limits.records import PREFIX
+from quorate.app.placement.copies import check_store
 from quorate.app.placement.table import (
     FORMAT,
     PLACES,
@@ -70,6 +71,7 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
         admin.declaration(component)  # a task that no worker has ever declared has only enqueued rows
     is_database = record.identity not in ("", CLUSTER) and not record.is_custom
     with open_catalog(admin.name, store_of(admin.client, url) if is_database else CLUSTER) as catalog:
+        await check_store(admin.client, record, catalog)
         removal = Removal(admin, record, catalog, component, job)
         await removal.check_undeclared()
         if is_database and catalog is None:

@@ -21,7 +21,7 @@ from quorate.app.placement.history import History
 from quorate.app.placement.table import Table, Worker
 from quorate.app.stats.problems import read_problems
 from quorate.app.stats.traffic import Tally, Traffic
-from quorate.app.stores.binding import CLUSTER, StoreRecord
+from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counting import count_enqueued
 from quorate.app.tasks.counts import CountQueues, load_of
 from quorate.app.transport.waiting import wait_for
@@ -81,7 +81,7 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
     """
     shown = "unknown"
     with contextlib.suppress(Unsupported):
-        shown = (await StoreRecord.read(admin.client)).shown
+        shown = await admin.store_name()
     answers, queues = await asyncio.gather(_examine(admin, seconds), _read_queue_loads(admin, seconds, store))
     is_django = not admin.table.workers and (await known_programs(admin)).is_django
     verdict = judge(admin.table, answers, queues, is_django=is_django)

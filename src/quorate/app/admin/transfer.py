@@ -20,6 +20,7 @@ from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core._core import slot_of
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
+from quorate.app.placement.copies import check_store, check_store_users
 from quorate.app.placement.table import FORMAT, declarations_for_catalog, without_markers
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, StoreRecord
@@ -65,6 +66,7 @@ class Place:
         if record.is_custom:
             raise Unsupported(f"the app {name} keeps its state in {record.shown}, which this command cannot open")
         if self.catalog is not None:
+            await check_store(self.app.client, record, self.catalog)
             return await record.open_rows(self.catalog)
         if record.identity != CLUSTER:
             raise record.other_store(name)
@@ -150,6 +152,7 @@ class Transfer:
         if not registration.is_complete:
             raise Rejected(f"an import or a migration into {target.shown} has not finished: repeat it")
         self._check_unbound(app, registration.identity)
+        await check_store_users(app.client, catalog)
         cluster = random_id(16)
         app.postpones_expiry = True  # the former cluster may have known of an import
         components, format = without_markers(registration.components)
@@ -165,6 +168,7 @@ class Transfer:
         self, source: BulkStore | Archive, components: Components, target: Place, origin: StoppedApp | None
     ) -> int:
         app, catalog = target.app, target.catalog
+        await check_store(app.client, app.record, catalog)
         if origin is not app:
             app.postpones_expiry = True
             self._check_unbound(app, await target.identity())

@@ -35,6 +35,7 @@ from quorate.app.placement.table import (
     PLANS,
     RECEIPTS,
     RELEASED,
+    STAMPS,
     WORKERS,
     Worker,
     component_key,
@@ -43,6 +44,7 @@ from quorate.app.placement.table import (
 )
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
+from quorate.app.transport.stamps import BLANK_STAMP
 from quorate.app.transport.waiting import wait_for
 from quorate.backends.service import KeyReserved
 from quorate.client.backend import ClientSession
@@ -66,7 +68,7 @@ FULL_SECONDS: Final = 1.0
 SESSION_KEYS_MAX: Final = 100_000
 """The highest value that the store accepts for its ``session_keys`` limit."""
 SPARE_KEYS: Final = 100
-"""How many keys a session needs beside the claims of declared slots: the worker's row, its problems, adopted slots."""
+"""How many keys a session needs beside the claims of declared slots: the worker's rows, its problems, adopted slots."""
 DECLARATIONS_MAX: Final = 100
 """How many new components are declared in one transaction, if the service allows that many."""
 PLAN_BYTES_MAX: Final = 128 << 10
@@ -143,6 +145,8 @@ class Membership:
         self._placer: Placer | None = None
         self._changed = asyncio.Event()
         self._session: Session | None = None
+        self._row_session: Session | None = None
+        """The session of the worker's latest row. Others see that row before the worker has finished joining."""
         self._task: asyncio.Task[None] | None = None
         self._is_stopping = False
         self._repeats = Repeats()
@@ -224,13 +228,14 @@ class Membership:
         not declared. If this worker dies before that, the next one stores the rest.
         """
         key, table = WORKERS + worker.name, self._watcher.table
-        other_rows = 2 + len(FINALIZE)  # the worker's, and those of a new app
+        other_rows = 3 + len(FINALIZE)  # the worker's, and those of a new app
         room = min(DECLARATIONS_MAX, self._client.capabilities.transaction_operations - other_rows)
         while True:
             self._check_declarations()
             undeclared = [name for name in self._declarations if name not in table.declarations]
             batch, is_last = undeclared[:room], len(undeclared) <= room
-            writes = [op.put(key, msgspec.json.encode(worker), owned=True)] if is_last else []
+            own_rows = {key: msgspec.json.encode(worker), STAMPS + worker.name: BLANK_STAMP} if is_last else {}
+            writes = [op.put(row, value, owned=True) for row, value in own_rows.items()]
             writes += self._put_declarations(batch)
             if_free = self._client.transaction().when(*map(op.missing, [key, *map(component_key, batch)]))
             try:
@@ -244,7 +249,7 @@ class Membership:
             # If another worker was faster, it may have declared only some of them.
             while batch and table.declarations.keys().isdisjoint(batch):
                 await self._wait_while_joining(session)
-        self.worker = worker
+        self.worker, self._row_session = worker, session
         while worker.name not in table.workers:
             await self._wait_while_joining(session)
         return True
@@ -292,6 +297,14 @@ class Membership:
             raise SessionLost("the worker has lost its session and is rejoining")
         operation = op.delete(key) if value is None else op.put(key, value, owned=True)
         await commit_with_reserve(self._client.transaction().then(operation), session=session)
+
+    async def write_stamp(self, stamp: bytes) -> str:
+        """Store a stamp, and return the name under which callers find it; see ``transport/stamps.py``."""
+        if self._row_session is None:
+            raise SessionLost("the worker has not joined yet")
+        row = op.put(STAMPS + self.worker.name, stamp, owned=True)
+        await commit_with_reserve(self._client.transaction().then(row), session=self._row_session)
+        return self.worker.name
 
     async def _run(self) -> None:
         while True:

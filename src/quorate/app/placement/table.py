@@ -68,6 +68,9 @@ PLACES: Final = "places/"
 SCANS: Final = "scans/"
 """The prefix of the rows ``scans/<component>``, outside the table; see ``cleanup/progress.py``."""
 
+STAMPS: Final = "stamps/"
+"""The prefix of the rows ``stamps/<worker>``, outside the table and owned by sessions; see ``copies.py``."""
+
 LIVE: Final = "live/"
 WORKERS: Final = "live/workers/"
 COMPONENTS: Final = "live/components/"

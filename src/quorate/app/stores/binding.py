@@ -6,7 +6,7 @@ PostgreSQL takes the place of the cluster, its own database is the store that "c
 A database and a cluster know each other by random ids, because both can have many URLs. The first worker registers the
 app in the database, records that in the cluster, and then enters the cluster in the database. Each step keeps what a
 faster worker has written, and any worker completes the steps of one that died. A copy of the database has the same
-ids; failover.py distinguishes it from the original.
+ids; failover.py distinguishes it from the original. A copy of the cluster has them too; see placement/copies.py.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
@@ -28,7 +28,7 @@ from quorate.app.stores.cluster import ClusterStore
 from quorate.app.stores.failover import FailoverGuard, current_revision
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.engine.imports import lazy_import
-from quorate.errors import ConfigError, Unsupported
+from quorate.errors import AccessDenied, ConfigError, Unsupported
 
 if TYPE_CHECKING:
     from quorate.app.stores.postgres.catalog import Catalog, Registration
@@ -53,6 +53,7 @@ class StoreRecord(msgspec.Struct, frozen=True):
     identity: str = CLUSTER
     """Empty while the state is being replaced."""
     shown: str = "the cluster"
+    """The address that the store had at first. It is for messages, because the store may have moved since."""
     cluster: str = ""
     """The id under which the database knows this cluster."""
     generation: int = 0
@@ -101,6 +102,48 @@ class StoreRecord(msgspec.Struct, frozen=True):
             "database from a backup, or run `quorate app import --replace`"
         )
 
+    async def _is_in(self, catalog: Catalog) -> bool:
+        """Return whether a database has the recorded state, or a copy of it."""
+        registration = await catalog.find()
+        if registration is None:
+            return False
+        return registration.identity == self.identity and registration.cluster in ("", self.cluster)
+
+    async def check_alone(self, client: Client, catalog: Catalog) -> bool:
+        """Return whether a database is also that of the client, by whichever URL.
+
+        Raises ConfigError if they are two copies that both have the state. Each of those is a whole app of its own.
+        """
+        if (service := postgres_of(client)) is None:
+            return False
+        if service.database.shown == catalog.shown:
+            return True
+        with open_catalog(catalog.app, service.database.text) as own, contextlib.suppress(AccessDenied):
+            assert own is not None, "the URL is that of a database"
+            if await own.locate() == await catalog.locate():
+                return True
+            if await self._is_in(own) and await self._is_in(catalog):
+                raise ConfigError(
+                    f"the store {catalog.shown} belongs to another copy of the app {catalog.app}, and {own.shown} has "
+                    f"its own state: omit --store, store= and {VARIABLE}"
+                )
+        return False
+
+    @contextlib.asynccontextmanager
+    async def open_database(self, client: Client, app: str, url: str) -> AsyncIterator[Catalog | None]:
+        """Yield the database at ``url``, or else that of the client if it has the state, or else None."""
+        store = store_of(client, url)
+        with open_catalog(app, store) as catalog:
+            is_found = True
+            if catalog is not None and store == url:
+                await self.check_alone(client, catalog)
+            elif catalog is not None and catalog.shown != self.shown:
+                try:
+                    is_found = await self._is_in(catalog)
+                except AccessDenied:  # a role may have rights only on the coordination tables
+                    is_found = False
+            yield catalog if is_found else None
+
     async def open_rows(self, catalog: Catalog) -> BulkStore:
         """Return all rows in the recorded database. Raises ConfigError if another cluster uses them."""
         registration = await self.find_registration(catalog)
@@ -119,6 +162,8 @@ class Binding(NamedTuple):
     failover: FailoverGuard | None = None
     catalog: Catalog | None = None
     """These two are set only if the store is a database."""
+    is_alone: bool = False
+    """Whether that database also takes the place of the cluster."""
 
     async def mark(self, marker: str) -> None:
         """Record a marker in the database, if the store is one; see :meth:`Catalog.mark`."""
@@ -152,12 +197,19 @@ class Binding(NamedTuple):
 
 @contextlib.asynccontextmanager
 async def open_store(
-    client: Client, app: str, target: str | StateStore | None, *, has_run: bool, declarations: Mapping[str, Declaration]
+    client: Client,
+    app: str,
+    target: str | StateStore | None,
+    *,
+    has_run: bool,
+    declarations: Mapping[str, Declaration],
+    check_users: Callable[[Client, Catalog], Awaitable[None]] | None = None,
 ) -> AsyncIterator[Binding]:
     """Open the store that a worker was given. Raises ConfigError if the app uses another one.
 
     ``client`` is in the namespace of the app. ``has_run`` says whether the cluster has declarations of its components.
-    ``declarations`` are those, together with the new ones of this worker.
+    ``declarations`` are those, together with the new ones of this worker. ``check_users`` raises if another copy of
+    the cluster uses a separate database.
     """
     if target is None:
         target = os.environ.get(VARIABLE, "")
@@ -168,7 +220,7 @@ async def open_store(
         record.check_finished(app)
     with open_catalog(app, store_of(client, target) if isinstance(target, str) else CLUSTER) as catalog:
         service = postgres_of(client)
-        is_alone = service is not None and catalog is not None and service.database.shown == catalog.shown
+        is_alone = catalog is not None and await (record or StoreRecord()).check_alone(client, catalog)
         if service is not None and not is_alone:
             await _warn_if_other_roles_can_read(app, service.database.text)
         if catalog is None:
@@ -183,6 +235,8 @@ async def open_store(
         registration = await record.find_registration(catalog)
         if (registration.cluster or await catalog.claim(record.cluster)) != record.cluster:
             raise _other_cluster(catalog)
+        if check_users is not None and not is_alone:
+            await check_users(client, catalog)
         await _check_epochs(client, app, await catalog.highest_epoch(registration))
         await catalog.upgrade()
         await catalog.warn_of_readers()
@@ -192,7 +246,7 @@ async def open_store(
             await postgres.continuity.attach(failover.follow)
             if registration.components != declarations or not registration.is_complete:
                 await catalog.declare(record.cluster, declarations)
-            yield Binding(postgres, client, app, record, failover, catalog)
+            yield Binding(postgres, client, app, record, failover, catalog, is_alone)
         finally:
             await postgres.close()
 

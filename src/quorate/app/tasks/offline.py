@@ -12,7 +12,7 @@ import msgspec
 from quorate.aio import Client
 from quorate.app.health.status import WorkCount
 from quorate.app.placement.table import Table
-from quorate.app.stores.binding import CLUSTER, VARIABLE, StoreRecord, open_catalog, store_of
+from quorate.app.stores.binding import CLUSTER, VARIABLE, StoreRecord, store_of
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.counting import SearchableStore, take_census
 from quorate.app.tasks.counts import Census
@@ -39,9 +39,8 @@ async def open_for_reading(client: Client, app: str, url: str) -> AsyncIterator[
         return
     if record.is_custom:
         raise Unreachable(f"only a worker of the app {app} can read {record.shown}: start one")
-    store = store_of(client, url)
-    with open_catalog(app, store) as catalog:
-        if catalog is None or (store != url and catalog.shown != record.shown):
+    async with record.open_database(client, app, url) as catalog:
+        if catalog is None:
             raise Unreachable(
                 f"no worker of the app {app} answers, and its state is in {record.shown}: start one, or pass the URL "
                 f"of that database with --store or {VARIABLE}"

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import itertools
 import math
 import os
@@ -33,12 +34,15 @@ from quorate.app.core.records.wire import (
 from quorate.app.transport.budget import Budget
 from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
+from quorate.app.transport.stamps import OtherCopy, StampChecker, StampSource
 from quorate.app.transport.waiting import wait_for
 from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
 
 __all__ = ["Answer", "Peer", "Peers"]
 
 CONNECT_SECONDS: Final = 2.0
+STAMP_SECONDS: Final = 5.0
+"""How long a worker's write of its stamp and the caller's read may take together."""
 GONE_SECONDS: Final = 0.5
 """How long a worker whose session has ended may take to answer earlier calls."""
 TICK_SECONDS: Final = 0.25
@@ -61,6 +65,8 @@ class Peer(BasePeer):
         self._streams: dict[int, Callable[[Answer], None]] = {}
         self.silent_ticks = 0
         self._has_told = False
+        self.has_ended = False
+        self.stamp_answer: Final[asyncio.Future[Message | QuorateError]] = deadlines.loop.create_future()
 
     def tick(self) -> None:
         """Count how long the connection has been silent while it is in use, and send a ping."""
@@ -127,6 +133,8 @@ class Peer(BasePeer):
             self._end_all(Moved, f"the worker {self.name} has left")
             if self.channel is not None:
                 self.channel.close()
+        elif not message.id and not self.stamp_answer.done():
+            self.stamp_answer.set_result(message)
         elif message.id in self._streams:
             self._streams[message.id](message)
             if not isinstance(message, Reply):
@@ -141,6 +149,9 @@ class Peer(BasePeer):
         )
 
     def _end_all(self, error: type[QuorateError], text: str) -> None:
+        self.has_ended = True
+        if not self.stamp_answer.done():
+            self.stamp_answer.set_result(Unreachable("it has left, or another app uses its port"))
         calls, self._calls = self._calls, {}
         streams, self._streams = self._streams, {}
         self._earliest = math.inf
@@ -157,8 +168,10 @@ class Peers:
     """The connections to other workers. ``here`` is the worker in this process."""
 
     def __init__(
-        self, app: str, name: str, secret: bytes, deadlines: Deadlines, encryption: Encryption | None = None
-    ) -> None:
+        self, app: str, name: str, secret: bytes, deadlines: Deadlines, encryption: Encryption | None = None,
+        stamps: StampSource | None = None,
+    ) -> None:  # fmt: skip
+        self._checker = None if stamps is None else StampChecker(stamps)
         self.encryption: Final = encryption
         self._app = app
         self._name = name
@@ -227,8 +240,8 @@ class Peers:
             raise Unreachable(f"cannot reach the worker {name} at {address}: no answer in time")
         if task.cancelled():
             raise Unreachable(f"this process left the app before it reached the worker {name}")
-        if isinstance(task.exception(), Unreachable):  # each caller adds its key to the message
-            raise Unreachable(str(task.exception()))
+        if isinstance(error := task.exception(), Unreachable):  # each caller adds its key to the message
+            raise copy.copy(error)
         return task.result()
 
     def _opened(self, address: str, task: asyncio.Task[Peer]) -> None:
@@ -293,8 +306,36 @@ class Peers:
             )
         connection.trusted = True
         proof = compute_proof(self._secret, challenge.nonce, self._app)
-        connection.greet(Hello(self._app, self._name, proof, caller, next(self._numbers)))
+        checker = self._checker if caller else None  # a probe sends no requests
+        wants_stamp = checker is not None and checker.needs(challenge.stamp)
+        connection.greet(Hello(self._app, self._name, proof, caller, next(self._numbers), wants_stamp))
+        if checker is not None:
+            try:
+                await self._check_stamp(checker, peer, challenge.stamp, wants_stamp)
+            except BaseException:
+                connection.close()
+                raise
         return connection
+
+    async def _check_stamp(self, checker: StampChecker, peer: Peer, stamp: bytes, was_asked: bool) -> None:
+        """Raise Unreachable unless a worker uses the cluster of this process."""
+        answer = peer.stamp_answer if was_asked else None
+        try:
+            has_passed = await wait_for(checker.passes(peer.name, stamp, answer), STAMP_SECONDS)
+        except (QuorateError, asyncio.TimeoutError) as error:
+            why = str(error) or f"no answer within {STAMP_SECONDS:g} s"
+            raise Unreachable(
+                f"cannot check that the worker {peer.name} at {peer.address} uses this cluster: {why}"
+            ) from None
+        if peer.has_ended:
+            raise peer._ended()
+        if not has_passed:
+            refusal = OtherCopy(
+                f"the worker {peer.name} at {peer.address} belongs to another copy of the app {self._app}, as after a "
+                "restore of a backup, so nothing was sent to it: start a worker with this URL"
+            )
+            refusal.stamp = stamp
+            raise refusal
 
     def check(self, addresses: Callable[[], set[str]]) -> None:
         """Close the connections to workers that have left the table, unless they return to it or close first.

@@ -14,6 +14,7 @@ from quorate.app.transport.budget import Budget
 from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.listener import Listener, Visitor
+from quorate.app.transport.stamps import Stamper
 from quorate.errors import ConfigError
 
 __all__ = ["Receiver", "Server"]
@@ -40,8 +41,10 @@ class Server:
     """Accepts connections at one address."""
 
     def __init__(
-        self, app: str, secret: bytes, accept: Callable[[Connection], Receiver], encryption: Encryption | None = None
-    ) -> None:
+        self, app: str, secret: bytes, accept: Callable[[Connection], Receiver], encryption: Encryption | None = None,
+        stamper: Stamper | None = None,
+    ) -> None:  # fmt: skip
+        self._stamper = stamper
         self._app = app
         self._secret = secret
         self._encryption = encryption
@@ -99,10 +102,17 @@ class Server:
 
     def _new_connection(self, visitor: Visitor) -> Connection:
         nonce: Final = os.urandom(16)
+        stamp: Final = b"" if self._stamper is None else self._stamper.next_stamp
         caller = b""
+        stamping: asyncio.Task[None] | None = None
+
+        async def write_stamp(stamper: Stamper) -> None:
+            answer = await stamper.write(stamp)
+            if connection.open:
+                connection.send(answer)
 
         def greeted(connection: Connection, greeting: Greeting) -> None:
-            nonlocal caller
+            nonlocal caller, stamping
             if not visitor.is_stranger:
                 connection.close()  # the listener has hung up
             elif isinstance(greeting, Hello) and hmac.compare_digest(
@@ -115,6 +125,8 @@ class Server:
                     self._keep_latest(caller, greeting.number, connection)
                 if self._disconnected is not None:  # it connected after the goodbye was sent
                     connection.send(End(0))
+                elif greeting.wants_stamp and self._stamper is not None:
+                    stamping = asyncio.get_running_loop().create_task(write_stamp(self._stamper))
             else:
                 connection.abort(f"it does not know the secret of the app {self._app!r}")
 
@@ -127,11 +139,13 @@ class Server:
             if self._disconnected is not None:
                 connection.close()  # the caller has not sent anything yet
                 return
-            connection.greet(Challenge(VERSION, nonce))
+            connection.greet(Challenge(VERSION, nonce, stamp))
 
         def closed(connection: Connection) -> None:
             self._listener.release(visitor)
             self._connections.pop(connection, None)
+            if stamping is not None:
+                stamping.cancel()
             if caller in self._latest and self._latest[caller][1] is connection:
                 del self._latest[caller]
             if self._disconnected is not None and not self._connections and not self._disconnected.done():

@@ -273,13 +273,18 @@ class LeaseSupervisor:
         before the loss may have reappeared after its owner deleted it. A newer entry is still waiting for its grant.
         Any thread may call this.
         """
-        channel, sighting = self._channel, self._sightings.get(row.session)
+        channel = self._channel
         if channel.head is None or channel.withheld_until < time.monotonic():
             return False
         if row.create_revision >= channel.head.era:
             return True
         is_own = any(lease.id == row.session and lease_clock() < lease.deadline for lease in self._leases.copy())
-        return not is_own and not (sighting is not None and sighting.was_renewed)
+        return not is_own and not self.was_renewed(row.session)
+
+    def was_renewed(self, session: int) -> bool:
+        """Return whether this client has seen a renewal of a session on this server. Any thread may call this."""
+        sighting = self._sightings.get(session)
+        return sighting is not None and sighting.was_renewed
 
     async def outlast(self, sessions: Iterable[int]) -> None:
         """Wait until each session has been renewed or has ended. Give up if this client cannot end sessions now."""

@@ -49,6 +49,7 @@ class Postgres:
         self._watcher = watcher = Watcher(thread, channel)
         self._supervisor = LeaseSupervisor(thread, channel, watcher.catch_up, watcher.end_all)
         self.doubts: Final = self._supervisor.doubts
+        self.was_renewed: Final = self._supervisor.was_renewed
 
     @property
     def trouble(self) -> str:
@@ -58,6 +59,12 @@ class Postgres:
     def withheld_seconds(self) -> float:
         """How long no lock or slot gets a new holder, because the database may have forgotten one."""
         return max(self._channel.withheld_until - time.monotonic(), 0.0)
+
+    @property
+    def era(self) -> int:
+        """The first revision since the last promotion or restore."""
+        head = self._channel.head
+        return 0 if head is None else head.era
 
     def _on_new_head(self, has_lost: bool) -> None:
         head = self._channel.head

@@ -61,6 +61,8 @@ class Challenge(msgspec.Struct, array_like=True, gc=False, tag=0, frozen=True):
 
     version: int
     nonce: bytes
+    stamp: bytes = b""
+    """See ``transport/stamps.py``. Workers of Quorate 0.6 and earlier send none."""
 
 
 class Hello(msgspec.Struct, array_like=True, gc=False, tag=1, frozen=True):
@@ -73,6 +75,8 @@ class Hello(msgspec.Struct, array_like=True, gc=False, tag=1, frozen=True):
     """A random id of the connecting side, if the connection is for calls."""
     number: int = 0
     """The connection replaces those of the same caller with a lower number."""
+    wants_stamp: bool = False
+    """Asks the worker to write its stamp. It answers with the id 0: a ``Reply`` with its name, or a ``Failure``."""
 
 
 class Extra(msgspec.Struct, array_like=True, gc=False):

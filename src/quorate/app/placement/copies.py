@@ -1,0 +1,142 @@
+"""Keeps a copy of a cluster away from the workers and the database of its original; see ``transport/stamps.py``.
+
+A separate database takes a copy of its cluster for the original, because a restored cluster must be able to go on with
+it. So the database lists the workers that use it. A starting worker, or a command that changes the database, first
+checks the stamp of one of them. If none answers, the original counts as gone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import TYPE_CHECKING, Final, NamedTuple, final
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.app.core._core import Deadlines
+from quorate.app.placement.table import CERTIFICATES, SECRET, STAMPS, Table
+from quorate.app.stores.binding import Binding, StoreRecord, postgres_of
+from quorate.app.transport.encryption import Encryption
+from quorate.app.transport.peers import Peers
+from quorate.app.transport.stamps import OtherCopy
+from quorate.errors import ConfigError, QuorateError, Unreachable
+
+if TYPE_CHECKING:
+    from quorate.app.stores.postgres.catalog import Catalog
+
+__all__ = ["ClusterStamps", "StoreUser", "check_store", "check_store_users", "listed_in_store"]
+
+RENEW_SECONDS: Final = 60.0
+LISTED_SECONDS: Final = 3 * RENEW_SECONDS
+"""How long the database lists a worker that was killed."""
+USERS_ASKED: Final = 8
+OLDER_WORKER_SECONDS: Final = 3.0
+"""How long a caller waits for the next renewal of a worker that writes no stamps."""
+
+
+@final
+class ClusterStamps:
+    """The :class:`~quorate.app.transport.stamps.StampSource` of a client in the namespace of an app."""
+
+    def __init__(self, client: Client, table: Table) -> None:
+        self._client = client
+        self._table = table
+
+    async def read(self, worker: str) -> bytes:
+        """See ``StampSource``."""
+        row = await self._client.get(STAMPS + worker)
+        return b"" if row is None else row.value
+
+    async def is_copied(self, worker: str) -> bool:
+        """See ``StampSource``. Only PostgreSQL shows whether a session has been renewed since a restore."""
+        service, row = postgres_of(self._client), self._table.workers.get(worker)
+        if service is None or row is None or row.joined >= service.era:
+            return False
+        deadline = asyncio.get_running_loop().time() + OLDER_WORKER_SECONDS
+        while not service.was_renewed(row.session) and asyncio.get_running_loop().time() < deadline:
+            await asyncio.sleep(OLDER_WORKER_SECONDS / 30)
+        return not service.was_renewed(row.session)
+
+
+class StoreUser(NamedTuple):
+    """A worker as its database lists it. ``id`` is that of its stamps."""
+
+    id: bytes
+    address: str
+    is_encrypted: bool
+
+
+@contextlib.asynccontextmanager
+async def listed_in_store(binding: Binding, user: StoreUser) -> AsyncIterator[None]:
+    """List a worker in its database, if that is separate from its cluster. An outage only delays this."""
+    if binding.catalog is None or binding.is_alone:
+        yield
+        return
+    catalog, entry = binding.catalog, msgspec.msgpack.encode(user)
+
+    async def add() -> None:
+        with contextlib.suppress(QuorateError):
+            await catalog.add_user(entry)
+
+    async def renew() -> None:
+        while True:
+            await asyncio.sleep(RENEW_SECONDS)
+            await add()
+
+    await add()
+    renewing = asyncio.get_running_loop().create_task(renew(), name="quorate.app store user")
+    try:
+        yield
+    finally:
+        renewing.cancel()
+        await asyncio.wait([renewing])
+        with contextlib.suppress(QuorateError):
+            await catalog.remove_user(entry)
+
+
+async def check_store(client: Client, record: StoreRecord, catalog: Catalog | None) -> None:
+    """Raise ConfigError if a database belongs to another copy of the client's cluster."""
+    if catalog is not None and not await record.check_alone(client, catalog):
+        await check_store_users(client, catalog)
+
+
+async def check_store_users(client: Client, catalog: Catalog) -> None:
+    """Raise ConfigError if a running worker uses this database with another copy of the client's cluster."""
+    entries = await catalog.list_users(LISTED_SECONDS, USERS_ASKED)
+    users = [msgspec.msgpack.decode(entry, type=StoreUser) for entry in entries]
+    checks = [asyncio.ensure_future(_is_here(client, catalog, user)) for user in users]
+    try:
+        for check in asyncio.as_completed(checks):
+            if await check:
+                break
+    finally:
+        for task in checks:
+            task.cancel()
+        await asyncio.gather(*checks, return_exceptions=True)
+
+
+async def _is_here(client: Client, catalog: Catalog, user: StoreUser) -> bool:
+    """Return True for a worker of this cluster, and False if it is gone. Otherwise raise ConfigError."""
+    secret = await client.get(SECRET)
+    certificates = [row.value for row in await client.range(prefix=CERTIFICATES)] if user.is_encrypted else []
+    if secret is None:
+        return False
+    encryption = Encryption(dict(enumerate(certificates))) if user.is_encrypted else None
+    for _ in range(2):  # a worker that is just leaving takes its stamp with it
+        deadlines, stamps = Deadlines(asyncio.get_running_loop()), ClusterStamps(client, Table())
+        peers = Peers(catalog.app, "a new user of the store", secret.value, deadlines, encryption, stamps)
+        try:
+            await peers.connect("", user.address)
+        except Unreachable as error:
+            if not (isinstance(error, OtherCopy) and error.stamp.startswith(user.id)):
+                return False
+        else:
+            return True
+        finally:
+            await peers.close()
+    raise ConfigError(
+        f"the store {catalog.shown} belongs to another copy of the app {catalog.app}, whose worker runs at "
+        f"{user.address}: give this cluster its own copy of the database, or stop those workers if it replaces theirs"
+    )

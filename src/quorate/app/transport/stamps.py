@@ -1,0 +1,113 @@
+"""Lets a caller check that a worker uses the caller's cluster or database, and not another copy of it.
+
+A copy, such as a restored dump, has the app's secret and the addresses of the original's workers. No stored id tells
+the two apart, because some ways of copying keep every id. But a copy lacks whatever is written after it was taken.
+
+So a worker's greeting names a *stamp* that it has not written yet. The caller asks the worker to write it, and then
+reads it through its own URL. It sends no request before that, and checks each worker only once. Only the worker
+writes, so the caller needs no right but to read.
+
+A stamp is the random id of one ``app.run()``, followed by a number. A higher number also serves the callers that wait
+for a lower one, so a worker needs only one row, and concurrent callers share a write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol, final
+
+import msgspec
+
+from quorate.app.core.records.wire import Failure, Message, Reply
+from quorate.errors import QuorateError, Unreachable
+
+__all__ = ["BLANK_STAMP", "OtherCopy", "StampChecker", "StampSource", "Stamper"]
+
+ID_BYTES: Final = 16
+NUMBER_BYTES: Final = 8
+BLANK_STAMP: Final = bytes(ID_BYTES + NUMBER_BYTES)
+"""A worker joins with this stamp. Later ones then need no more room in a full store or session."""
+REFUSAL_SECONDS: Final = 1.0
+"""How long a failed check counts. It is then repeated, because a failover or a lost session can also remove a stamp."""
+WORKERS_MAX: Final = 4096
+"""How many checked workers a caller remembers."""
+
+
+class OtherCopy(Unreachable):
+    """The caller's cluster lacks the ``stamp`` that a worker has written."""
+
+    stamp = b""
+
+
+class StampSource(Protocol):
+    """The caller's own cluster; see ``placement/copies.py``."""
+
+    async def read(self, worker: str) -> bytes:
+        """Return the current stamp of a worker, or empty bytes."""
+
+    async def is_copied(self, worker: str) -> bool:
+        """Return whether a worker of Quorate 0.6 or earlier, which writes no stamps, is known to run elsewhere."""
+
+
+@final
+class Stamper:
+    """The worker's side. ``write`` stores a stamp, and returns the name of the worker."""
+
+    def __init__(self, write: Callable[[bytes], Awaitable[str]]) -> None:
+        self.id: Final = os.urandom(ID_BYTES)
+        self._write = write
+        self._writing = asyncio.Lock()
+        self._number = 1
+        self._written, self._name = b"", ""
+
+    @property
+    def next_stamp(self) -> bytes:
+        """The lowest stamp whose write has not begun."""
+        return self.id + self._number.to_bytes(NUMBER_BYTES, "big")
+
+    async def write(self, wanted: bytes) -> Message:
+        """Store this stamp or a later one, and return the answer for the caller."""
+        async with self._writing:
+            if self._written < wanted:
+                stamp = self.next_stamp
+                self._number += 1
+                try:
+                    self._name = await self._write(stamp)
+                except QuorateError as error:
+                    return Failure(0, type(error).__name__, str(error))
+                self._written = stamp
+        return Reply(0, msgspec.Raw(msgspec.msgpack.encode(self._name)))
+
+
+@final
+class StampChecker:
+    """The caller's side."""
+
+    def __init__(self, source: StampSource) -> None:
+        self._source = source
+        self._refused_until: dict[bytes, float | None] = {}
+        """By the id of each checked worker, the oldest first. None if the worker has passed."""
+
+    def needs(self, stamp: bytes) -> bool:
+        """Return whether the worker that offers this stamp has to write it."""
+        until = self._refused_until.get(stamp[:ID_BYTES], 0.0)
+        return bool(stamp) and until is not None and until <= time.monotonic()
+
+    async def passes(self, name: str, stamp: bytes, answer: Awaitable[Message | QuorateError] | None) -> bool:
+        """Return whether a worker uses this cluster. ``answer`` is None if it was not asked. Raises QuorateError."""
+        if not stamp:
+            return not await self._source.is_copied(name)
+        id = stamp[:ID_BYTES]
+        if answer is not None:
+            reply = await answer
+            if not isinstance(reply, Reply):
+                raise Unreachable(reply.message if isinstance(reply, Failure) else str(reply))
+            stored = await self._source.read(msgspec.msgpack.decode(reply.value, type=str))
+            has_passed = stored.startswith(id) and stored >= stamp
+            self._refused_until[id] = None if has_passed else time.monotonic() + REFUSAL_SECONDS
+            if len(self._refused_until) > WORKERS_MAX:
+                del self._refused_until[next(iter(self._refused_until))]
+        return self._refused_until.get(id, 0.0) is None
