@@ -54,6 +54,7 @@ from quorate.app.model.resources import Lifespan, Provided, Resources
 from quorate.app.model.threads import ThreadPool
 from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.certificates import load_encryption, uses_secret
+from quorate.app.placement.copies import ClusterStamps, StoreUser, check_store_users, listed_in_store
 from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
@@ -99,11 +100,12 @@ from quorate.app.tasks.worker_counts import WorkerCounts
 from quorate.app.transport.addresses import advertised_address, choose_addresses
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
+from quorate.app.transport.stamps import Stamper
 from quorate.app.workflows.attempts.engine import Engine, programs_of
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
-from quorate.errors import ConfigError
+from quorate.errors import ConfigError, SessionLost
 
 __all__ = ["Running", "Target", "WorkerOptions"]
 
@@ -213,7 +215,8 @@ class Running:
             encryption = None
             if uses_secret(client) if self.app.encrypt is None else self.app.encrypt:
                 encryption = await load_encryption(self.client, self.watcher)
-            peers = Peers(self.app.name, f"{socket.gethostname()} {os.getpid()}", secret, self.deadlines, encryption)
+            name, stamps = f"{socket.gethostname()} {os.getpid()}", ClusterStamps(self.client, self.watcher.table)
+            peers = Peers(self.app.name, name, secret, self.deadlines, encryption, stamps)
             stack.push_async_callback(peers.close)
             stack.push_async_callback(peers.drain)
             self.caller = Caller(self.watcher, peers, self.app.extensions)
@@ -282,7 +285,14 @@ class Running:
             declarations_for_catalog(declarations | table.declarations, table.format),
         )
         binding = await stack.enter_async_context(
-            open_store(self.client, self.app.name, options.store, has_run=has_run, declarations=combined)
+            open_store(
+                self.client,
+                self.app.name,
+                options.store,
+                has_run=has_run,
+                declarations=combined,
+                check_users=check_store_users,
+            )
         )
         self.store = binding.store
         guard = FormatGuard(self.app.name, self.client, self.watcher)
@@ -385,7 +395,8 @@ class Running:
         watchdog = stack.enter_context(closing(Watchdog(_user_functions(self.app), poison.note_blocker)))
         recipients = Recipients(host, topics, handler.receive, self._take_over)
         accept = functools.partial(RemoteEndpoint, recipients, watchdog)
-        self.server = server = Server(self.app.name, secret, accept, peers.encryption)
+        stamper = Stamper(self._write_stamp)
+        self.server = server = Server(self.app.name, secret, accept, peers.encryption, stamper)
         listen, advertise = await choose_addresses(self._target, options.listen, options.advertise)
         address = await server.start(listen)
         stack.push_async_callback(server.stop)
@@ -404,6 +415,8 @@ class Running:
             options.worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
             encrypted=peers.encryption is not None, takes_over=True, format=NEWEST_FORMAT, orders_messages=True,
         )  # fmt: skip
+        user = StoreUser(stamper.id, worker.address, worker.encrypted)
+        await stack.enter_async_context(listed_in_store(binding, user))
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if options.ttl is None else options.ttl
 
         def on_lost(worker: Worker) -> Worker:
@@ -503,6 +516,11 @@ class Running:
             for definition in definitions
         }
         await self.membership.offer(declarations, offers)
+
+    async def _write_stamp(self, stamp: bytes) -> str:
+        if self.membership is None:  # the worker listens before it joins
+            raise SessionLost("the worker has not joined yet")
+        return await self.membership.write_stamp(stamp)
 
     def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
         if self.membership is None:  # the worker listens before it joins
