@@ -5,11 +5,12 @@ It sends the hello of a client (docs/internals/formats.md), before the node's ow
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 import socket
 import struct
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -20,11 +21,16 @@ from quorate.storage._storage import checksum
 if TYPE_CHECKING:
     from quorate.engine._engine import Channel, Secret
 
-__all__ = ["Welcome", "learn"]
+__all__ = ["Welcome", "learn", "send_request"]
 
 KIND_CLIENT: Final = 3
 KIND_WELCOME: Final = 4
+KIND_ASK: Final = 5
+KIND_ANSWER: Final = 6
 KIND_REFUSAL: Final = 10
+OUTCOME_DONE: Final = 1
+ANSWER_HEAD: Final = struct.Struct("<QBQQQ")
+"""Id, outcome, index, term and leader."""
 REFUSED_SECRET: Final = 7
 VERSION: Final = 1
 HEADER: Final = 24
@@ -124,6 +130,27 @@ def _read(connection: Channel | _Plain, deadline: float) -> tuple[int, bytes]:
 
 def ask_one(address: Address, secret: Secret | None = None, seconds: float = ASK_SECONDS) -> Welcome:
     """Return the welcome of a node. Raises ConfigError, AccessDenied or OSError."""
+    with _connect(address, secret, seconds) as (_, welcome):
+        return welcome
+
+
+def send_request(
+    address: Address, secret: Secret | None, request: int, body: bytes, seconds: float
+) -> tuple[Welcome, bytes]:
+    """Return the welcome of a node, and the result of one request. Raises the errors of :func:`ask_one`."""
+    deadline = time.monotonic() + seconds
+    with _connect(address, secret, seconds) as (channel, welcome):
+        channel.send(_frame(KIND_ASK, struct.pack("<QIB", 1, int(seconds * 1000), request) + body), deadline)
+        kind, payload = _read(channel, deadline)
+        while kind != KIND_ANSWER:
+            kind, payload = _read(channel, deadline)
+    if len(payload) < ANSWER_HEAD.size or ANSWER_HEAD.unpack_from(payload)[1] != OUTCOME_DONE:
+        raise ConfigError("the node refused the request")
+    return welcome, payload[ANSWER_HEAD.size :]
+
+
+@contextlib.contextmanager
+def _connect(address: Address, secret: Secret | None, seconds: float) -> Iterator[tuple[Channel | _Plain, Welcome]]:
     deadline = time.monotonic() + seconds
     if address.path is not None:
         opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -139,13 +166,13 @@ def ask_one(address: Address, secret: Secret | None = None, seconds: float = ASK
         channel = _channel(connection, secret)
         channel.send(_frame(KIND_CLIENT, hello), deadline)
         kind, payload = _read(channel, deadline)
-    if kind == KIND_REFUSAL and len(payload) >= 2:
-        reason = payload[2 : 2 + payload[1]].decode(errors="replace")
-        kind_of_error = AccessDenied if payload[0] == REFUSED_SECRET else ConfigError
-        raise kind_of_error(f"the node refused the connection: {reason}")
-    if kind != KIND_WELCOME:
-        raise ConfigError("peer is not a Quorate node")
-    return Welcome.decode(payload)
+        if kind == KIND_REFUSAL and len(payload) >= 2:
+            reason = payload[2 : 2 + payload[1]].decode(errors="replace")
+            kind_of_error = AccessDenied if payload[0] == REFUSED_SECRET else ConfigError
+            raise kind_of_error(f"the node refused the connection: {reason}")
+        if kind != KIND_WELCOME:
+            raise ConfigError("peer is not a Quorate node")
+        yield channel, Welcome.decode(payload)
 
 
 def learn(addresses: Sequence[Address], timeout: float = 10.0, *, secret: Secret | None = None) -> Welcome:

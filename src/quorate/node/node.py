@@ -25,6 +25,7 @@ from quorate.engine.slot import Turn
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, NotHappened, NotLeader, QuorateError
 from quorate.limits import MEMBERS_MAX, NODE_NAME_MAX
 from quorate.node import _node
+from quorate.node.copies import check_copy
 from quorate.node.joining import learn
 from quorate.node.membership import REQUEST_TRANSFER, Manager, Membership, MemberStatus, encode_endpoint, member_id
 from quorate.node.warnings import WarningLog
@@ -155,6 +156,7 @@ class NativeNode:
         self._segment_bytes = segment_bytes
         self._faults = faults
         self._listen = listen
+        self._listening = ""  # the address of the socket, once it has started
         self._beside = beside
         self._turn = Turn()  # for start() and stop(); a signal handler may stop a node that its thread is starting
         self._stops = 0  # calls of stop()
@@ -167,7 +169,7 @@ class NativeNode:
     def start(self) -> NativeNode:
         """Open the data, listen, and start the thread. Returns at once, even without a leader. May be called again.
 
-        Raises ConfigError (address taken, directory open elsewhere), StorageError (damaged data).
+        Raises ConfigError (address taken, directory in use or a running member's copy), StorageError (damaged data).
         """
         with self._turn.taken():
             if self.running:
@@ -176,12 +178,24 @@ class NativeNode:
             if self._run is not None:
                 self._run.stop()
             self._run = self._open()
-            self._run.start(self.name)
+            self._start_thread()
             self._warnings = WarningLog(self._run, self.name)
             self._started_at = time.monotonic()
             if self._stops != stops:  # a signal handler called stop() before there was a node to stop
                 self.stop()
         return self
+
+    def _start_thread(self) -> None:
+        run = self._run
+        try:
+            stored = Membership.decode(run.member_list())
+            is_copy = self._listening and check_copy(stored, self.id, self.address, self._listening, self._secret)
+            run.start(self.name)
+            if is_copy:  # clients would otherwise go on to the original
+                self.change_address(self.id, self.address, timeout=60.0)
+        except BaseException:
+            run.stop()
+            raise
 
     def _open(self) -> Any:
         check_interpreter()
@@ -195,6 +209,7 @@ class NativeNode:
             for descriptor in set(notify):
                 undo.callback(os.close, descriptor)
             listeners = [] if self._listen is None else [undo.enter_context(self._listener())]
+            self._listening = _address_of(listeners[0]) if listeners else ""
             if self._beside is not None:
                 listeners.append(undo.enter_context(listen_on(Address("", 0, self._beside))))
             stored = self._cluster

@@ -1,0 +1,75 @@
+"""Recognizes a copy of the data directory of a member that still runs.
+
+The copy has the member's identity, and the addresses of its cluster. It would vote there a second time, and send its
+own clients there. A member that has moved looks the same, except that nothing answers at its former address.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import threading
+from typing import TYPE_CHECKING, Final
+
+from quorate.engine.addresses import Address, parse_address
+from quorate.errors import ConfigError, QuorateError
+from quorate.node.joining import send_request
+from quorate.node.membership import OWN_VIEW, REQUEST_MEMBERS, Membership, MemberStatus
+
+if TYPE_CHECKING:
+    from quorate.engine._engine import Secret
+
+__all__ = ["check_copy"]
+
+ASK_SECONDS: Final = 1.0
+"""How long a start waits for the answer from a recorded address, including the lookup of its name."""
+
+
+def check_copy(stored: Membership, id: int, address: str, listening: str, secret: Secret | None) -> bool:
+    """Return whether a starting node is a copy that can run on its own, once it has recorded its new ``address``.
+
+    That is true of the only member of a cluster. Raises ConfigError for any other copy.
+    """
+    own = stored.find(id)
+    if own is None or not own.incarnation or own.address in ("", listening):
+        return False
+    has_answered = threading.Event()
+
+    def ask() -> None:
+        with contextlib.suppress(QuorateError, OSError):
+            if _runs_elsewhere(own, parse_address(listening), secret):
+                has_answered.set()
+
+    thread = threading.Thread(target=ask, name="quorate-original", daemon=True)  # a lookup has no timeout
+    thread.start()
+    thread.join(ASK_SECONDS)
+    if not has_answered.is_set():
+        return False
+    if len(stored.members) == 1 and address != own.address:
+        return True
+    raise ConfigError(
+        f"the data directory is a copy of that of the member {own.name}, which runs at {own.address}: stop that node "
+        "to move it, or make the copy a cluster of its own with `quorate recover DIRECTORY --force-new-cluster`"
+    )
+
+
+def _runs_elsewhere(own: MemberStatus, listening: Address, secret: Secret | None) -> bool:
+    recorded = parse_address(own.address)
+    if _leads_to(recorded, listening):  # this node does not answer yet
+        return False
+    welcome, result = send_request(recorded, secret, REQUEST_MEMBERS, OWN_VIEW, ASK_SECONDS)
+    other = Membership.decode(result).find(welcome.node)
+    # Clusters whose members have the same names have the same id. Only the incarnation is random.
+    return other is not None and (other.id, other.incarnation) == (own.id, own.incarnation)
+
+
+def _leads_to(address: Address, listening: Address) -> bool:
+    """Return whether an address is another name for the socket on which this node listens."""
+    if address.path is not None or address.port != listening.port:
+        return False
+    for family, kind, _, _, target in socket.getaddrinfo(address.host, 0, type=socket.SOCK_STREAM):
+        if listening.host in (target[0], "0.0.0.0", "::"):
+            with contextlib.suppress(OSError), socket.socket(family, kind) as trial:
+                trial.bind(target)  # succeeds only for an address of this machine
+                return True
+    return False
