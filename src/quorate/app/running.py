@@ -106,8 +106,9 @@ from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
 from quorate.errors import ConfigError, SessionLost
+from quorate.recipes.context import TaskRunner
 
-__all__ = ["Running", "Target", "WorkerOptions"]
+__all__ = ["Running", "Target", "WorkerOptions", "rigs"]
 
 Target = str | aio.Client | aio.Node | threaded.Node | None
 
@@ -116,6 +117,8 @@ TTL_SECONDS: Final = 5.0
 
 _thread_pools: Final[set[ThreadPool]] = set()
 """The thread pools of all workers in this process. They share the GIL, so one worker's threads delay the others too."""
+rigs: Final[list[tuple[Blueprint, aio.Client, str | StateStore]]] = []
+"""The app, client and store of each running test rig. They take the place of QUORATE_URL and QUORATE_APP_STORE."""
 
 
 class Blueprint(Protocol):
@@ -254,6 +257,12 @@ class Running:
             return self._target
         if isinstance(self._target, (aio.Node, threaded.Node)):
             return await stack.enter_async_context(client_of(self._target))
+        for app, client, store in reversed(rigs):
+            if app is self.app and self._target is None:
+                if self._options is not None:
+                    self._options = self._options._replace(store=store, listen="127.0.0.1:0", advertise=None)
+                # The rig may run in another event loop.
+                return aio.Client(client._core, stack.enter_context(closing(TaskRunner())))
         if self._target is None or isinstance(self._target, str):
             return await stack.enter_async_context(aio.connect(self._target))
         raise ConfigError(  # show only the type, because the value may contain a password

@@ -24,6 +24,7 @@ from quorate.app.calling.reference import Reference
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.clock import Alarm, Clock, use_outside
 from quorate.app.model.resources import Provided
+from quorate.app.running import rigs
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
@@ -432,6 +433,7 @@ async def run_app(
         now = float(int(time.time())) if start is None else start.timestamp()
         rig = AppRig(app, client, outside, own_store, run, now, replay)
         with use_outside(rig.clock):
+            rigs.append((app, client, own_store))
             try:
                 for _ in range(workers or 1):
                     await rig._start_worker()
@@ -439,4 +441,5 @@ async def run_app(
                 await rig.settle(rig._start_seconds)
                 yield rig
             finally:
+                rigs.remove((app, client, own_store))
                 await rig._stop_workers()
