@@ -6,12 +6,14 @@ import contextlib
 import pytest
 
 from cli.running import invoke
+from console.test_pages import visit
 from postgres import copying
 from postgres.ledger import PATIENCE, command, deposit, eventually, make_app
 from quorate import aio
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.queues import read_queues
 from quorate.app.admin.readers import WorkerReader
+from quorate.app.sync import SyncRunning
 from quorate.errors import ConfigError, Unreachable
 from quorate.postgres.url import parse_url
 
@@ -135,21 +137,17 @@ def test_commands_of_a_copy_refuse_the_store_of_the_original(deployment, postgre
     (url, copy), (app, account) = deployment, make_app()
     store, file = url if url.startswith("postgres") else postgres.store_url(), str(tmp_path / "export")
     deposit(url, store, 1)
-
-    async def main():
-        await command("export", "ledger", file, "--url", url, "--store", store)
-        copied = await asyncio.to_thread(copy)
-        async with app.run(url, store=store):
-            await account("anna").deposit(99)
-            for verb, *arguments in (
-                ["remove", "--yes"], ["import", file, "--replace"], ["migrate", "--slots", "Account=2"], ["finalize"],
-                ["release-receipts"], ["export", f"{file}-2"],
-            ):  # fmt: skip
-                output = await command(verb, "ledger", *arguments, "--url", copied, "--store", store)
-                assert "another copy of the app" in output, verb
-            assert await account("anna").deposit(1) == 101
-
-    asyncio.run(main())
+    assert invoke("app", "export", "ledger", file, "--url", url, "--store", store, cwd=tmp_path).exit_code == 0
+    copied = copy()
+    with SyncRunning(lambda: app.run(url, store=store)) as running:
+        running.call(account("anna").deposit(99))
+        for verb, *arguments in (
+            ["remove", "--yes"], ["import", file, "--replace"], ["migrate", "--slots", "Account=2"],
+            ["finalize", "--yes"], ["release-receipts", "--yes"], ["export", f"{file}-2"],
+        ):  # fmt: skip
+            result = invoke("app", verb, "ledger", *arguments, "--url", copied, "--store", store, cwd=tmp_path)
+            assert "another copy of the app" in " ".join(result.output.split()), verb
+        assert running.call(account("anna").deposit(1)) == 101
 
 
 @pytest.mark.slow
@@ -183,6 +181,25 @@ def test_export_names_no_worker_and_no_store(postgres, tmp_path):
         async with app.run(url):
             await command("import", "ledger", file, "--url", copied)
             assert (await asyncio.to_thread(deposit, copied, None), await account("anna").balance()) == (101, 100)
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("deployment", [copying.dump], indirect=True)
+def test_worker_without_stamps_is_recognized_by_its_renewals(deployment, postgres, monkeypatch):
+    (url, copy), (app, account), (caller, far_account) = deployment, make_app(), make_app()
+    monkeypatch.setattr("quorate.app.transport.stamps.Stamper.next_stamp", b"")  # as in Quorate 0.6
+
+    async def main():
+        async with app.run(url):
+            await account("anna").deposit(100)
+            async with caller.connect(await asyncio.to_thread(copy)):
+                with pytest.raises(Unreachable):
+                    await far_account("anna", timeout=4).deposit(10)
+            await asyncio.to_thread(postgres.sql, r"\c production", "CALL quorate.quorate_kv_restored()")  # a failover
+            async with caller.connect(url):
+                assert await far_account("anna").deposit(1) == 101
 
     asyncio.run(main())
 
@@ -223,19 +240,23 @@ def test_state_is_found_at_the_given_url_without_workers(deployment, tmp_path):
     for words, expected in {
         "status ledger --json": parse_url(moved).shown,
         "queues ledger --json": '"delayed": 1',
-        "runs list ledger": "later",
+        "runs list ledger mail": "later",
         "runs show ledger mail later": "queued",
         "keys ledger Account": "anna",
         "state get ledger Account anna": "100",
         "reminders ledger": "bonus",
         "messages ledger": "",
-        "finalize ledger": "",
+        "finalize ledger --yes": "",
         "export ledger file": "exported",
     }.items():
         result = invoke("app", *words.split(), "--url", moved, cwd=tmp_path)
         assert result.exit_code == 0 or words.startswith("status"), result.output
         assert expected in result.output
         assert parse_url(url).shown not in result.output
+    with visit(moved) as http:
+        for page, expected in {"/app": parse_url(moved).shown, "/tasks": "mail", "/runs": "later"}.items():
+            assert expected in (text := http.get(page).text), page
+            assert parse_url(url).shown not in text
 
 
 def test_caller_reaches_the_worker_by_any_url_and_with_a_role_that_only_reads(postgres, pgbouncer):
