@@ -204,6 +204,18 @@ def test_worker_without_stamps_is_recognized_by_its_renewals(deployment, postgre
     asyncio.run(main())
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("deployment", [copying.dump], indirect=True)
+def test_run_of_a_copy_is_shown_although_its_owner_is_elsewhere(deployment, tmp_path):
+    (url, copy), shop = deployment, Shop()
+    with SyncRunning(lambda: shop.app.run(url)) as running:
+        running.call(shop.mail.at("later", after=3600, timeout=PATIENCE).start("anna"))
+        copied = copy()
+        running.call(shop.mail.at("later", timeout=PATIENCE).cancel())
+        result = invoke("app", "runs", "show", "ledger", "mail", "later", "--url", copied, cwd=tmp_path)
+        assert "status: queued" in result.output
+
+
 # Other addresses of one database
 
 

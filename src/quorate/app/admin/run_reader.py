@@ -346,9 +346,13 @@ class AppRuns:
         ``name`` is as in :meth:`workflow_of`. Raises NoSuchRun.
         """
         admin, workflow = self.admin, await self.workflow_of(name, id)
-        if self.is_idle(workflow):
-            return await self.read_journal(workflow, id), {}
-        return await RunControl(admin.name, admin.caller(), admin.table, admin.timeout).read(workflow, id)
+        if not self.is_idle(workflow):
+            try:
+                return await RunControl(admin.name, admin.caller(), admin.table, admin.timeout).read(workflow, id)
+            except NotHappened:  # the owner may be dead, or belong to the original of this copy
+                if not self.is_direct:
+                    raise
+        return await self.read_journal(workflow, id), {}
 
     async def report(self, name: str, id: str) -> RunReport:
         """Return a run with its steps, as :meth:`read` finds it. The report's ``status`` is a :class:`RunRow`."""
