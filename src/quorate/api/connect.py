@@ -13,6 +13,7 @@ from quorate.api.core import TIMEOUT, Core
 from quorate.backends.urls import ServiceUrl, is_service_url, parse_service_url
 from quorate.client.flow import seconds
 from quorate.client.keys import key_of
+from quorate.client.reporting.exits import hides_locals
 from quorate.client.urls import parse_cluster, parse_url
 from quorate.engine.imports import lazy_import
 from quorate.engine.secret import secret_of
@@ -66,6 +67,7 @@ def _core_of_service(url: ServiceUrl, timeout: float | None, cluster: str | None
     return Core(backend_of(url), url.namespace.encode(), limit)
 
 
+@hides_locals
 def connect(
     url: str | None = None,
     *,
@@ -97,6 +99,7 @@ class Connecting(Opening[AsyncClient]):
     """An asyncio client that is being made: ``await`` it, or enter it with ``async with``."""
 
     def __init__(self, make: Callable[[], Core]) -> None:
+        @hides_locals
         async def open() -> AsyncClient:
             runner = TaskRunner()
             return AsyncClient(await runner.call(make))  # it starts threads, and perhaps a node

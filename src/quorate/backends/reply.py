@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Any, Final, Generic, TypeVar
 
 from quorate.client.flow import Flow, Pause, Step
+from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.engine.slot import Slot
 from quorate.errors import RequestTimeout
 
@@ -30,6 +31,7 @@ SIGNAL_SECONDS: Final = 0.2
 before the wait. Without the GIL, that happens to many signals on a busy machine."""
 
 _log = logging.getLogger("quorate.backends")
+_log.addFilter(hide_locals_in_record)  # for all modules that use this logger
 
 
 class Reply(Generic[T]):

@@ -15,11 +15,13 @@ import threading
 from collections.abc import Callable
 from typing import Any, final
 
+from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.engine.slot import Slot
 
 __all__ = ["CallbackThread", "await_fully", "refuse_unfinished"]
 
 _log = logging.getLogger("quorate.client")
+_log.addFilter(hide_locals_in_record)  # for all modules that use this logger
 
 
 def refuse_unfinished(result: object, advice: str = "use quorate.aio, or pass a plain function") -> None:

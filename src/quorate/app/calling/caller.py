@@ -38,6 +38,7 @@ from quorate.app.placement.table import FORMAT, NOT_DEDICATED, Table, advise_wor
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.peers import Answer, Peer, Peers
 from quorate.app.transport.waiting import wait_for
+from quorate.client.reporting.frames import hide_own_locals
 from quorate.errors import (
     AccessDenied,
     CallCycle,
@@ -234,6 +235,7 @@ class Caller(BaseCaller):
             error = refusals.Overloaded(*error.args)
         add_reference(error, reference)
         error.__traceback__ = None  # the framework's own frames would not help the user
+        hide_own_locals(error)  # in its causes
         declared = self._extensions.exceptions.restore(error) if isinstance(error, CallFailed) else None
         if declared is not None:
             raise declared from error
@@ -402,9 +404,10 @@ class Caller(BaseCaller):
         if self._ended:
             raise ConfigError(f"{reference!r}: {self._ended}")
         try:
-            data = method.encode_arguments(arguments, named)
             answers: asyncio.Queue[Answer] = asyncio.Queue()  # bounded by the credits
-            peer, call, answer = await self._open_stream(reference, method, data, answers)
+            peer, call, answer = await self._open_stream(
+                reference, method, method.encode_arguments(arguments, named), answers
+            )
         except QuorateError as refused:
             self._raise(refused, reference)
         consumed = 0
@@ -429,8 +432,12 @@ class Caller(BaseCaller):
                     answer = await wait_for(answers.get(), reference.timeout)
                 except asyncio.TimeoutError:
                     raise _no_value(reference, method) from None
+        except Exception as failure:
+            hide_own_locals(failure)
+            raise
         finally:
             peer.forget(call.id)
+            del call, answer, answers  # an error's report would show their encoded values
 
     async def _open_stream(
         self, reference: Reference, method: Method, arguments: bytes, answers: asyncio.Queue[Answer]

@@ -7,7 +7,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from typing import Any, NoReturn, TypeVar
 
 from quorate.app.model.functions import wait
-from quorate.errors import ConfigError
+from quorate.client.reporting.frames import hide_own_locals
+from quorate.errors import ConfigError, QuorateError
 
 __all__ = ["Listing"]
 
@@ -21,7 +22,11 @@ class Listing(AsyncGenerator[T_co, None]):
         self._values = values
 
     async def __anext__(self) -> T_co:
-        return await anext(self._values)
+        try:
+            return await anext(self._values)
+        except QuorateError as error:
+            hide_own_locals(error)
+            raise
 
     async def asend(self, value: None) -> T_co:
         """Return the next value, as an async generator does. ``value`` is ignored."""

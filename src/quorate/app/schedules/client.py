@@ -14,6 +14,7 @@ from quorate.app.schedules.when import Cron, Every
 from quorate.app.tasks.task import Task, workflow_of
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.workflow import Workflow
+from quorate.client.reporting.exits import hides_locals
 from quorate.errors import InvalidArgument, LimitExceeded
 
 __all__ = ["Schedules"]
@@ -44,6 +45,7 @@ class Schedules:
     ) -> None: ...
     @overload
     async def set(self, name: str, when: Cron | Every, target: type[Workflow[In, Any]], input: In, /) -> None: ...
+    @hides_locals
     async def set(self, name: str, when: Cron | Every, target: Any, /, *args: Any, **kwargs: Any) -> None:
         """Create or replace a schedule: ``await schedules.set("digest/acme", q.Cron("0 7 * * *"), digest, "acme")``.
 

@@ -16,6 +16,7 @@ import msgspec
 
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.model.extensions import CallInfo, Observer
+from quorate.client.reporting.sentry import protect_sentry_events
 
 __all__ = [
     "SentryScopes", "add_to_sentry_scope", "ensuring_sentry_event", "export_sentry_scope", "fork_sentry_scopes",
@@ -47,6 +48,7 @@ def fork_sentry_scopes(*, is_child: bool = False) -> None:
         return
     scope_class = sys.modules["sentry_sdk"].Scope
     if (scopes := _program_scopes.get(None)) is None:
+        protect_sentry_events()
         _program_scopes.set(scopes := (scope_class.get_isolation_scope(), scope_class.get_current_scope()))
     scope_class.set_isolation_scope(scopes[0].fork())
     scope_class.set_current_scope(scopes[1].fork())
@@ -103,6 +105,9 @@ def ensuring_sentry_event(
                 sdk.capture_event({"level": "error"}, extras=extra)
             else:
                 sdk.capture_exception(error, extras=extra)
+    if error is not None:
+        # Version 3 reports an exception object only once. But many runs may raise the same one, from a shared future.
+        vars(error).pop("_handled_by_sentry", None)
 
 
 @final

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import builtins
 import contextlib
 import enum
 import functools
-import gc
 import inspect
 import logging
 import math
-import opcode
 import signal
 import sys
 import threading
@@ -21,8 +18,8 @@ from collections.abc import Callable, Iterator
 from datetime import date, datetime, timedelta
 from datetime import time as time_of_day
 from decimal import Decimal
-from types import FrameType, SimpleNamespace
-from typing import Any, Final, cast, final, get_type_hints
+from types import SimpleNamespace
+from typing import Any, Final, final, get_type_hints
 from uuid import UUID
 
 import msgspec
@@ -33,6 +30,8 @@ from quorate.app.values.checks import DECODING_ERRORS
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, contents, is_equal
 from quorate.app.values.hidden import conceal, mark
+from quorate.client.reporting.exits import hide_locals_in_record
+from quorate.client.reporting.frames import free_locals, members_of
 from quorate.errors import (
     AccessDenied,
     CallFailed,
@@ -66,48 +65,11 @@ Formatting a traceback takes as long as serving ten calls.
 """
 _HINTABLE_CLASSES: Final = (date, datetime, time_of_day, timedelta, Decimal, UUID, tuple, set, frozenset, bytearray)
 """The classes, besides enums and secrets, that a caller accepts in a type hint; see ``_find_type_hints``."""
-_RESUMABLE: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _FALLBACK_TEXT: Final = "(its __str__ raised too)"
 
 _decode_declared: Final = msgspec.msgpack.Decoder(tuple[list[str], list[msgspec.Raw], dict[str, msgspec.Raw]]).decode
 _log = logging.getLogger("quorate.app")
-
-
-def members_of(error: BaseException) -> tuple[BaseException, ...]:
-    """Return the members of an exception group, and nothing for any other exception."""
-    module = builtins if sys.version_info >= (3, 11) else sys.modules.get("exceptiongroup")  # the backport
-    return cast(Any, error).exceptions if isinstance(error, getattr(module, "BaseExceptionGroup", ())) else ()
-
-
-def free_locals(error: BaseException) -> None:
-    """Free the variables of the functions that an error and its causes have ended. The tracebacks stay.
-
-    If one of those variables refers to the error, as in most loops of retries, they would all stay until the garbage
-    collector's next full pass.
-    """
-    errors: list[BaseException | None] = [error]
-    seen = set()
-    for one in errors:
-        if one is None or id(one) in seen:
-            continue
-        seen.add(id(one))
-        errors += (one.__cause__, one.__context__, *members_of(one))
-        for frame, _ in traceback.walk_tb(one.__traceback__):
-            if not _may_be_suspended(frame):
-                with contextlib.suppress(RuntimeError):  # the function is still running
-                    frame.clear()
-                    frame.f_locals  # noqa: B018  # before Python 3.13, this empties the copy that Sentry has made
-
-
-def _may_be_suspended(frame: FrameType) -> bool:
-    """Return whether ``frame.clear()`` might close a suspended coroutine or generator. Python 3.13 raises instead."""
-    if sys.version_info >= (3, 13) or not frame.f_code.co_flags & _RESUMABLE:
-        return False
-    if sys.version_info >= (3, 11):
-        return not gc.is_tracked(frame)  # a frame is tracked once its function has ended
-    # Python 3.10 suspends a frame at a `yield`, or at the instruction before an `await` or a `yield from`.
-    last, *following = (opcode.opname[code] for code in frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 4 : 2])
-    return last == "YIELD_VALUE" or following == ["YIELD_FROM"]
+_log.addFilter(hide_locals_in_record)  # for all modules that use this logger
 
 
 def is_from_stop_signal(error: BaseException) -> bool:
@@ -257,7 +219,7 @@ class Exceptions:
 
         Also returns None if ``error`` has been modified since it was built.
         """
-        cause = error.__cause__
+        cause = error.__cause__ if isinstance(error.__cause__, CallFailed) else error.__context__
         if isinstance(cause, CallFailed) and (copy := self.restore(cause)) is not None:
             with contextlib.suppress(*ENCODING_ERRORS):
                 error_digest, copy_digest = (
@@ -367,6 +329,7 @@ class Exceptions:
             _warn_arrives_as_call_failed(cls.__name__, f"cannot be restored: {problem}")
             return None
         object.__setattr__(error, "__cause__", failure)
+        object.__setattr__(error, "__context__", failure)  # the traceback of a child process replaces the cause
         return error
 
     def _build_exception(

@@ -35,6 +35,8 @@ from quorate.app.workflows.operations.answers import HOLD_SECONDS
 from quorate.app.workflows.outputs import Output, Retried, page_method, read_events
 from quorate.app.workflows.replay.program import Program, StepContext
 from quorate.app.workflows.replay.replay import Replay, RunContext
+from quorate.client.reporting.exits import hides_locals
+from quorate.client.reporting.frames import hide_own_locals
 from quorate.errors import (
     ConfigError,
     ConnectionLost,
@@ -281,10 +283,16 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if outcome is None:
             return await self._wait_for_result(seconds - (time.monotonic() - began), (input,))
         program: Program = self.definition.cls.__quorate_program__
-        if outcome.error is not None:
-            raise restore_error(outcome.error, program.extensions.exceptions)
-        return program.decode(outcome.value, program.result_type, "the result")
+        try:
+            if outcome.error is not None:
+                raise restore_error(outcome.error, program.extensions.exceptions)
+            return program.decode(outcome.value, program.result_type, "the result")
+        except Exception as error:
+            del outcome  # what @hides_locals does, without its cost
+            hide_own_locals(error)
+            raise
 
+    @hides_locals
     def signal(self, signal: Signal[T], value: T, *, idempotency_key: str | None = None) -> Coroutine[Any, Any, None]:
         """Send a signal, which is kept until the run waits for it: ``await run.signal(Checkout.paid, payment)``.
 
@@ -423,6 +431,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         ):
             raise NoSuchRun(f"{self!r} was erased before its outcome was read, and its id belongs to another run now")
 
+    @hides_locals
     async def _wait_for_result(
         self, seconds: float, started_with: tuple[Any] | None = None, may_be_missing: bool = False
     ) -> Any:

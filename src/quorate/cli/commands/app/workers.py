@@ -10,6 +10,7 @@ import logging
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -25,6 +26,8 @@ from quorate.cli.commands.app.loading import load
 from quorate.cli.commands.app.reload import watch_files
 from quorate.cli.processes.children import Child, signal_name, stop_all
 from quorate.cli.processes.signals import Signals
+from quorate.client.reporting.exits import hide_locals_in_record
+from quorate.client.urls import redact
 from quorate.engine.python import python_module
 from quorate.errors import CallFailed, ConfigError
 from quorate.node.health import Health
@@ -46,7 +49,10 @@ GC_THRESHOLDS: Final = (10_000, 2)
 With Python's defaults, the collector wastes time: it scans the calls that wait for their commits again and again.
 """
 
+_URL_OPTIONS: Final = ("--url", "--store")
+
 _log = logging.getLogger("quorate.cli")
+_log.addFilter(hide_locals_in_record)
 
 
 @dataclass(frozen=True)
@@ -130,7 +136,18 @@ def run_apps(apps: Mapping[App, WorkerSettings], http: str | None, *, forces_exi
     if forces_exit:  # the process belongs to the worker
         # A large program has half a million objects. Each full collection would scan them while it holds the GIL.
         gc.freeze()
+        _hide_passwords_in_argv()
     _run(_work(apps, http, forces_exit))
+
+
+def _hide_passwords_in_argv() -> None:
+    """Error trackers attach ``sys.argv`` to their events and traces."""
+    for position, word in enumerate(sys.argv):
+        option, separator, value = word.partition("=")
+        if position and sys.argv[position - 1] in _URL_OPTIONS:
+            sys.argv[position] = redact(word)
+        elif option in _URL_OPTIONS:
+            sys.argv[position] = option + separator + redact(value)
 
 
 def _run(main: Coroutine[Any, Any, None]) -> None:
