@@ -371,13 +371,16 @@ def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
         return _adapter(annotation).validate_python(data, strict=False, by_name=True, by_alias=by_alias)
     except ValidationError as error:
         if error.error_count() > VALIDATION_ERRORS_MAX:
-            raise ValueError(f"{error.title}: {error.error_count():,} parts are invalid or missing") from None
-        problems = [
-            f"{'.'.join(map(str, (error.title, *problem['loc'])))}: {problem['msg']}" for problem in error.errors()[:5]
-        ]
-        raise ValueError("; ".join(problems)) from None
+            problems = [f"{error.title}: {error.error_count():,} parts are invalid or missing"]
+        else:
+            problems = [
+                f"{'.'.join(map(str, (error.title, *problem['loc'])))}: {problem['msg']}"
+                for problem in error.errors()[:5]
+            ]
     except Exception as error:  # pydantic lets most exceptions of a validator through
         raise ValueError(f"a validator raised {type(error).__name__}: {error}") from error
+    # Raise outside of the handler, because pydantic's error shows the data, and would remain as the context.
+    raise ValueError("; ".join(problems)) from None
 
 
 def opaque_parts(annotation: Any) -> Iterator[str]:

@@ -14,6 +14,7 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.listing import Listing
 from quorate.app.model.search import PAGE_ROWS, Count, Find, Hit, KeyPage, ListKeys, Page, Query
 from quorate.app.values.annotations import name_of
+from quorate.app.values.hidden import conceal_error
 from quorate.app.values.terms import Scalar, Term, encode_part
 from quorate.errors import ConfigError, InvalidArgument
 
@@ -166,6 +167,7 @@ class Matches(Listing[tuple[K, V]]):
         try:
             return key, definition.decode_state(hit.schema, hit.value, self._type)
         except msgspec.DecodeError as error:
+            conceal_error(error, hit.value)
             raise InvalidArgument(
                 f"the stored state of {definition.name} {key!r} does not fit {name_of(self._type)}: {error}; run the "
                 "workers' version of the program in this process"

@@ -38,8 +38,9 @@ from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_o
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
+from quorate.app.values.flags import copy_flags
 from quorate.app.values.generated import generated_paths, mark_generated
-from quorate.app.values.hidden import conceal, create_marking_function, needs_concealing
+from quorate.app.values.hidden import conceal, conceal_error, create_marking_function, needs_concealing
 from quorate.app.values.shapes import OldDigestTest, Shapes, is_comparable_without_shape
 from quorate.app.values.signatures import dropped_arguments, signature_of
 from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
@@ -361,7 +362,8 @@ class Method(BaseMethod):
             plain = self._encode_without_paths(arguments) if self._sends_generated_paths else data
             if dropped := dropped_arguments(self._names, decoded, plain):
                 self._warn_of_dropped(dropped)
-                data, marker = self.encode(decoded), create_marking_function(self._arguments_type)
+                data = copy_flags(self.encode(decoded), plain)  # a secret under Any has been decoded as plain data
+                marker = create_marking_function(self._arguments_type)
                 return self._append_generated_paths(data if marker is None else marker(data, decoded), decoded)
         return data
 
@@ -536,6 +538,7 @@ class Method(BaseMethod):
         try:
             arguments = msgspec.structs.astuple(self._arguments.decode(data))
         except msgspec.DecodeError as error:
+            conceal_error(error, data)
             raise InvalidArgument(f"{self.shown}: {self._name_parameter(str(error))}") from None
         if self._sends_generated_paths:
             self._read_generated_paths(data, arguments)
@@ -562,7 +565,8 @@ class Method(BaseMethod):
             problem = problem.replace("Expected `object`", f"Expected `{annotated.__name__}`")
         return f"{name}{rest}: {problem}"
 
-    def _misfit(self, error: msgspec.DecodeError) -> CallFailed:
+    def _misfit(self, error: msgspec.DecodeError, data: msgspec.Raw | bytes) -> CallFailed:
+        conceal_error(error, data)
         return CallFailed(
             f"{self.shown} returned something that does not fit its annotation here: {error}; correct the method "
             "or its annotation, or restart workers that run another version of the program",

@@ -17,6 +17,7 @@ from quorate.app.model.state import StateMap
 from quorate.app.state.key import KeyState, MapReader
 from quorate.app.state.store import Entry, Kind, scan_back
 from quorate.app.values.annotations import name_of
+from quorate.app.values.hidden import conceal_error
 from quorate.client.keys import prefix_end
 from quorate.errors import InvalidArgument, Rejected
 
@@ -72,6 +73,7 @@ class StoredMap(StateMap[T]):
         try:
             value: T = self._view.definition.extensions.codec.decode(data, self._type)
         except msgspec.DecodeError as error:
+            conceal_error(error, data)
             raise InvalidArgument(
                 f"the item {key!r} in the map {self._name!r} of {self._view.key.shown} does not fit "
                 f"{getattr(self._type, '__name__', self._type)}: {error}. Use a type that accepts the stored items"

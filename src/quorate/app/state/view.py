@@ -32,6 +32,7 @@ from quorate.app.state.maps import StoredMap
 from quorate.app.state.results import find_result, make_room, result_entry, spill
 from quorate.app.state.store import Entry
 from quorate.app.values.annotations import name_of
+from quorate.app.values.hidden import conceal_error
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, Overloaded, QuorateError, Rejected, Unsupported
 
 __all__ = ["StateView"]
@@ -74,9 +75,10 @@ class StateView(BaseStateView, State):
         try:
             return codec.convert(cls.upgrade(schema, codec.decode(data)), type)
         except msgspec.DecodeError as error:
-            raise self._misfit(schema, type, error) from None
+            raise self._misfit(schema, type, error, data) from None
 
-    def _misfit(self, schema: int, type: Any, error: msgspec.DecodeError) -> InvalidArgument:
+    def _misfit(self, schema: int, type: Any, error: msgspec.DecodeError, data: msgspec.Raw) -> InvalidArgument:
+        conceal_error(error, data)
         advice = (
             f"upgrade() must convert values of schema {schema} into that type"
             if schema < self.definition.cls.schema

@@ -25,7 +25,7 @@ from quorate.app.values.fidelity import (
     is_equal,
     may_change,
 )
-from quorate.app.values.hidden import UNKNOWN, create_marking_function, mark
+from quorate.app.values.hidden import UNKNOWN, conceal_error, create_marking_function, mark
 from quorate.mapping import models
 
 __all__ = ["DECODING_ERRORS", "Checks"]
@@ -86,7 +86,11 @@ class _RoundTripChecker:
 
         Raises DecodeError if the type cannot read the bytes, and ValueError if it would change the value.
         """
-        decoded = self._decode(data)
+        try:
+            decoded = self._decode(data)
+        except msgspec.DecodeError as error:
+            conceal_error(error, data if self.add_flags is None else self.add_flags(data, value))
+            raise
         if self.add_flags is not None:
             data = self.add_flags(data, value)
         if self._needs_no_comparison:  # for dataclasses, comparing would take longer than decoding

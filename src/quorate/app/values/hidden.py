@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import re
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple, TypeVar, final, get_args
@@ -34,6 +35,7 @@ __all__ = [
     "UNKNOWN",
     "conceal",
     "conceal_encoded",
+    "conceal_error",
     "create_marking_function",
     "has_masked_secret",
     "is_open",
@@ -417,6 +419,36 @@ def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bo
         return _conceal(bytes(data), _node_of(annotation), shows_names, False)
     except (msgspec.DecodeError, UnicodeError, RecursionError):  # invalid or too deeply nested: mask all of it
         return _MASK
+
+
+def conceal_error(error: Exception, data: bytes | msgspec.Raw) -> None:
+    """Mask the hidden parts of ``data`` in an error that decoding it has raised, as in "Invalid enum value 'abc'"."""
+    if not flags.may_have_flags(data := bytes(data)):
+        return
+    try:
+        hidden = set(_texts_in(data)) - set(_texts_in(conceal(data, shows_names=True))) - {""}
+    except (msgspec.DecodeError, UnicodeError, RecursionError):  # errors about malformed data quote none of it
+        return
+    text = str(error)
+    for part in sorted(filter(text.__contains__, hidden), key=len, reverse=True):
+        # Match only whole words, and no position in a path such as `$[0]`, because a hidden value may be short.
+        text = re.sub(rf"(?<![\w\[]){re.escape(part)}(?!\w)", MASK, text)
+    if text != str(error):
+        error.args, error.__cause__, error.__context__ = (text,), None, None  # its causes quote the value too
+
+
+def _texts_in(data: bytes) -> Iterator[str]:
+    """Yield the forms in which a message may quote the scalars of an encoded value."""
+    if flags.is_array(data):
+        for item in flags.items_of(data):
+            yield from _texts_in(item)
+    elif flags.is_map(data):
+        for key, item in flags.pairs_of(data):
+            yield from (*_texts_in(key), *_texts_in(item))
+    elif isinstance(value := msgspec.msgpack.decode(data), str):
+        yield from (value, repr(value)[1:-1])
+    else:
+        yield str(value)
 
 
 def has_masked_secret(value: Any, annotation: Any) -> bool:

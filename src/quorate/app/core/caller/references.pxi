@@ -97,7 +97,7 @@ cdef class BaseMethod:
         try:
             return self._decode_result(data)
         except msgspec.DecodeError as error:
-            raise self._misfit(error) from None
+            raise self._misfit(error, data) from None
 
 
 cdef class BaseDefinition:

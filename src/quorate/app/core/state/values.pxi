@@ -73,7 +73,7 @@ cdef class BaseStateView:
         try:
             result = self.decoder.decode(value[0])
         except msgspec.DecodeError as error:
-            raise self._misfit(schema, type, error) from None
+            raise self._misfit(schema, type, error, value[0]) from None
         if self._read_as is not False:
             self._read_as = type
         return result
