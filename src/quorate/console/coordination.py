@@ -27,7 +27,8 @@ VALUE_BYTES_MAX: Final = 300
 OWN: Final = b".quorate/"
 NAMES: Final = OWN + b"names/"
 
-_CONFIDENTIAL: Final = re.compile(rb"\.quorate/app/[^/]+/(secret$|live/certificates/)")
+_CONFIDENTIAL: Final = re.compile(rb"\.quorate/app/[^/]+/(secret$|live/certificates/|(state|timed|entries|incoming)/)")
+"""An app's secrets, and the rows with its encoded values. Other pages show those without their hidden parts."""
 _KINDS: Final = {
     PermitKind.MUTEX: "lock",
     PermitKind.SEMAPHORE: "semaphore",
