@@ -105,6 +105,7 @@ from quorate.app.workflows.attempts.engine import Engine, programs_of
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
+from quorate.client.reporting.exits import hides_locals
 from quorate.errors import ConfigError, SessionLost
 from quorate.recipes.context import TaskRunner
 
@@ -199,6 +200,7 @@ class Running:
 
     # Start and stop
 
+    @hides_locals
     async def __aenter__(self) -> Running:
         async with AsyncExitStack() as stack:
             loop = asyncio.get_running_loop()
@@ -559,6 +561,7 @@ class Running:
 
     # For the program
 
+    @hides_locals
     async def broadcast(self, topic: str, value: object) -> int:
         """Send ``value`` to every worker that subscribes to ``topic``, and return how many received it.
 

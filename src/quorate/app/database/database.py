@@ -26,6 +26,7 @@ from quorate.app.model.resources import Resources
 from quorate.app.tasks.task import Task, TaskHandle
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
+from quorate.client.reporting.exits import hides_locals
 from quorate.errors import ConfigError, InvalidArgument, LimitExceeded
 
 __all__ = ["Database"]
@@ -72,6 +73,7 @@ class Database:
     async def send(
         self, connection: Any, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs
     ) -> Any: ...
+    @hides_locals
     async def send(self, connection: Any, method: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         """Send a message if and only if a transaction commits: ``await shop.send(connection, resize.start, path)``.
 
@@ -99,6 +101,7 @@ class Database:
     def send_sync(
         self, connection: Any, method: Callable[P, Awaitable[Any]], /, *arguments: P.args, **named: P.kwargs
     ) -> Any: ...
+    @hides_locals
     def send_sync(self, connection: Any, method: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
         """Do the same as :meth:`send` on a sync ``connection``, with ``method``, ``arguments`` and ``named``.
 

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, TypeVar, final
 from quorate.app.core.entropy import random_fraction
 from quorate.app.database.breaker import Breaker
 from quorate.app.database.drivers import NO_SAVEPOINT, Dialect, Script, SqlPool, TransactionEnded, sqlstate
+from quorate.app.database.parameters import OpaqueBytes
 from quorate.app.database.tables import explaining_missing_tables
 from quorate.app.model.context import current
 from quorate.app.model.functions import call_function, resolve
@@ -277,9 +278,9 @@ class DatabaseMarks:
         """Store the result in the step's row. Raises if the step's code has committed or rolled back."""
         if self._pool.dialect == "sqlite":
             yield ("RELEASE quorate_step",)
-            yield _UPDATE, result, self._app, transaction.mark.step
+            yield _UPDATE, OpaqueBytes(result), self._app, transaction.mark.step
             return
-        rows = yield _UPDATE_IN_TRANSACTION, self._app, *transaction.mark, result, claim.transaction
+        rows = yield _UPDATE_IN_TRANSACTION, self._app, *transaction.mark, OpaqueBytes(result), claim.transaction
         if not rows or rows[0][0] != claim.transaction:
             transaction.was_ended_by_code = True
             raise self._transaction_ended_error()

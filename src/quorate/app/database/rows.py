@@ -15,6 +15,7 @@ import msgspec
 from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database.drivers import Dialect, Script
+from quorate.app.database.parameters import OpaqueBytes
 from quorate.app.database.tables import INDEX_CONDITION
 from quorate.app.health.status import WorkCount
 
@@ -105,7 +106,7 @@ def app_column_value(app: str, database: str) -> str:
 def insert(app: str, message: StoredMessage) -> Script[None]:
     """Add the row for a message. ``app`` is from :func:`app_column_value`."""
     receiver = message.place.encode() or message.key
-    data = msgspec.msgpack.encode((message.arguments, message.headers, message.signature))
+    data = OpaqueBytes(msgspec.msgpack.encode((message.arguments, message.headers, message.signature)))
     yield _INSERT, random_bits(63), app, message.component, receiver, message.method, message.sent_at, FORMAT, data
 
 
