@@ -8,6 +8,7 @@ import sys
 import pytest
 import sentry_sdk
 from fastapi import FastAPI
+from sentry_sdk.integrations.dedupe import DedupeIntegration
 from sentry_sdk.integrations.logging import LoggingIntegration
 
 import quorate.aio
@@ -43,7 +44,7 @@ def events(request):
     with sentry_sdk.isolation_scope():
         sentry_sdk.init(
             "http://key@localhost/1", transport=Transport, default_integrations=False,
-            integrations=[LoggingIntegration(event_level=getattr(request, "param", None))],
+            integrations=[LoggingIntegration(event_level=getattr(request, "param", None)), DedupeIntegration()],
         )  # fmt: skip
         yield events
         sentry_sdk.get_client().close()
@@ -98,6 +99,45 @@ async def test_last_failure_is_kept_and_reported_once(place, events):
         traceback = (await fail(rig, place, "secret")).traceback
         assert "LookupError: {'user': 'anna'}" in traceback
         assert "hsif" not in traceback
+
+
+@pytest.mark.parametrize("events", [None, logging.ERROR], indirect=True)
+@in_event_loop
+async def test_each_kind_of_last_failure_is_one_event_for_each_run(events):
+    app, shared_error = q.App("kinds"), OSError("the error of a future that many tasks await")
+    once = {"slots": 1, "retry": q.Retry(attempts=1)}
+
+    @app.task(**once)
+    async def shared() -> None:
+        raise shared_error
+
+    @app.task(**once)
+    def wordy() -> None:
+        raise OSError("a" * 100_000)
+
+    @app.task(timeout=0.01, **once)
+    async def late() -> None:
+        await asyncio.Event().wait()
+
+    @app.task(on_exhausted="stuck", **once)
+    def exhausted() -> None:
+        raise SystemExit
+
+    @app.task(**once)
+    async def misfit() -> int:
+        return "one"
+
+    @app.task(**once)
+    async def large() -> bytes:
+        return bytes(5 << 20)
+
+    runs = [(task, id) for task in (exhausted, large, late, misfit, shared, wordy) for id in "ab"]
+    async with run_app(app, workers=1) as rig:
+        for task, id in runs:
+            await task.at(id, timeout=PATIENCE).start()
+        await rig.settle()
+    reported = sorted((event["extra"]["workflow"], event["extra"]["run_id"]) for event in events)
+    assert reported == [(task.__name__, id) for task, id in runs]
 
 
 @in_event_loop

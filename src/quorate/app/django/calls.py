@@ -83,7 +83,8 @@ def _one_sentry_event(task: str) -> Iterator[None]:
     sdk = sys.modules["sentry_sdk"]
     sdk.set_tag("task", task)
     with sdk.new_scope() as scope:
-        scope.add_event_processor(lambda event, hint: None if event.get("logger") in _LOGGERS_OF_DJANGO else event)
+        # An event processor would be too late: by then, the SDK has noted the error, and drops its next event.
+        scope.add_error_processor(lambda event, _: None if event.get("logger") in _LOGGERS_OF_DJANGO else event)
         yield
 
 
