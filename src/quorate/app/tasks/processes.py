@@ -41,6 +41,7 @@ from quorate.app.tasks.child_process import (
 )
 from quorate.app.tasks.frames import receive_frame, to_frame
 from quorate.app.transport.waiting import wait_for
+from quorate.app.values.forwarding import forwarded_result
 from quorate.app.values.tracebacks import ChildTraceback
 from quorate.errors import CallFailed, ConfigError
 
@@ -299,6 +300,7 @@ async def run_in_process(task: Any, input: bytes, grace_seconds: float) -> Any:
     )
     outcome = await _acquired_pool.get().run(request, grace_seconds)
     if outcome.kind == "result":
+        forwarded_result.set(outcome.value)
         return task.method.decode_result(outcome.value)
     if outcome.kind == "mistake":
         context.mistake = (outcome.value, "")

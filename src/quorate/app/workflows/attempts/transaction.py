@@ -26,6 +26,7 @@ from quorate.app.model.context import current
 from quorate.app.model.methods import call, without_parameters
 from quorate.app.model.retry import GiveUp, RetryAfter
 from quorate.app.placement.table import TASKS_FORMAT
+from quorate.app.values.forwarding import forwarded_result
 from quorate.errors import ConfigError, QuorateError
 
 __all__ = ["Marks", "Obstacle", "StepMark", "StepMistake", "StepTransaction", "in_transaction"]
@@ -149,6 +150,7 @@ class StepTransaction:
     async def run(self, code: Callable[[Any], Any]) -> Any:
         """Run ``code`` and return its result. If an earlier attempt has committed, return that result instead."""
         data = await self._marks.run(self, code)
+        forwarded_result.set(data)
         try:
             return self._attempt.step.method.decode_result(data)
         except QuorateError as error:

@@ -590,6 +590,8 @@ def _copy_secret_flags(input: bytes) -> bytes:
     if not isinstance(context, Invocation):
         return input
     original = bytes((context.call_id and context.call_id.arguments) or context.call.arguments)
+    if context.name == "follow":  # a parent or a schedule passes the encoded arguments of `start`
+        original = msgspec.msgpack.decode(flags.items_of(bytes(context.call.arguments))[1], type=bytes)
     return flags.copy_flags(input, original if flags.is_secret(original) else flags.items_of(original)[0])
 
 

@@ -28,7 +28,8 @@ from quorate.app.model.retry import Retry
 from quorate.app.runtime._stacks import FrameCopy
 from quorate.app.values.annotations import Field, name_of
 from quorate.app.values.fidelity import SCALARS
-from quorate.app.values.hidden import needs_concealing
+from quorate.app.values.forwarding import keeping_flags
+from quorate.app.values.hidden import conceal_error, needs_concealing
 from quorate.app.values.shapes import Shapes
 from quorate.app.values.tuples import ignoring_removed_fields
 from quorate.errors import InvalidArgument
@@ -48,7 +49,7 @@ A replay compares a step's arguments with the stored ones. It needs these bytes 
 types. For larger arguments, the journal stores a digest of each field instead, the ``shape``; see
 ``Program.describe()``.
 """
-_FRAMEWORK_MODULES: Final = ("quorate.app.", "asyncio.", "concurrent.", "contextlib")
+_FRAMEWORK_MODULES: Final = ("quorate.app.", "quorate.client.reporting.", "asyncio.", "concurrent.", "contextlib")
 
 
 Isolation: TypeAlias = Literal["read committed", "repeatable read", "serializable"]
@@ -191,6 +192,8 @@ class Program:
             method.uses_thread |= policy.transaction is not None and not policy.transaction.is_async
             # uses_thread makes an attempt wait for the workflow's pool. With process=True, that pool holds processes.
             method.uses_thread |= bool(self.queued and self.queued.child)
+            if (policy.transaction or (self.queued and self.queued.child)) and needs_concealing(method.result_type):
+                method.encode_result = keeping_flags(method.encode_result)
         return method
 
     def check_types(self) -> None:
@@ -230,6 +233,8 @@ class Program:
         try:
             if value.__class__ is type and type in SCALARS:
                 return self.extensions.codec.encode(value)
+            if value.__class__ is msgspec.Raw and self.task:  # from Replay.encoded_step()
+                return bytes(value)
             data, mismatch = self.extensions.checks.encode_state(value, type)
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"{role} of {self.name} cannot be encoded: {error}") from None
@@ -246,6 +251,7 @@ class Program:
             except msgspec.DecodeError:
                 return ignoring_removed_fields(decode, type)(data)
         except msgspec.DecodeError as error:
+            conceal_error(error, data)
             raise self._type_mismatch(type, role, error) from None
 
     @functools.cached_property

@@ -677,6 +677,18 @@ class Replay(BaseReplay):
             return self._children.follow(step, options)
         return self._await(step)
 
+    def encoded_step(self, policy: Any) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine for the step of a task. Its result stays encoded, and so keeps the flags of secrets."""
+        step = self._prepare_step(policy, (), {})
+        method = step.method
+
+        def check(data: bytes) -> msgspec.Raw:
+            method.decode_result(data)
+            return msgspec.Raw(data)
+
+        step.decode = check
+        return self._await(self._number(step))
+
     def result(self, reference: Reference, seconds: float | None, decode: Callable[[bytes], Any]) -> Any:
         """Return the coroutine that waits for the outcome of another run."""
         return self._children.result(reference, seconds, decode)
