@@ -45,12 +45,15 @@ from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
 from quorate.app.values.annotations import NO_DEFAULT, Field
 from quorate.app.values.codec import Codec
+from quorate.app.values.hidden import needs_concealing
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle, start_message, start_options
 from quorate.app.workflows.journal.records import WorkflowStatus, compute_step_id
 from quorate.app.workflows.replay.program import POLICY, QueuedStep
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.app.workflows.workflow import Workflow, check_run_id
+from quorate.client.reporting.exits import hides_locals
+from quorate.client.reporting.frames import hide_own_locals
 from quorate.errors import ConfigError, InvalidArgument, Unreachable
 from quorate.mapping import models
 
@@ -153,6 +156,11 @@ class Task(Generic[P, R]):
     def _decode_input(self) -> Callable[[bytes], Any]:
         return self._codec.decoder_for(self._input_type).decode
 
+    @functools.cached_property
+    def _has_open_result(self) -> bool:
+        """Whether decoding the result may turn a secret into plain data."""
+        return needs_concealing(self._types.result)
+
     def _create_workflow(
         self, name: str, codec: Codec, step_decorator: Callable[[Any], Any], has_connection: bool
     ) -> type[Workflow[Any, R]]:
@@ -163,6 +171,9 @@ class Task(Generic[P, R]):
         # input can be decoded.
         async def run(self: Any, input: Any) -> Any:
             self.input = codec.encode(input)  # kept encoded, so that each attempt decodes a fresh copy
+            if task._has_open_result:
+                context: Any = current.get()
+                return await context.replay.encoded_step(self.__quorate_queued__.policy)
             return await self.perform()
 
         def perform(self: Any, *connection: Any) -> Any:
@@ -204,9 +215,13 @@ class Task(Generic[P, R]):
             raise InvalidArgument(
                 f"{self.method.shown}: {name!r} is a resource, which the worker provides: leave it out"
             )
-        if self._variadic is not None:
-            return self._input_type(**self.method.check_arguments((), self._variadic.pack(arguments, named)))
-        return self._input_type(**self.method.check_arguments(arguments, named))
+        try:
+            if self._variadic is not None:
+                return self._input_type(**self.method.check_arguments((), self._variadic.pack(arguments, named)))
+            return self._input_type(**self.method.check_arguments(arguments, named))
+        except Exception as error:
+            hide_own_locals(error)
+            raise
 
     def _input_from_checked_arguments(self, arguments: dict[str, Any]) -> Any:
         """Return the workflow's input for ``arguments``, which are complete, keyed by name, and already checked."""
@@ -247,6 +262,7 @@ class Task(Generic[P, R]):
         """
         return self.at().execute(*arguments, **named)
 
+    @hides_locals
     def enqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
         """Store a run with ``arguments`` and ``named``, and return its id. It will be started once.
 
@@ -259,10 +275,12 @@ class Task(Generic[P, R]):
         """
         return self._begin_enqueuing(self._prepare_new_run).store_one(arguments, named)
 
+    @hides_locals
     async def aenqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
         """Do the same as :meth:`enqueue` with ``arguments`` and ``named`` in an event loop. Raises the same errors."""
         return await self._begin_enqueuing(self._prepare_new_run).astore_one(arguments, named)
 
+    @hides_locals
     def enqueue_many(self, items: Iterable[Sequence[Any]], /) -> int:
         """Store a run for each tuple of arguments in ``items``, in batches and in order, and return their number.
 
@@ -270,6 +288,7 @@ class Task(Generic[P, R]):
         """
         return self._begin_enqueuing(self._prepare_new_run).store_many(items)
 
+    @hides_locals
     async def aenqueue_many(self, items: Iterable[Sequence[Any]] | AsyncIterable[Sequence[Any]], /) -> int:
         """Do the same as :meth:`enqueue_many` in an event loop. ``items`` may be async. Raises the same errors."""
         return await self._begin_enqueuing(self._prepare_new_run).astore_many(items)
@@ -414,6 +433,7 @@ class TaskHandle(Generic[P, R]):
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
         return _await_with_worker_advice(run.execute(input, **self._options))
 
+    @hides_locals
     def enqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
         """Store the run with ``arguments`` and ``named``, and return its id. Raises as :meth:`Task.enqueue` does.
 
@@ -422,15 +442,18 @@ class TaskHandle(Generic[P, R]):
         id, self._is_enqueued = self._begin_enqueuing().store_one(arguments, named), True
         return id
 
+    @hides_locals
     async def aenqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:
         """Do the same as :meth:`enqueue` with ``arguments`` and ``named`` in an event loop. Raises the same errors."""
         id, self._is_enqueued = await self._begin_enqueuing().astore_one(arguments, named), True
         return id
 
+    @hides_locals
     def enqueue_many(self, items: Iterable[Sequence[Any]], /) -> int:
         """See :meth:`Task.enqueue_many`, also for ``items`` and what it raises. All runs get the handle's options."""
         return self._begin_enqueuing_many().store_many(items)
 
+    @hides_locals
     async def aenqueue_many(self, items: Iterable[Sequence[Any]] | AsyncIterable[Sequence[Any]], /) -> int:
         """Do the same as :meth:`enqueue_many` in an event loop. ``items`` may be async. Raises the same errors."""
         return await self._begin_enqueuing_many().astore_many(items)
