@@ -12,9 +12,13 @@ from http.cookiejar import CookieJar
 import pytest
 
 import quorate
+from app.support.apps import secret_app
+from app.support.event_loop import in_event_loop
+from app.support.hidden_values import leaks
 from cli.running import Command, fetch, invoke, is_listening, until
 from postgres.ledger import make_app
 from postgres.planted_urls import WORD, generate
+from postgres.teams import TEAMS, open_team
 from quorate.backends.urls import is_service_url, parse_service_url
 from quorate.client import urls
 from quorate.errors import ConfigError, QuorateError
@@ -142,6 +146,25 @@ def test_worker_hides_a_url_that_is_not_text(url):
         with pytest.raises(ConfigError, match="of type bytes") as caught:
             asyncio.run(run(*arguments))
         assert_hidden(text, caught.value)
+
+
+def test_worker_removes_passwords_from_the_arguments_that_trackers_send(ports, tmp_path):
+    text = f"postgresql://anna:{WORD}@127.0.0.1:{ports[1]}/shop?timeout=0.05"
+    (tmp_path / "shop.py").write_text(
+        "import atexit, sys, quorate.app as q\napp = q.App('shop')\natexit.register(print, 'argv:', sys.argv)"
+    )
+    with Command("app", "run", "shop:app", "--url", text, f"--store={text}", cwd=tmp_path) as worker:
+        assert worker.line("argv:").count("postgresql://***@127.0.0.1") == 2
+
+
+@pytest.mark.parametrize("name", [name for name in TEAMS if "pgbouncer" not in name and "session" not in name])
+@in_event_loop
+async def test_error_of_a_driver_shows_no_row_of_the_outbox(name, request):
+    async with open_team(name, request.getfixturevalue, has_tables=False) as team:
+        with pytest.raises(ConfigError, match="lacks Quorate's tables") as caught:
+            async with team.transaction() as transaction:
+                await transaction.send(secret_app.database, secret_app.late.start, secret_app.TOKEN)
+    assert leaks(list(traceback.TracebackException.from_exception(caught.value, capture_locals=True).format())) == []
 
 
 def test_secret_in_place_of_its_path_is_hidden(ports, monkeypatch):

@@ -1,5 +1,6 @@
 """Searches all that a running app shows for the words that were planted in the hidden places of its values."""
 
+import contextlib
 import json
 import logging
 
@@ -96,6 +97,21 @@ def test_nothing_hidden_is_in_a_response_a_command_a_page_a_log_a_metric_or_a_sp
     assert "Locked0" in caplog.text
     assert exporter.get_finished_spans()
     assert WORD in shell.run("state get vault Safe0 a --reveal").stdout
+
+
+def test_task_keeps_its_values_hidden_whatever_their_types(shell, running):
+    running.call(hidden_app.Parent.at("a", timeout=60).execute(None))
+    shown = {run: shell.run(f"runs show vault {run} --json").output for run in ("Parent a", "untyped child")}
+    for task, value in hidden_app.tasks:
+        name = task.workflow.__name__
+        running.call(task.at("started", timeout=60).start("answer", value))
+        task.at("enqueued", timeout=60).enqueue("refuse", value)
+        running.call(schedules.set(name, q.Cron("@yearly"), task, "answer", value))
+        for id in "started", "enqueued", running.call(schedules.trigger(name)):
+            with contextlib.suppress(hidden_app.Refused, *errors):
+                assert running.call(task.at(id).result(timeout=60, missing="wait"))
+            shown[name, id] = shell.run(f"runs show vault {name} --json", id).output
+    assert [place for place, text in shown.items() if leaks(text) or VISIBLE not in text] == []
 
 
 def test_call_masks_results_and_errors(shell, running):

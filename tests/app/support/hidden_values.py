@@ -14,7 +14,15 @@ from typing_extensions import NotRequired, TypedDict
 
 WORD = "swordfish"
 NUMBER = 73507350
-TRACES = (WORD, str(NUMBER), "c3dvcmRmaXNo", "N3b3JkZmlza", "zd29yZGZpc2")
+TRACES = (
+    WORD,
+    str(NUMBER),
+    WORD.encode().hex(),
+    WORD.encode().hex().upper(),
+    "c3dvcmRmaXNo",
+    "N3b3JkZmlza",
+    "zd29yZGZpc2",
+)
 """What a hidden place looks like if it gets out. The last three are the word in Base64, at each offset."""
 VISIBLE = "anna"
 

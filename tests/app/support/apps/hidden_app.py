@@ -24,6 +24,41 @@ cases = [(User, USER), (Any, USER), *map(generate, SEEDS)]
 components, workflows, errors = [], [], []
 
 
+@app.error
+class Refused(Exception):
+    pass
+
+
+def answer(how):
+    if how == "refuse":
+        raise Refused(USER, USER.password)
+    return {"user": USER, "token": USER.password}
+
+
+@app.task(slots=1)
+async def untyped(how, given):
+    return answer(how)
+
+
+@app.task(slots=1)
+def untyped_variadic(how, *given, **named) -> dict[str, Any]:
+    return answer(how)
+
+
+@app.task(slots=1, process=True)
+def untyped_in_child(how, given):
+    return answer(how)
+
+
+@app.workflow(slots=1)
+class Parent(q.Workflow[None, None]):
+    async def run(self, input: None) -> None:
+        await untyped.at("child").execute("answer", USER)
+
+
+tasks = [(task, [USER, USER.password]) for task in (untyped, untyped_variadic, untyped_in_child)]
+
+
 def declare(number, annotation, value):
     class Locked(Exception):
         def __init__(self, typed: annotation):
@@ -88,6 +123,13 @@ def declare(number, annotation, value):
         async def fail(self) -> None:
             raise Locked(value)
 
+    @app.task(slots=1, name=f"typed{number}")
+    async def typed(how: str, given: annotation) -> annotation:
+        if how == "refuse":
+            raise Locked(value)
+        return value
+
+    tasks.append((typed, value))
     components.append(Safe)
     workflows.append(Trip)
 
