@@ -31,6 +31,7 @@ def test_function_that_has_not_ended_keeps_its_variables_and_its_line_in_the_tra
     error = next(generator := module["catch"](fail, "swordfish"))
     lines = describe()[0]
     hide_own_locals(error)
+    hide_own_locals(error)  # an error may pass several exits
     assert describe() == (lines, [None, {"value": "'mine'"}])
     assert next(generator) == "swordfish"
 

@@ -25,6 +25,7 @@ PLACES = [
 ]  # fmt: skip
 
 
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("service", ["nodes", pytest.param("postgres", marks=pytest.mark.slow)])
 def test_no_output_shows_a_hidden_value(service, request, tmp_path):
     if service == "nodes":

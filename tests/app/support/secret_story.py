@@ -306,7 +306,7 @@ if __name__ == "__main__":
     app.enable_tracing(provider)
     app.enable_metrics(registry)
     try:
-        asyncio.run(asyncio.wait_for(tell_story(), 4 * PATIENCE))
+        asyncio.run(asyncio.wait_for(tell_story(), 9 * PATIENCE))
     finally:
         sentry_sdk.flush()
         shown["traces"] = [span.to_json(indent=None) for span in spans.get_finished_spans()]

@@ -114,6 +114,8 @@ def _may_be_suspended(frame: FrameType) -> bool:
         return False
     if sys.version_info >= (3, 11):
         return not gc.is_tracked(frame)  # a frame is tracked once its function has ended
+    if frame.f_lasti < 0:  # it has not begun, like the frame of _copy_without_locals()
+        return True
     # Python 3.10 suspends a frame at a `yield`, or at the instruction before an `await` or a `yield from`.
     last, *following = (opcode.opname[code] for code in frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 4 : 2])
     return last == "YIELD_VALUE" or following == ["YIELD_FROM"]
