@@ -20,6 +20,7 @@ import weakref
 from collections.abc import Sequence
 from typing import Final, Literal, Protocol, TypeVar, final
 
+from quorate._forks import after_fork
 from quorate._system_calls import USES_LINUX, forget_cached, sync_file
 
 __all__ = [
@@ -196,7 +197,7 @@ def _leave_guards_to_parent() -> None:
 
 
 _guards: weakref.WeakSet[ChildGuard] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_leave_guards_to_parent)
+after_fork(_leave_guards_to_parent)
 
 
 def poll_child(child: int) -> int | Literal["running", "stopped"]:

@@ -8,9 +8,34 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from pathlib import Path
 
+from app.test_forks import run_host
 from recipes.test_gevent import PROGRAM as GREEN
 from services.test_processes import FORKED
+
+CONFIGURED = """
+import os, random, signal, socket, sys, threading
+import quorate
+
+def break_pipes(frame, event, function):
+    if event == "c_call" and function.__name__ in ("send", "sendall"):
+        if getattr(function.__self__, "family", None) == socket.AF_INET:
+            writes.append(signal.raise_signal(signal.SIGPIPE))  # as if the server had just closed the connection
+
+writes = []
+threading.setprofile(break_pipes)
+signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+socket.setdefaulttimeout(0.000_001)
+os.closerange(0, 2)
+with quorate.connect(sys.argv[1]) as one, quorate.connect(sys.argv[1]) as other:
+    random.seed(1)
+    with one.lock("seeded"):
+        random.seed(1)
+        assert not other.lock("seeded").acquire(timeout=0)
+        assert os.path.samestat(os.fstat(1), os.stat(os.devnull))
+assert writes and not signal.pthread_sigmask(signal.SIG_BLOCK, [])
+"""
 
 
 def run(program: str, *arguments: str) -> str:
@@ -21,6 +46,15 @@ def run(program: str, *arguments: str) -> str:
 
 def test_forked_worker_continues_with_the_settings_of_its_parent(plain_url: str) -> None:
     assert run(FORKED, plain_url) == ""  # the program has the checks, and fails if one does
+
+
+def test_child_of_a_host_that_skips_the_fork_hooks_has_its_own_state(plain_url: str, tmp_path: Path) -> None:
+    states = ["client", "locks_and_sessions", "other_recipes", "live_views"]
+    assert run_host("forking_host.py", "libc", *states, url=plain_url, folder=tmp_path) == (0, "")
+
+
+def test_client_works_in_a_configured_process(plain_url: str) -> None:
+    assert run(CONFIGURED, plain_url) == ""
 
 
 def test_other_greenlets_run_while_one_waits_for_a_lock(plain_url: str) -> None:

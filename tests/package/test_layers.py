@@ -11,7 +11,8 @@ import pytest
 SOURCE = Path(__file__).parents[2] / "src" / "quorate"
 
 LAYERS = [
-    {"_csrc", "_posix", "_system", "_system_calls", "errors", "limits", "version", "config", "_old_names"},
+    {"_csrc", "_forks", "_inherited", "_posix", "_system", "_system_calls"}
+    | {"errors", "limits", "version", "config", "_old_names"},
     {"ring", "raft"},
     {"storage"},
     {"store"},

@@ -11,6 +11,7 @@ from quorate._old_names import keep_thread_classes
 from quorate.api.core import Core
 from quorate.client.backend import ClientSession
 from quorate.recipes.context import TaskRunner
+from quorate.recipes.undo import keeping_exit_code
 
 __all__ = ["AsyncSession"]
 
@@ -89,7 +90,8 @@ class AsyncSession(SessionProperties):
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        with keeping_exit_code(value):
+            await self.close()
 
 
 keep_thread_classes(__name__)

@@ -16,6 +16,7 @@ import weakref
 from pathlib import Path
 from typing import Final, final
 
+from quorate._forks import after_fork
 from quorate._system import SOCKET_PATH_BYTES_MAX
 from quorate.client.background import dispatcher_of
 from quorate.errors import ConfigError, QuorateError
@@ -57,6 +58,8 @@ class Sharing:
         self._node: Final = node
         self._directory: Final = Path(data_dir)
         self._lock = -1
+        self._awaited: Final[set[int]] = set()
+        """Descriptors that wait for the lock. A fork that kept one would hold that lock after its parent's end."""
         self._turn = threading.RLock()
         _living.add(self)
 
@@ -92,17 +95,19 @@ class Sharing:
 
     def _take(self, how: int) -> bool:
         lock = above_standard(os.open(self._directory / "SHARE", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
+        self._awaited.add(lock)
         try:
             fcntl.flock(lock, how)
-        except BlockingIOError:
-            os.close(lock)
-            return False
         except OSError as error:
+            self._awaited.remove(lock)
             os.close(lock)
+            if isinstance(error, BlockingIOError):
+                return False
             raise ConfigError(
                 f"the file system of {self._directory} has no locks ({error.strerror}); put data_dir on a local disk"
             ) from None
         self._lock = lock
+        self._awaited.remove(lock)
         return True
 
     def _give_back(self) -> None:
@@ -149,6 +154,9 @@ class Sharing:
     def begin_in_child(self) -> None:
         """In a forked child, which has neither the node nor the lock of its parent."""
         self._turn = threading.RLock()
+        for lock in self._awaited - {self._lock}:
+            os.close(lock)
+        self._awaited.clear()
         self._give_back()
         if self.wanted:
             self._wait()
@@ -159,4 +167,4 @@ def _begin_in_child() -> None:
         sharing.begin_in_child()
 
 
-os.register_at_fork(after_in_child=_begin_in_child)
+after_fork(_begin_in_child, resumes_work=True)

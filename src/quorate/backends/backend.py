@@ -5,11 +5,12 @@ This file owns the life cycle: start, fork and close. It does not depend on any 
 
 from __future__ import annotations
 
-import os
 import weakref
 from collections.abc import Callable
 from typing import Any, Final, NoReturn, final
 
+from quorate._forks import after_fork
+from quorate._inherited import occupy_standard_descriptors
 from quorate.backends.history import Floor
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link
@@ -37,8 +38,8 @@ class ServiceBackend:
     """
 
     def __init__(self, connect: Callable[[], Service], root: bytes, shown: str, label: str) -> None:
+        occupy_standard_descriptors()
         layout, floor = Layout(root), Floor()
-        self._process = os.getpid()
         self._closes = Slot(True)  # taken by the first call of close()
         self._link = link = Link(connect, shown)
 
@@ -74,8 +75,7 @@ class ServiceBackend:
 
     def reset_after_fork(self) -> None:
         """In a forked child, forget the connections and sessions of the parent."""
-        if not self._link.is_closed and self._process != os.getpid():
-            self._process = os.getpid()
+        if not self._link.is_closed:
             self._link.reset()
             self._sessions.reset()
             self._watches.reset()
@@ -91,7 +91,6 @@ class ServiceBackend:
 
     @property
     def background(self) -> BackgroundLoop:
-        self.reset_after_fork()  # a live ring's fork hook runs before this module's
         return self._link.background
 
     def status(self, timeout: float) -> Flow[dict[str, Any]]:
@@ -133,4 +132,4 @@ def _reset_in_child() -> None:
         backend.reset_after_fork()
 
 
-os.register_at_fork(after_in_child=_reset_in_child)
+after_fork(_reset_in_child)

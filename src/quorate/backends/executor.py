@@ -74,7 +74,7 @@ class Executor:
                 done = yield from self.transactions.commit(plan.expected, plan.writes, until)
                 if done.revision:
                     return plan.result(done)
-                yield Pause(random.uniform(0, CONFLICT_SECONDS * min(attempt, 50)))
+                yield Pause(random.SystemRandom().uniform(0, CONFLICT_SECONDS * min(attempt, 50)))
             elif attempt or not needs.keys:
                 # There is nothing to write, and the only row came from a linearizable read.
                 return plan.result(Committed(fetched.revision))

@@ -6,7 +6,6 @@
 task, and :class:`LoopAnswers` resumes the task when its answer has arrived.
 """
 
-import os
 from asyncio import Future, get_running_loop, sleep
 
 cimport cython
@@ -24,6 +23,7 @@ from quorate.engine._engine cimport (
 )
 from quorate.store._csrc cimport KEY_BYTES_MAX, RESULT_HEAD
 
+from quorate._forks import after_fork
 from quorate.client.flow import Pause
 from quorate.client.outcomes import invalid_answer, revision_of
 from quorate.engine.messages import key_query
@@ -60,7 +60,7 @@ def _count_fork():
     generation += 1
 
 
-os.register_at_fork(after_in_child=_count_fork)
+after_fork(_count_fork)
 
 
 cdef inline double seconds_since(uint64_t start_us) noexcept:

@@ -8,13 +8,13 @@ a flow can undo what it has begun.
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar, final
 
+from quorate._forks import after_fork
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import Indeterminate, InvalidArgument, NodeFailed, QuorateError, Rejected
 
@@ -57,7 +57,7 @@ def _count_fork() -> None:
     _generation += 1
 
 
-os.register_at_fork(after_in_child=_count_fork)
+after_fork(_count_fork)
 
 
 def run(flow: Flow[T], take_step: Callable[[Step], Any] | None = None) -> T:

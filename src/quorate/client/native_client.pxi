@@ -12,20 +12,6 @@ cdef double REPLY_GRACE_SECONDS = 1.0  # the loop ends a request in time, but th
 
 _running = weakref.WeakSet()  # clients whose thread runs
 
-cdef extern from "<pthread.h>" nogil:
-    int pthread_atfork(void (*prepare)() noexcept, void (*parent)() noexcept, void (*child)() noexcept)
-
-cdef int own_pid = getpid()  # every request checks it, and getpid is a system call
-
-
-cdef void update_own_pid() noexcept nogil:
-    global own_pid
-    own_pid = getpid()
-
-
-if pthread_atfork(NULL, NULL, update_own_pid) != 0:  # runs before the fork handlers of Python
-    raise MemoryError
-
 
 # Endpoint errors
 
@@ -536,4 +522,4 @@ def abandon_all():
 
 
 at_end(stop_all)
-os.register_at_fork(after_in_child=abandon_all)
+after_fork(abandon_all)

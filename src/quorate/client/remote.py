@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import atexit
-import os
 import threading
 import weakref
 from collections.abc import Callable
 from typing import Any, Final, final
 
+from quorate._forks import after_fork
 from quorate.client._client import NativeClient
 from quorate.client.background import LEAVE_SECONDS
 from quorate.client.flow import Flow
@@ -100,7 +100,7 @@ def _end_threads() -> None:
             thread.join(LEAVE_SECONDS)
 
 
-os.register_at_fork(after_in_child=_begin_in_child)
+after_fork(_begin_in_child)
 try:
     check_interpreter()
 except ConfigError:  # this is a subinterpreter

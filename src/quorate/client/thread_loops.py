@@ -13,6 +13,7 @@ import selectors
 import sys
 from typing import Any, Final, TypeAlias, final
 
+from quorate._inherited import occupy_standard_descriptors
 from quorate.client.greenlets import is_patched
 
 __all__ = ["new_event_loop", "run_forever"]
@@ -22,6 +23,7 @@ _Running: TypeAlias = tuple[asyncio.AbstractEventLoop | None, "asyncio.Task[Any]
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a loop for :func:`run_forever`."""
+    occupy_standard_descriptors()
     if not is_patched():
         return asyncio.new_event_loop()
     # Other kinds of loops, such as that of uvloop, wait natively, which would block all greenlets.

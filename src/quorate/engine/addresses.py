@@ -149,7 +149,9 @@ def _is_bound_here(where: Any) -> bool:
         with contextlib.suppress(OSError):  # closed meanwhile
             if not stat.S_ISSOCK(os.fstat(int(name)).st_mode):
                 continue
+            is_blocking = os.get_blocking(int(name))
             with socket.socket(fileno=os.dup(int(name))) as other:
+                other.setblocking(is_blocking)  # a default timeout has just changed that, for the original too
                 bound: Any = other.getsockname() if other.type == socket.SOCK_STREAM else None
                 if bound == where or (isinstance(bound, tuple) and isinstance(where, tuple) and bound[1] == where[1]):
                     return True

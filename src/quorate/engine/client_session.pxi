@@ -39,7 +39,7 @@ def _count_fork():
     _generation += 1
 
 
-os.register_at_fork(after_in_child=_count_fork)
+after_fork(_count_fork)
 
 
 # Requests

@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import sys
 
-__all__ = ["python_module"]
+__all__ = ["find_python", "python_module"]
+
+
+def find_python() -> str:
+    """Return the interpreter of this environment. Under a host such as uWSGI, ``sys.executable`` is the host."""
+    if os.path.basename(sys.executable or "").lower().startswith("python") or getattr(sys, "frozen", False):
+        return sys.executable
+    paths = [os.path.join(sys.exec_prefix, "bin", name) for name in (f"python3.{sys.version_info.minor}", "python3")]
+    return next((path for path in paths if os.access(path, os.X_OK)), sys.executable)
 
 
 def python_module(name: str) -> list[str]:
@@ -13,6 +22,6 @@ def python_module(name: str) -> list[str]:
     A project may have a file such as ``queue.py`` there, which would hide the module of the standard library.
     """
     if sys.version_info >= (3, 11):
-        return [sys.executable, "-P", "-m", name]
+        return [find_python(), "-P", "-m", name]
     code = f"import sys; sys.path.remove(''); import runpy; runpy.run_module({name!r}, run_name='__main__')"
-    return [sys.executable, "-c", code]
+    return [find_python(), "-c", code]

@@ -10,12 +10,12 @@ import asyncio
 import contextlib
 import inspect
 import logging
-import os
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, final
 
+from quorate._forks import after_fork
 from quorate.client.flow import Flow
 from quorate.errors import InvalidArgument, QuorateError
 from quorate.recipes.context import TaskRunner, ThreadRunner, ThreadWatchRunner
@@ -86,7 +86,7 @@ def _restart_in_child() -> None:
         job.start()
 
 
-os.register_at_fork(after_in_child=_restart_in_child)
+after_fork(_restart_in_child, resumes_work=True)
 
 
 @final

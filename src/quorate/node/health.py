@@ -22,6 +22,7 @@ from http.server import BaseHTTPRequestHandler
 from types import TracebackType
 from typing import Any, Final, final
 
+from quorate._inherited import block_sigpipe
 from quorate.engine.addresses import Address, listen_on, parse_address
 from quorate.errors import ConfigError, QuorateError
 from quorate.node.metrics import CONTENT_TYPE, metrics_text
@@ -97,6 +98,7 @@ class _Server:
         self._threads = threading.Semaphore(THREADS_MAX)
 
     def run(self) -> None:
+        block_sigpipe()
         with self._listener, self._selector:
             self._selector.register(self._listener, selectors.EVENT_READ)
             while not self.stopping.is_set():

@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal, final
 
+from quorate._forks import after_fork
 from quorate.config import RaftConfig
 from quorate.engine._engine import ClientSession, PendingReply, RequestQueue, check_interpreter
 from quorate.engine.addresses import Address, listen_on, parse_address, unprotected
@@ -514,4 +515,4 @@ def _address_of(listener: socket.socket) -> str:
 
 
 at_end(_node.stop_all)
-os.register_at_fork(after_in_child=_node.abandon_all)
+after_fork(_node.abandon_all)

@@ -11,6 +11,7 @@ from quorate.client.keys import Key
 from quorate.errors import QuorateError, Rejected
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.rendezvous import Party, Rendezvous
+from quorate.recipes.undo import keeping_exit_code
 
 __all__ = ["AsyncDoubleBarrier"]
 
@@ -121,7 +122,8 @@ class AsyncDoubleBarrier:
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.leave()
+        with keeping_exit_code(value):
+            await self.leave()
 
     def __repr__(self) -> str:
         return f"<DoubleBarrier {self._flows}>"

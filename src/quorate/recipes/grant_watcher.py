@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from typing import Final, final
 
+from quorate._forks import after_fork
 from quorate.client.background import BackgroundTask
 from quorate.client.flow import Flow, Pause
 from quorate.engine.slot import Slot
@@ -28,6 +29,7 @@ SUSPECT_SHARE: Final = 0.4
 
 _watchers: Final[WeakValues[tuple[int, bytes], GrantWatcher]] = WeakValues()
 """The watcher of the newest grant of each name in this process, by backend and name."""
+after_fork(_watchers.clear)
 
 
 def revocation(standing: Acquisition) -> str:

@@ -20,6 +20,7 @@ from quorate.recipes.names import Name, query_seconds
 from quorate.recipes.opening import opening
 from quorate.recipes.options import lease_of
 from quorate.recipes.registration import UNSET, MemberRegistration, Unset, ring_member
+from quorate.recipes.undo import keeping_exit_code
 
 __all__ = ["AsyncGroup", "AsyncGroupWatch", "AsyncMembership"]
 
@@ -112,7 +113,8 @@ class AsyncMembership(MembershipView):
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.leave()
+        with keeping_exit_code(value):
+            await self.leave()
 
 
 class GroupChanges:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import os
 import time
 from typing import Final, final
 
+from quorate._forks import after_fork
 from quorate.client.backend import ClientSession
 from quorate.client.background import BackgroundLoop
 from quorate.client.flow import Flow, Future, Pause, run
@@ -140,4 +140,4 @@ def _reset_in_child() -> None:
         queue._reset()
 
 
-os.register_at_fork(after_in_child=_reset_in_child)
+after_fork(_reset_in_child)

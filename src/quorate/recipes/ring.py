@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import threading
 import time
 import weakref
@@ -17,6 +16,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, final
 
+from quorate._forks import after_fork
 from quorate._old_names import keep_thread_classes
 from quorate.client.background import BackgroundTask
 from quorate.client.flow import Flow, Pause
@@ -207,8 +207,7 @@ def _follow_in_child() -> None:
         follower.follow_in_child()
 
 
-# The client's module was imported before, so its own function for forked children has run when this one is called.
-os.register_at_fork(after_in_child=_follow_in_child)
+after_fork(_follow_in_child, resumes_work=True)
 
 
 def _ring_member(member: GroupMember) -> Member | None:

@@ -11,6 +11,7 @@ another process.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from threading import get_ident
 from typing import Any, Final, final
@@ -44,6 +45,7 @@ class RetainedGrant(Acquisition):
     def __init__(self, holders: StickyHolders, notifier: Notifier, owner: int) -> None:
         super().__init__(holders.options, notifier, owner)
         self._holders = holders
+        self.process: Final = os.getpid()
 
     def _granted(self, grant: Grant) -> None:
         assert isinstance(self.owner, int), "owners of sticky locks are numbers"
@@ -132,7 +134,9 @@ class StickyHolders:
     def depth(self, owner: object) -> int:
         """Return 1 if this owner is inside."""
         retained = self.retained
-        return int(retained is not None and retained.state.taken and retained.state.owner == owner)
+        if retained is None or retained.process != os.getpid():  # a fork has the thread id of its parent
+            return 0
+        return int(retained.state.taken and retained.state.owner == owner)
 
     def acquire(self, notifier: Notifier, owner: Any, timeout: float | None) -> Flow[bool]:
         """Acquire the lock in the cluster. The handle has tried to take it again before."""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Final
 
 from quorate.client.backend import Backend, ClientSession
 from quorate.client.flow import Answer, Flow, Pause
-from quorate.errors import Indeterminate, LimitExceeded, NotHappened, QuorateError
+from quorate.errors import Indeterminate, LimitExceeded, NodeFailed, NotHappened, QuorateError
 
-__all__ = ["FOREVER", "undo"]
+__all__ = ["FOREVER", "keeping_exit_code", "undo"]
 
 FOREVER: Final = 1e9
 """Timeout in seconds of a command that is repeated until it is applied or its session is over."""
@@ -42,6 +43,11 @@ def undo(
         backend.background.start(_until_applied(client_session, command, answer, on_end))
     except QuorateError:
         on_end()  # the client is closed, and so is the session
+
+
+def keeping_exit_code(error: BaseException | None) -> AbstractContextManager[None]:
+    """For the end of a block: let a fork leave it with ``sys.exit()``, although it cannot end what its parent holds."""
+    return suppress(NodeFailed) if isinstance(error, SystemExit) else nullcontext()
 
 
 def _until_applied(

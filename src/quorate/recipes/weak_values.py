@@ -38,6 +38,10 @@ class WeakValues(Generic[K, V]):
         """Return the values that are alive."""
         return [value for reference in self._references.copy().values() if (value := reference()) is not None]
 
+    def clear(self) -> None:
+        """Forget all values."""
+        self._references.clear()
+
     def __setitem__(self, key: K, value: V) -> None:
         self._references[key] = weakref.ref(value)
         if len(self._references) > self._sweep_at:

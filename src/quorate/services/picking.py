@@ -3,15 +3,26 @@
 from __future__ import annotations
 
 import heapq
-import random
 import threading
 from collections.abc import Sequence
+from random import Random
 
+from quorate._forks import after_fork
 from quorate.client.keys import Key
 from quorate.ring import Member, Ring
 from quorate.services.instance import Instance
 
 __all__ = ["Picker"]
+
+_lock = threading.Lock()
+
+
+def _renew_lock() -> None:
+    global _lock
+    _lock = threading.Lock()
+
+
+after_fork(_renew_lock)
 
 
 class Picker:
@@ -21,17 +32,17 @@ class Picker:
         self._instances = instances
         # The turn of an instance recurs every 1/weight. First turns are random, so that clients that learn of a change
         # at the same time do not all start with the same instance.
+        generator = Random()  # the global one belongs to the program, which may seed it
         self._turns = [
-            (random.random() / instance.weight, number, instance) for number, instance in enumerate(instances)
+            (generator.random() / instance.weight, number, instance) for number, instance in enumerate(instances)
         ]
         heapq.heapify(self._turns)
-        self._lock = threading.Lock()
         self._ring: Ring | None = None
         self._by_name: dict[str, Instance] = {}
 
     def next(self) -> Instance:
         """Return the next instance by weighted round robin."""
-        with self._lock:
+        with _lock:
             turn, number, instance = self._turns[0]
             heapq.heapreplace(self._turns, (turn + 1.0 / instance.weight, number, instance))
         return instance

@@ -65,7 +65,7 @@ class _ServiceCache:
         return was_used or bool(self.live.listeners)
 
     def on_fork(self) -> None:
-        self._pickers = {}  # a thread of the parent may have held a picker's lock
+        self._pickers = {}  # so that the children do not all pick in the same order
 
     def on_close(self) -> None:
         self.live.close()

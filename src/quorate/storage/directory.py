@@ -21,6 +21,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
+from quorate._forks import after_fork
 from quorate.errors import ConfigError, InvalidArgument, StorageError
 from quorate.limits import NODE_NAME_MAX
 from quorate.storage._storage import Faults, checksum, sync_directory, write_file
@@ -318,4 +319,4 @@ def _after_fork() -> None:
         directory._close_in_child()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+after_fork(_after_fork)

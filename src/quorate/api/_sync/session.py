@@ -10,6 +10,7 @@ from quorate.api.core import Core
 from quorate.api.session import SessionProperties
 from quorate.client.backend import ClientSession
 from quorate.recipes.context import ThreadRunner
+from quorate.recipes.undo import keeping_exit_code
 
 __all__ = ["Session"]
 
@@ -48,4 +49,5 @@ class Session(SessionProperties):
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.close()
+        with keeping_exit_code(value):
+            self.close()

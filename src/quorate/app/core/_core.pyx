@@ -57,9 +57,9 @@ from libc.stdlib cimport strtoull
 from libc.string cimport memcpy
 from libcpp.algorithm cimport nth_element
 from libcpp.string cimport string
-from posix.unistd cimport getpid
 
 from quorate._csrc cimport xxh3_64
+from quorate._forks cimport own_pid
 
 import asyncio
 import contextvars

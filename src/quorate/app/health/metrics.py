@@ -22,6 +22,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, TypeVar, final
 
+from quorate._forks import after_fork
 from quorate.app.core._core import BUCKETS, BaseCallStatistics, Histogram
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.health.queue_metrics import LABELED_TASKS_MAX, collect_queues
@@ -57,6 +58,7 @@ class CallStatistics(BaseCallStatistics, Observer):
         """By component and kind."""
         self.events: Final[dict[tuple[str, ...], int]] = defaultdict(int)
         """By component and event."""
+        _statistics.add(self)
 
     def count(self, event: str, component: str) -> None:
         """See :class:`Observer`."""
@@ -65,6 +67,19 @@ class CallStatistics(BaseCallStatistics, Observer):
     def late(self, kind: str, component: str, seconds: float) -> None:
         """See :class:`Observer`."""
         self.lateness[component, kind].add(seconds)
+
+
+_statistics: Final[weakref.WeakSet[CallStatistics]] = weakref.WeakSet()
+
+
+def _reset_in_child() -> None:
+    """Count from zero, because the parent still reports its own calls."""
+    for statistics in list(_statistics):
+        for counts in (statistics.calls, statistics.commits, statistics.lateness, statistics.events):
+            counts.clear()
+
+
+after_fork(_reset_in_child)
 
 
 class Source(NamedTuple):

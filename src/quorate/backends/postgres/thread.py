@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar, final
 
+from quorate._inherited import block_sigpipe
 from quorate.backends.reply import Reply
 from quorate.engine.slot import Slot
 from quorate.errors import ConnectionLost, Rejected
@@ -170,6 +171,7 @@ class LoopThread:
             call()
 
     def _work(self) -> None:
+        block_sigpipe()
         with contextlib.closing(_Loop()) as loop:
             self._loop = loop
             loop.call_soon(self._make_calls)

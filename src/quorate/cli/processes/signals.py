@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from types import FrameType
 from typing import Final, NoReturn
 
+from quorate._inherited import restoring_signals
 from quorate._system import wait_readable
 
 __all__ = ["TERMINATING", "Signals", "do_nothing", "exit_on_signal", "handling"]
@@ -22,15 +23,12 @@ TERMINATING: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 @contextlib.contextmanager
 def handling(numbers: Iterable[int], handler: Handler, *, keep_ignored: bool = False) -> Iterator[None]:
     """Install a handler for the duration of the block. With ``keep_ignored``, ignored signals stay ignored."""
-    previous = {number: signal.getsignal(number) for number in numbers}
-    try:
-        for number, old in previous.items():
-            if not (keep_ignored and old is signal.SIG_IGN):
-                signal.signal(number, handler)
+    numbers = [number for number in numbers if not (keep_ignored and signal.getsignal(number) is signal.SIG_IGN)]
+    with restoring_signals(numbers):
+        for number in numbers:
+            signal.signal(number, handler)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
         yield
-    finally:
-        for number, old in previous.items():
-            signal.signal(number, old)
 
 
 def do_nothing(number: int, frame: FrameType | None) -> None:
@@ -74,6 +72,6 @@ class Signals:
 
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds``. Return whether to stop."""
-        if not self._is_stopping:
-            wait_readable([self._reader], seconds)
+        if not self._is_stopping and wait_readable([self._reader], seconds):
+            self._reader.recv(4096)  # other signals with a handler arrive here too
         return self._is_stopping

@@ -9,6 +9,7 @@ from quorate.client.keys import Key
 from quorate.errors import QuorateError
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.double_barrier import DoubleBarrierFlows
+from quorate.recipes.undo import keeping_exit_code
 
 __all__ = ["DoubleBarrier"]
 
@@ -76,7 +77,8 @@ class DoubleBarrier:
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.leave()
+        with keeping_exit_code(value):
+            self.leave()
 
     def __repr__(self) -> str:
         return f"<DoubleBarrier {self._flows}>"

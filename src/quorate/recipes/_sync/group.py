@@ -15,6 +15,7 @@ from quorate.recipes.group_view import Change, GroupMember
 from quorate.recipes.names import Name
 from quorate.recipes.options import lease_of
 from quorate.recipes.registration import UNSET, MemberRegistration, Unset, ring_member
+from quorate.recipes.undo import keeping_exit_code
 
 __all__ = ["Group", "GroupWatch", "Membership"]
 
@@ -50,7 +51,8 @@ class Membership(MembershipView):
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self.leave()
+        with keeping_exit_code(value):
+            self.leave()
 
 
 @final

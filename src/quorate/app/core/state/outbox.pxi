@@ -7,11 +7,15 @@ cdef enum:
 WAIT_SECONDS = 30.0  # how long an attempt waits for its answer beyond the time limit of the method
 
 cdef list unused_ids = []  # many are drawn at a time, because each draw is a system call
-os.register_at_fork(after_in_child=unused_ids.clear)
+cdef int drawing_pid = own_pid
 
 
 cpdef str new_message_id():
     """Return a random id."""
+    global drawing_pid
+    if drawing_pid != own_pid:  # equal ids lose tasks silently, so this does not even rely on a fork hook
+        unused_ids.clear()
+        drawing_pid = own_pid
     while True:
         try:
             return unused_ids.pop()

@@ -31,8 +31,13 @@ def load(target: str) -> App:
     module_name, _, attributes = target.partition(":")
     if "" in module_name.split(".") or not attributes or "/" in module_name or module_name.endswith(".py"):
         raise ConfigError(f"invalid app {target!r}: expected MODULE:APP, such as shop:app for `app` in shop.py")
-    if "" not in sys.path and os.getcwd() not in sys.path:
-        sys.path.insert(0, os.getcwd())
+    try:
+        directory = os.getcwd()
+    except FileNotFoundError:
+        directory = "the deleted working directory"
+    else:
+        if "" not in sys.path and directory not in sys.path:
+            sys.path.insert(0, directory)
     try:
         module = _import(module_name)
     except _NoSettings:
@@ -40,7 +45,7 @@ def load(target: str) -> App:
     except ImportError as error:
         if isinstance(error, ModuleNotFoundError) and error.name and f"{module_name}.".startswith(f"{error.name}."):
             raise ConfigError(
-                f"module {module_name!r} not found in {os.getcwd()} or among the installed packages; run this in "
+                f"module {module_name!r} not found in {directory} or among the installed packages; run this in "
                 "the directory of your program"
             ) from None
         raise _import_failed(module_name) from error

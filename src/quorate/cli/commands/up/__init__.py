@@ -89,7 +89,11 @@ def run_cluster(
     """Run the cluster until a signal arrives or the command exits. Return the exit code."""
     code = 128 + signal.SIGINT if command else 0
     settings = [word for name, value in raft for word in ("--raft", f"{name}={value}")]
-    with directory, handling(TERMINATING, signal.default_int_handler):  # each of them raises KeyboardInterrupt
+    with (
+        directory,
+        handling([signal.SIGINT, signal.SIGTERM], signal.default_int_handler),  # it raises KeyboardInterrupt
+        handling([signal.SIGHUP], signal.default_int_handler, keep_ignored=True),  # nohup ignores it
+    ):
         view: View
         if as_json:
             view = JsonView(directory)
@@ -146,7 +150,7 @@ def _run_command(command: Sequence[str], url: str, nodes: Nodes) -> int:
 def _deferring_signals() -> Iterator[None]:
     """Delay the KeyboardInterrupt of a terminating signal until the block ends."""
     received: list[int] = []
-    with handling(TERMINATING, lambda number, frame: received.append(number)):
+    with handling(TERMINATING, lambda number, frame: received.append(number), keep_ignored=True):
         yield
     if received:
         raise KeyboardInterrupt

@@ -1,0 +1,3 @@
+from collections.abc import Callable
+
+def after_fork(hook: Callable[[], object], *, resumes_work: bool = False) -> None: ...

@@ -1,0 +1,186 @@
+# distutils: language = c
+# cython: linetrace = False
+"""Renews Quorate's state in the child of every fork, also of one that Python is not told about.
+
+A host such as uWSGI calls fork(2) and goes on running Python in the child, without the hooks of
+``os.register_at_fork``. The C library still calls the handlers in this file. They tell these cases apart:
+
+* Python has announced the fork, or is about to exec a program. Nothing is left to do.
+* Python has no other thread, so the interpreter is intact. The child runs our hooks before its next line of Python.
+* Python has other threads, such as ours. If one of them held the GIL or waited for it, the child would hang. So the
+  handlers make the calls that Python requires around a fork, and the result is that of ``os.fork()``.
+
+This file imports nothing of Quorate.
+"""
+
+import os
+import sys
+import threading  # no-cython-lint: its fork hook has to run before ours, which start threads
+
+from cpython.object cimport PyObject
+from libc.stdint cimport int64_t
+from posix.unistd cimport getpid
+
+
+cdef extern from "Python.h":
+    ctypedef struct PyInterpreterState
+    ctypedef struct PyThreadState
+    ctypedef int PyGILState_STATE
+
+    bint Py_IsInitialized()
+    int Py_AddPendingCall(int (*function)(void *) noexcept, void *argument)
+    PyObject *PyEval_GetGlobals()
+    PyGILState_STATE PyGILState_Ensure()
+    void PyGILState_Release(PyGILState_STATE state)
+    PyThreadState *PyGILState_GetThisThreadState()
+    PyInterpreterState *PyInterpreterState_Get()
+    int64_t PyInterpreterState_GetID(PyInterpreterState *interpreter)
+    PyInterpreterState *PyInterpreterState_Head()
+    PyInterpreterState *PyInterpreterState_Main()
+    PyInterpreterState *PyInterpreterState_Next(PyInterpreterState *interpreter)
+    PyThreadState *PyInterpreterState_ThreadHead(PyInterpreterState *interpreter)
+    void PyOS_BeforeFork()
+    void PyOS_AfterFork_Parent()
+    void PyOS_AfterFork_Child()
+    PyThreadState *PyThreadState_New(PyInterpreterState *interpreter)
+    PyThreadState *PyThreadState_Next(PyThreadState *thread)
+    PyThreadState *PyThreadState_Swap(PyThreadState *thread)
+    void PyThreadState_Clear(PyThreadState *thread)
+    void PyThreadState_Delete(PyThreadState *thread)
+
+
+cdef extern from "<pthread.h>":
+    """
+    static __thread int fork_is_announced, fork_plan;
+    static __thread PyGILState_STATE fork_gil;
+    """
+    int pthread_atfork(void (*before)() noexcept, void (*in_parent)() noexcept, void (*in_child)() noexcept)
+
+    # Each thread has its own, because several may fork at once.
+    bint fork_is_announced
+    int fork_plan
+    PyGILState_STATE fork_gil
+
+
+cdef enum:
+    DO_NOTHING
+    RUN_OWN_HOOKS
+    TELL_PYTHON
+
+cdef tuple EXEC_MODULES = ("subprocess", "multiprocessing.util")  # they fork only to exec a program
+cdef tuple UWSGI_OPTIONS = ("py-call-osafterfork", "py-call-fork-hooks")  # they tell Python, but only in the child
+
+own_pid = getpid()
+
+cdef list forgetting_hooks = [], resuming_hooks = []
+cdef int renewed_process = getpid()
+cdef int64_t own_interpreter = PyInterpreterState_GetID(PyInterpreterState_Get())
+cdef bint host_tells_child = any([name in getattr(sys.modules.get("uwsgi"), "opt", ()) for name in UWSGI_OPTIONS])
+
+
+def after_fork(hook, *, bint resumes_work=False):
+    """Call ``hook`` once in the child of every fork.
+
+    Hooks that resume work run last, when the others have forgotten the connections of the parent.
+    """
+    (resuming_hooks if resumes_work else forgetting_hooks).append(hook)
+
+
+cdef void run_hooks() noexcept:
+    global renewed_process
+    if renewed_process != getpid():
+        renewed_process = getpid()
+        for hook in forgetting_hooks + resuming_hooks:
+            run_hook(hook)
+
+
+cdef void run_hook(hook) noexcept:
+    """An error is printed, and the other hooks still run."""
+    hook()
+
+
+# Forks that Python knows about
+
+def _announce():
+    global fork_is_announced
+    fork_is_announced = True
+
+
+def _conclude():
+    global fork_is_announced
+    fork_is_announced = False
+    run_hooks()
+
+
+# All forks. The C library calls these handlers with or without the GIL, so their lines cannot be traced.
+
+cdef void before_fork() noexcept:
+    global fork_plan, fork_gil
+    if fork_is_announced or not Py_IsInitialized() or PyGILState_GetThisThreadState() == NULL:
+        fork_plan = DO_NOTHING
+    elif not has_other_threads() or not may_tell_python():
+        fork_plan = RUN_OWN_HOOKS
+    else:
+        fork_gil = PyGILState_Ensure()
+        if is_starting_program():
+            PyGILState_Release(fork_gil)
+            fork_plan = DO_NOTHING
+        else:
+            PyOS_BeforeFork()
+            fork_plan = TELL_PYTHON
+
+
+cdef void after_fork_in_parent() noexcept:
+    if fork_plan == TELL_PYTHON:
+        PyOS_AfterFork_Parent()
+        PyGILState_Release(fork_gil)
+
+
+cdef void after_fork_in_child() noexcept:
+    global own_pid
+    own_pid = getpid()
+    if fork_plan == TELL_PYTHON:
+        PyOS_AfterFork_Child()
+        PyGILState_Release(fork_gil)
+    elif fork_plan == RUN_OWN_HOOKS:
+        Py_AddPendingCall(run_hooks_in_own_interpreter, NULL)
+
+
+cdef bint has_other_threads() noexcept:
+    cdef PyThreadState *thread = PyGILState_GetThisThreadState()
+    return PyInterpreterState_ThreadHead(PyInterpreterState_Main()) != thread or PyThreadState_Next(thread) != NULL
+
+
+cdef bint may_tell_python() noexcept:
+    """In the child, Python deletes all subinterpreters. Told twice, it also frees the threads that hooks have started."""
+    cdef bint has_subinterpreters = own_interpreter != 0 or PyInterpreterState_Head() != PyInterpreterState_Main()
+    return not has_subinterpreters and not host_tells_child
+
+
+cdef bint is_starting_program() noexcept:
+    cdef PyObject *caller_globals = PyEval_GetGlobals()
+    return caller_globals != NULL and (<object>caller_globals).get("__name__") in EXEC_MODULES
+
+
+cdef int run_hooks_in_own_interpreter(void *unused) noexcept:
+    """Pending calls run in the main interpreter, but uWSGI loads each further application into a subinterpreter."""
+    cdef PyInterpreterState *interpreter = PyInterpreterState_Head()
+    cdef PyThreadState *visitor
+    cdef PyThreadState *previous
+    while interpreter != NULL and PyInterpreterState_GetID(interpreter) != own_interpreter:
+        interpreter = PyInterpreterState_Next(interpreter)
+    if interpreter == PyInterpreterState_Get():
+        run_hooks()
+    elif interpreter != NULL:
+        visitor = PyThreadState_New(interpreter)
+        previous = PyThreadState_Swap(visitor)
+        run_hooks()
+        PyThreadState_Clear(visitor)
+        PyThreadState_Swap(previous)
+        PyThreadState_Delete(visitor)
+    return 0
+
+
+os.register_at_fork(before=_announce, after_in_parent=_conclude, after_in_child=_conclude)
+if pthread_atfork(before_fork, after_fork_in_parent, after_fork_in_child) != 0:
+    raise MemoryError()

@@ -1,0 +1,40 @@
+"""Waits for SIGTERM or SIGINT in a host's event loop, and gives the host its own handlers back."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+from typing import Final
+
+from quorate._inherited import restoring_signals
+
+__all__ = ["STOP_SIGNALS", "wait_for_stop_signal"]
+
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+
+
+async def wait_for_stop_signal() -> signal.Signals:
+    """Return the next of these signals, even if the process ignores or blocks it. Needs the main thread."""
+    loop = asyncio.get_running_loop()
+    received: asyncio.Future[signal.Signals] = loop.create_future()
+
+    def receive(number: int) -> None:
+        if not received.done():
+            received.set_result(signal.Signals(number))
+
+    with restoring_signals(STOP_SIGNALS), contextlib.ExitStack() as stack:
+        for number in STOP_SIGNALS:
+            if _is_handled_by(loop, number):  # a loop has one callback for each signal, and does not reveal it
+                signal.signal(number, lambda number, _: loop.call_soon_threadsafe(receive, number))
+            else:
+                loop.add_signal_handler(number, receive, number)
+                stack.callback(loop.remove_signal_handler, number)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # only now, because one may be pending
+        return await received
+
+
+def _is_handled_by(loop: asyncio.AbstractEventLoop, number: int) -> bool:
+    handler = signal.getsignal(number)
+    is_of_uvloop = getattr(handler, "__self__", None) is loop
+    return is_of_uvloop or getattr(handler, "__module__", None) == "asyncio.unix_events"

@@ -1,0 +1,66 @@
+"""Starts and watches a process of :mod:`multiprocessing`, however the host has configured this one.
+
+That module takes its settings from global state, and changes some of it. The host gets that state back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import os
+import signal
+import sys
+from multiprocessing import spawn
+from multiprocessing.process import BaseProcess
+from types import SimpleNamespace
+from typing import Final
+
+from quorate.engine.python import find_python
+from quorate.engine.slot import Turn
+
+__all__ = ["read_exit_code", "start_process"]
+
+LOST_EXIT_CODE: Final = 255
+"""Stands for an exit code that cannot be read, as in asyncio."""
+
+_starting: Final = Turn()
+
+
+def start_process(process: BaseProcess) -> None:
+    """Start a process of the context ``spawn``. Raises OSError."""
+    with _starting.taken(), contextlib.ExitStack() as undo:
+        # A daemon process may have no children, because they would outlive it. Ours exit with their parent.
+        parent = multiprocessing.current_process()
+        undo.callback(setattr, parent, "daemon", parent.daemon)
+        parent.daemon = process.daemon = False
+        if multiprocessing.get_start_method(allow_none=True) is None:  # the host may still want to choose one
+            undo.callback(multiprocessing.set_start_method, None, force=True)
+        # The start of the resource tracker unblocks SIGINT and SIGTERM.
+        undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_BLOCK, ()))
+        if not (executable := spawn.get_executable()) or os.fsdecode(executable) == sys.executable:
+            undo.callback(spawn.set_executable, executable)
+            spawn.set_executable(find_python())
+        try:
+            os.getcwd()
+        except FileNotFoundError:
+            # A deployment has deleted the working directory. The child inherits it anyway, but `spawn` insists on its
+            # name. A chdir() would instead redirect the relative paths of all threads.
+            undo.callback(vars(spawn).update, os=os)
+            vars(spawn).update(os=SimpleNamespace(**vars(os) | {"getcwd": lambda: os.curdir}))
+        process.start()
+
+
+def read_exit_code(process: BaseProcess) -> int | None:
+    """Return the exit code, or None while the process is alive.
+
+    If the host ignores SIGCHLD or collects all its children, ``process.exitcode`` alone would stay None forever.
+    """
+    assert process.pid is not None, "it has started"
+    if process.exitcode is None:
+        try:
+            os.kill(process.pid, 0)
+        except ProcessLookupError:
+            vars(process)["_popen"].returncode = LOST_EXIT_CODE  # so that multiprocessing forgets the process too
+        except PermissionError:  # a task has changed the user
+            pass
+    return process.exitcode

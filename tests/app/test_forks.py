@@ -1,0 +1,56 @@
+"""All state that a fork must renew, also if the host does not tell Python about the fork."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import quorate
+from app.support.apps.forking_host import FORKS, PATIENCE, STATES
+from app.support.paths import APPS
+
+SOURCE = Path(quorate.__file__).parent
+UNSAFE = {
+    r"register_at_fork\(after_in_child": "a host may skip this hook: use after_fork()",
+    r"\brandom\.(?!SystemRandom)\w+\(": "a host may seed this generator, and a fork copies it: use `secrets`",
+}
+
+
+def run_host(program, *arguments, url, folder):
+    """Run a program of ``APPS``, which has the checks. Return its exit code and its errors."""
+    path = os.pathsep.join(filter(None, [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")]))
+    with subprocess.Popen(
+        [sys.executable, APPS / program, *arguments], env={**os.environ, "QUORATE_URL": url, "PYTHONPATH": path},
+        cwd=folder, stderr=subprocess.PIPE, text=True, start_new_session=True,
+    ) as host:  # fmt: skip
+        try:
+            _, errors = host.communicate(timeout=4 * PATIENCE)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(host.pid, signal.SIGKILL)
+    sys.stderr.write(errors)
+    return host.returncode, errors
+
+
+@pytest.mark.parametrize(
+    ("fork", "states"),
+    [
+        pytest.param("libc", STATES, id="libc-all"),
+        *(pytest.param(fork, STATES, id=f"{fork}-all", marks=pytest.mark.slow) for fork in FORKS if fork != "libc"),
+        *(pytest.param("libc", [state], id=f"libc-{state}", marks=pytest.mark.slow) for state in STATES),
+    ],
+)
+def test_child_has_its_own_state_and_leaves_that_of_its_parent(fork, states, url, tmp_path):
+    assert run_host("forking_host.py", fork, *states, url=url, folder=tmp_path) == (0, "")
+
+
+@pytest.mark.parametrize("pattern", UNSAFE)
+def test_source_avoids_what_a_fork_breaks(pattern):
+    files = [path for path in SOURCE.rglob("*") if path.suffix in (".py", ".pyx", ".pxi")]
+    users = [path.relative_to(SOURCE) for path in files if re.search(pattern, path.read_text(encoding="utf-8"))]
+    assert [path for path in users if path.parts[0] != "testing"] == [], UNSAFE[pattern]

@@ -1,0 +1,142 @@
+"""Under uWSGI, which forks its workers without Python's fork hooks. It needs uwsgi-core and uwsgi-plugin-python3."""
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from app.django.test_project import CONNECT_BEFORE_THE_FORK, make_immediate
+from app.support.django_project import TWO_SETTINGS, new_project
+from app.support.paths import APPS
+from app.tasks.test_enqueuing_processes import sent, work_off
+from cli.running import PATIENCE, is_alive
+from polling import until
+
+__all__ = ["sent"]
+
+PLUGIN = Path(f"/usr/lib/uwsgi/plugins/python3{sys.version_info.minor}_plugin.so")
+SITE = """
+import os
+import quorate
+from enqueue_app import app, send
+
+client = quorate.connect()
+{at_import}
+
+def application(request, respond):
+    with client.lock("page"):
+        send.enqueue(request["QUERY_STRING"])
+    respond("200 OK", [])
+    return [b"%d" % os.getpid()]
+"""
+WORKER = """
+import asyncio
+from enqueue_app import app, fan_out_on_a_loop
+
+async def work():
+    async with app.run(processes=1):
+        return await fan_out_on_a_loop.at(timeout=60).execute()
+
+def application(request, respond):
+    id = asyncio.run(work())
+    respond("200 OK", [])
+    return [id.encode()]
+"""
+AT_IMPORT = {
+    "closed connection": "with app.connect_sync(): send.enqueue('import')",
+    "plain enqueue": "send.enqueue('import')",
+    "threads": "running = app.connect_sync().open(); settings = client.mapping('settings/'); send.enqueue('import')",
+}
+OPTIONS = {
+    "no threads": "--module=web",
+    "threads": "--module=web --threads=2",
+    "hooks": "--module=web --enable-threads --py-call-uwsgi-fork-hooks",
+    "hooks in the child": "--module=web --py-call-osafterfork",
+    "subinterpreter": "--enable-threads --manage-script-name --mount=/other=wsgiref.simple_server:demo_app "
+    "--mount=/site=web:application",
+}
+IN_THE_GATE = [("closed connection", "no threads"), ("threads", "no threads"), ("threads", "threads")]
+
+
+@contextlib.contextmanager
+def serve(site, options, url, folder):
+    """Start uWSGI with two workers, and yield a function that requests a page."""
+    if not (shutil.which("uwsgi") and PLUGIN.exists() and sys.base_prefix == "/usr"):
+        pytest.skip("uWSGI is not installed for this Python")
+    (folder / "web.py").write_text(site, encoding="utf-8")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        server = subprocess.Popen(
+            ["uwsgi", f"--plugin={PLUGIN}", "--master", "--processes=2", "--need-app", "--die-on-term",
+             f"--http-socket=fd://{listener.fileno()}", f"--virtualenv={sys.prefix}", f"--pythonpath={APPS}",
+             *options.split()],
+            cwd=folder, env={**os.environ, "QUORATE_URL": url}, pass_fds=[listener.fileno()], start_new_session=True,
+        )  # fmt: skip
+    try:
+        with httpx.Client(timeout=PATIENCE, trust_env=False, headers={"Connection": "close"}) as web:
+            yield lambda path: web.get(address + path).raise_for_status().text
+    finally:
+        os.killpg(server.pid, signal.SIGKILL)
+        server.wait()
+
+
+def enqueue_in_each_worker(at_import, options, url, folder):
+    """Enqueue, and kill workers, so that others answer and the master forks again. Return the texts."""
+    texts = ["import"]
+    with serve(SITE.format(at_import=AT_IMPORT[at_import]), OPTIONS[options], url, folder) as get:
+        for _ in range(3):
+            for _ in range(5):
+                texts.append(f"mail{len(texts)}")
+                worker = int(get(f"/site?{texts[-1]}"))
+            os.kill(worker, signal.SIGKILL)
+            until(lambda worker=worker: not is_alive(worker))
+    return texts
+
+
+@pytest.mark.parametrize(
+    ("at_import", "options"),
+    [
+        pytest.param(at_import, options, marks=() if (at_import, options) in IN_THE_GATE else pytest.mark.slow)
+        for at_import in AT_IMPORT
+        for options in OPTIONS
+    ],
+)
+def test_each_enqueued_task_runs(at_import, options, sent, url, tmp_path, capfd):
+    asyncio.run(work_off(url, sent, enqueue_in_each_worker(at_import, options, url, tmp_path)))
+    assert "Traceback" not in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_worker_starts_python_for_its_children_and_not_uwsgi(url, tmp_path):
+    with serve(WORKER, OPTIONS["threads"], url, tmp_path) as get:
+        assert get("/")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["no threads", "threads"])
+def test_django_reads_results_after_it_has_connected_at_import(options, monkeypatch):
+    with new_project() as project:
+        project.configure(f"{TWO_SETTINGS}ROOT_URLCONF, ALLOWED_HOSTS = 'shop.urls', ['127.0.0.1']")
+        make_immediate(project)
+        project.manage("migrate")
+        site = f"from mysite.wsgi import application{CONNECT_BEFORE_THE_FORK}"
+        with project.worker():
+            for name in ("early", "late"):
+                with serve(site, OPTIONS[options], "", project.folder) as get:
+                    id = json.loads(get(f"/order/{name}"))["id"]
+                    until(lambda id=id: is_successful(get, id))
+                monkeypatch.setenv("EARLIER_ID", id)
+
+
+def is_successful(get, id):
+    with contextlib.suppress(httpx.HTTPStatusError):  # the worker is still starting
+        return json.loads(get(f"/result/{id}"))["status"] == "SUCCESSFUL"
