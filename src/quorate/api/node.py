@@ -78,6 +78,8 @@ class Node:
     ) -> None:
         if data_dir is not None and os.fspath(data_dir).startswith("~"):
             data_dir = expand_home(data_dir)
+        if shared and data_dir is not None and os.fspath(data_dir).strip():
+            data_dir = os.path.abspath(data_dir)  # the working directory may change before this process takes over
         kept: dict[str, Any] = {
             "data_dir": data_dir, "durability": durability, "insecure": insecure, "secret": secret,
         }  # fmt: skip

@@ -12,7 +12,6 @@ import inspect
 import itertools
 import operator
 import sys
-import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from datetime import date, time, timedelta
@@ -23,6 +22,7 @@ from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, get_args, get_origin, get_type_hints
 from uuid import UUID
 
+from quorate.engine.slot import Turn
 from quorate.errors import ConfigError
 
 __all__ = [
@@ -41,7 +41,7 @@ _IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)
 _ENCODABLE: Final = (*_IMMUTABLE, bytearray)
 
 _EXCLUSIONS: Final = frozenset({"serialization_exclude", "serialization_exclude_if"})
-_building: Final = threading.Lock()
+_building: Final = Turn()
 
 Omit: TypeAlias = Callable[[Any, str], bool]
 
@@ -90,7 +90,7 @@ def _serializer(cls: Any) -> Any:
     schema = _without_exclusions(adapter.core_schema, classes)
     if schema is adapter.core_schema:
         return adapter.serializer
-    with _building:  # pydantic would take the serializer of each complete class instead of its schema
+    with _building.taken():  # pydantic would take the serializer of each complete class instead of its schema
         complete = [one for one in classes if vars(one).get("__pydantic_complete__")]
         try:
             for one in complete:

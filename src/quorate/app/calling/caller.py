@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import copy
 import math
-import os
 import time
 import weakref
 from collections.abc import AsyncIterator, Sequence
@@ -17,6 +16,7 @@ from typing import Any, Final, NoReturn, final
 
 import msgspec
 
+from quorate._forks import after_fork
 from quorate.app.calling import refusals
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
@@ -565,4 +565,4 @@ def _end_in_child() -> None:
         caller.end("the app runs in the parent of this process: connect again after the fork")
 
 
-os.register_at_fork(after_in_child=_end_in_child)
+after_fork(_end_in_child)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import inspect
 import itertools
-import os
 import re
 import types
 from collections.abc import AsyncIterable, Callable, Coroutine, Iterable, Sequence
@@ -26,6 +25,7 @@ from typing import (
 
 import msgspec
 
+from quorate._forks import after_fork
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import Step, StepContext, new_message, new_message_id
 from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
@@ -75,7 +75,7 @@ _CELERY_METHODS: Final = {"delay": "enqueue(...)", "apply_async": "at(after=...,
 
 _inherited_contexts: Final[list[Context | None]] = []
 """In a fork, the context of the code that has forked."""
-os.register_at_fork(after_in_child=lambda: _inherited_contexts.append(current.get()))
+after_fork(lambda: _inherited_contexts.append(current.get()))
 
 
 class Task(Generic[P, R]):

@@ -7,20 +7,6 @@ ARGUMENTS_BYTES_MAX = VALUE_BYTES_MAX + 32_768  # the largest value and some mor
 cdef double FOREVER = FOREVER_SECONDS
 
 
-cdef extern from "<pthread.h>":
-    int pthread_atfork(void (*before)() noexcept, void (*in_parent)() noexcept, void (*in_child)() noexcept)
-
-cdef int process = getpid()  # asking each time is a system call
-
-
-cdef void note_fork() noexcept:
-    global process
-    process = getpid()
-
-
-pthread_atfork(NULL, NULL, note_fork)
-
-
 cpdef uint64_t slot_of(bytes key, uint64_t slots) except? 0:
     """Return the slot of a key among so many. Stored data depends on this function, so it must never change."""
     return (xxh3_64(<const char *>key, len(key), 0) >> 32) * slots >> 32
@@ -40,7 +26,7 @@ cdef class RuntimeFinder:
         return self.find()
 
     cdef object find(self):
-        if len(self.running) == 1 and <int>(only := self.running[0]).process == process:
+        if len(self.running) == 1 and <int>(only := self.running[0]).process == own_pid:
             return only.runtime
         return self.search()
 

@@ -16,16 +16,18 @@ from collections.abc import Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from quorate._inherited import is_main_thread, restoring_signals
 from quorate._system import die_with_parent
 from quorate.app import App, Running
 from quorate.app.core.durations import to_seconds
 from quorate.app.core.exiting import force_exit_soon
+from quorate.app.core.signals import STOP_SIGNALS
 from quorate.app.transport.addresses import split_advertised
 from quorate.cli.commands.app.health import supervisor_server, worker_server
 from quorate.cli.commands.app.loading import load
 from quorate.cli.commands.app.reload import watch_files
 from quorate.cli.processes.children import Child, signal_name, stop_all
-from quorate.cli.processes.signals import Signals
+from quorate.cli.processes.signals import Signals, handling
 from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.client.urls import redact
 from quorate.engine.python import python_module
@@ -137,7 +139,8 @@ def run_apps(apps: Mapping[App, WorkerSettings], http: str | None, *, forces_exi
         # A large program has half a million objects. Each full collection would scan them while it holds the GIL.
         gc.freeze()
         _hide_passwords_in_argv()
-    _run(_work(apps, http, forces_exit))
+    with restoring_signals(STOP_SIGNALS if is_main_thread() and not forces_exit else ()):
+        _run(_work(apps, http, forces_exit))
 
 
 def _hide_passwords_in_argv() -> None:
@@ -224,8 +227,10 @@ def _cancel_on_signal() -> Iterator[None]:
         elif number == signal.SIGINT:
             os._exit(128 + signal.SIGINT)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop, number)
+    if is_main_thread():  # otherwise the signals belong to the host, and the worker ends with its process
+        for number in STOP_SIGNALS:
+            loop.add_signal_handler(number, stop, number)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     yield  # the handlers stay until the loop ends, so that no signal interrupts the shutdown
 
 
@@ -282,7 +287,7 @@ def supervise(settings: WorkerSettings, count: int, *, reload: bool) -> int:
     If one worker exits with a usage error, all of them stop. With ``reload``, the supervisor keeps running instead, and
     restarts all workers when a Python file under the current directory changes.
     """
-    with Signals() as signals, contextlib.ExitStack() as stack:
+    with Signals() as signals, handling([signal.SIGCHLD], signal.SIG_DFL), contextlib.ExitStack() as stack:
         numbered = [settings.numbered(number) if count > 1 else settings for number in range(count)]
         workers: list[_Worker] = []
         if settings.http is not None:
