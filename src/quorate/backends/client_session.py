@@ -134,6 +134,7 @@ class ServiceSession:
 
     def limit(self, seconds: float | None) -> None:
         """Lose the session after ``seconds``, even if it is renewed. None removes that limit."""
+        self._check_process()
         latest = math.inf if seconds is None else lease_clock() + seconds_of(seconds)
         self._check_deadline()  # the previous deadline may have passed already
         self._latest_deadline = latest
@@ -152,13 +153,16 @@ class ServiceSession:
             self._is_expired = True
         return self._is_expired
 
-    def submit(self, command: bytes, timeout: float) -> Request:
-        request = Request(self._link, command, timeout)
+    def _check_process(self) -> None:
         if self._owner_pid != os.getpid():
             raise NodeFailed(
                 "this client belongs to the parent process; connect again in the child",
                 outcome=NotHappened("nothing was sent"),
             )
+
+    def submit(self, command: bytes, timeout: float) -> Request:
+        self._check_process()
+        request = Request(self._link, command, timeout)
         if not self.is_usable:
             raise SessionLost(
                 f"the session has ended: {self.loss or self.state}", outcome=NotHappened("nothing was sent")
@@ -189,6 +193,7 @@ class ServiceSession:
         return results
 
     def close(self, timeout: float) -> Reply[None]:
+        self._check_process()
         closing = self._closing = self._closing or Reply(timeout)
         if self.state in ("lost", "closed"):
             closing.set(None)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import itertools
-import random
+import secrets
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar, final
 
@@ -54,7 +54,7 @@ class ConsulSession:
         self._guard = guard
         self._agents = agents
         self._reader = reader
-        self._flags = itertools.count(random.getrandbits(62))  # almost certainly differs from any key's flags
+        self._flags = itertools.count(secrets.randbits(62))  # almost certainly differs from any key's flags
         self._accepts_watches = True
         lease.ended.then(lambda _: self.end_watches())
 

@@ -17,6 +17,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
+from quorate._inherited import block_sigpipe
 from quorate.backends.reply import Reply
 from quorate.engine.slot import Slot
 from quorate.errors import (
@@ -132,6 +133,7 @@ class AgentConnection:
                 return connection
             self._host = agents.current
             host, port = agents.hosts[self._host]
+            block_sigpipe()  # only our own threads send requests
             connection = http.client.HTTPConnection(host, port, CONNECT_SECONDS)
             connection.auto_open = 0  # it would connect again without TLS
             try:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias, final
 from urllib.parse import unquote
 
+from quorate._inherited import block_sigpipe
 from quorate.backends.etcd import http2_frames as http2
 from quorate.backends.etcd.http2_frames import frame
 from quorate.engine.slot import Slot
@@ -198,6 +199,7 @@ class Http2Connection:
     # In the thread of the connection
 
     def _work(self) -> None:
+        block_sigpipe()
         why = self._why
         try:
             self._serve()

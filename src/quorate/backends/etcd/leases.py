@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import math
 import queue
-import random
+import secrets
 import threading
 import time
 from collections.abc import Callable
@@ -90,7 +90,7 @@ class Lease:
             is_in_doubt = connection.has_user and self._renewer.is_renewal_untested
             self._test_read = self._renewer.members.probe(connection) if is_in_doubt else None
         else:
-            lease_id = random.getrandbits(62) | 1
+            lease_id = secrets.randbits(62) | 1
             request = message["LeaseGrantRequest"](TTL=max(math.ceil(self.ttl), 1), ID=lease_id)
             # If the answer is lost, the client requests another lease. The first one has no keys and expires.
             connection.ask("Lease/LeaseGrant", request).then(lambda reply: self._on_grant_reply(reply, now))

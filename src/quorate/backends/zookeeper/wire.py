@@ -20,6 +20,7 @@ from kazoo.exceptions import EXCEPTIONS, ZookeeperError
 from kazoo.handlers.threading import SequentialThreadingHandler
 from kazoo.protocol.serialization import Create, GetChildren, Transaction, int_struct, write_string
 
+from quorate._inherited import block_sigpipe
 from quorate._system import HAS_EVENTFD
 
 __all__ = ["CreateContainer", "EncodedTransaction", "GetEphemerals", "Handler", "RemoveWatches"]
@@ -158,6 +159,7 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
 
         kazoo's own TLS ignores a certificate whose key is in the same file, and leaks the sockets of failed attempts.
         """
+        block_sigpipe()  # only kazoo's threads and ours get here, and they go on to write
         connected = super().create_connection(address, timeout=timeout)
         if self._context is None:
             return connected
