@@ -45,6 +45,7 @@ ALLOWED = [
     Allowed("this system does not .* the end of a process", (*PYTHONS, "portable"), "`test` runs them"),
     Allowed("this system does not tell processes apart", ("portable",), "`test` runs them"),
     Allowed("other builds (have no such timers|do not name threads)", ("portable",), "`test` runs them"),
+    Allowed("uWSGI is not installed for this Python", PYTHONS, "`test` runs them; Debian has one plugin"),
     Allowed("there is no GIL", ("py314t",), "`test` runs them"),
     Allowed("this Python always has a GIL", DEFAULT, "`py314t` runs it"),
     # No stage runs these tests.

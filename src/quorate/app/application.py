@@ -666,7 +666,7 @@ class App:
         add_to_registry(registry, Source(self.name, self.version, self.statistics(), self._monitor))
 
     def _monitor(self) -> list[HealthMonitor]:
-        return [running.monitor for running in self._running if running.monitor is not None]
+        return [one.monitor for one in self._running if one.monitor is not None and one.process == os.getpid()]
 
     def statistics(self) -> CallStatistics:
         """Return the statistics that the metrics export. Counting starts at the first call of this method."""

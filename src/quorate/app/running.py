@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast, final
 import msgspec
 
 from quorate import aio
+from quorate._inherited import occupy_standard_descriptors, surviving_sigpipe
 from quorate.api import node as threaded
 from quorate.api import op
 from quorate.api.aio_node import client_of
@@ -26,6 +27,7 @@ from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import THREADS, Deadlines
 from quorate.app.core.forks import resetting_signals_in_forks
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
+from quorate.app.core.signals import wait_for_stop_signal
 from quorate.app.database.database import Database
 from quorate.app.database.offline import measure_outbox_at
 from quorate.app.database.relay import Databases
@@ -203,6 +205,8 @@ class Running:
     @hides_locals
     async def __aenter__(self) -> Running:
         async with AsyncExitStack() as stack:
+            occupy_standard_descriptors()
+            stack.enter_context(surviving_sigpipe())
             loop = asyncio.get_running_loop()
             shares = len(self.app.definitions) + 1  # one extra share for subscriptions
             count = None if self._options is None else self._options.threads
@@ -540,7 +544,8 @@ class Running:
             self.membership.receive_slots(message, answer)
 
     async def __aexit__(self, *exception: object) -> None:
-        await self._stack.aclose()
+        if self.process == os.getpid():  # a fork must not stop the worker of its parent
+            await self._stack.aclose()
 
     @property
     def name(self) -> str:
@@ -579,21 +584,7 @@ class Running:
 
     async def wait_for_signal(self) -> signal.Signals:
         """Wait for SIGTERM or SIGINT. Leaving the block of ``app.run()`` afterwards hands all slots over."""
-        loop = asyncio.get_running_loop()
-        received: asyncio.Future[signal.Signals] = loop.create_future()
-        signals = (signal.SIGTERM, signal.SIGINT)
-
-        def receive(number: signal.Signals) -> None:
-            if not received.done():
-                received.set_result(number)
-
-        for number in signals:
-            loop.add_signal_handler(number, receive, number)
-        try:
-            return await received
-        finally:
-            for number in signals:
-                loop.remove_signal_handler(number)
+        return await wait_for_stop_signal()
 
 
 def _user_functions(app: Blueprint) -> Iterator[tuple[str, Callable[..., Any]]]:
