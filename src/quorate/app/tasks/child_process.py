@@ -26,6 +26,7 @@ from typing import Any, Final, Literal, NamedTuple, NoReturn, final
 
 import msgspec
 
+from quorate._inherited import reset_process
 from quorate._system import die_with_parent
 from quorate.app.core._core import StepContext
 from quorate.app.core.forks import resetting_signals_in_forks
@@ -152,6 +153,7 @@ def serve(
     """The main function of a child. Its first message says that it is ready."""
     die_with_parent(settings.worker_pid)
     os.setsid()
+    reset_process()
     for inherited in (connection, log_socket, row_socket):
         inherited.set_inheritable(False)
         inherited.setblocking(True)  # the program may have set a default timeout

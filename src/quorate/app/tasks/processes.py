@@ -40,6 +40,7 @@ from quorate.app.tasks.child_process import (
     serve,
 )
 from quorate.app.tasks.frames import receive_frame, to_frame
+from quorate.app.tasks.spawning import read_exit_code, start_process
 from quorate.app.transport.waiting import wait_for
 from quorate.app.values.forwarding import forwarded_result
 from quorate.app.values.tracebacks import ChildTraceback
@@ -83,12 +84,9 @@ class _Child:
             self._logs.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * LOG_RECORD_BYTES_MAX)
             logs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LOG_RECORD_BYTES_MAX)
             arguments = ChildSettings.capture(imports), *map(after_start.enter_context, (connection, logs, rows))
-            # multiprocessing forbids a daemon process to have children, because they would outlive it. These children
-            # exit with their parent, so it is safe to clear the daemon flag.
-            multiprocessing.current_process().daemon = False
             context = multiprocessing.get_context("spawn")  # a fork would copy locks held by native threads
             self._process = context.Process(target=serve, args=arguments)
-            self._process.start()
+            start_process(self._process)
             assert self._process.pid is not None, "it has started"
             self._group = self._process.pid
             # If the program exits without stopping its worker, this runs before multiprocessing waits for the child.
@@ -107,7 +105,7 @@ class _Child:
     @property
     def exit_code(self) -> int | None:
         """The exit code as in :mod:`subprocess`, or None while the process is alive."""
-        return self._process.exitcode
+        return read_exit_code(self._process)
 
     async def exchange(self, request: AttemptRequest | None) -> Any:
         """Send a request, if there is one, and return the child's next message. Raises ProcessDied."""
