@@ -11,6 +11,7 @@ from typing import Any
 import click
 from django.core.management.base import BaseCommand, CommandError
 
+from quorate._inherited import reset_process
 from quorate.app.django.connections import embedded_node, url
 from quorate.app.django.project import find_aliases
 from quorate.cli import main
@@ -32,6 +33,8 @@ class QuorateCommand(BaseCommand):  # type: ignore[misc]
 
     def handle(self, *words: str, **options: Any) -> None:
         """Run the command."""
+        if self._called_from_command_line:
+            reset_process()
         try:
             with contextlib.ExitStack() as stack:
                 if _needs_url(words):

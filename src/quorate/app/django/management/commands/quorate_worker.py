@@ -17,6 +17,7 @@ from typing import Any, Final
 import click
 from django.core.management.base import BaseCommand, CommandError
 
+from quorate._inherited import reset_process
 from quorate.app import App
 from quorate.app.django.connections import OPTION_VARIABLE, embedded_node, url
 from quorate.app.django.pools import THREADS, fit_to_pools, grow_pools
@@ -25,6 +26,7 @@ from quorate.cli.commands.app.run import run
 from quorate.cli.commands.app.workers import GC_THRESHOLDS, WorkerSettings, apply_options, run_apps, supervise
 from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.console import console_process
+from quorate.engine.python import find_python
 from quorate.errors import ConfigError, QuorateError
 
 __all__ = ["Command"]
@@ -63,6 +65,8 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def handle(self, *arguments: Any, **given: Any) -> None:
         """Run the worker, or a supervisor of several."""
+        if self._called_from_command_line:
+            reset_process()
         try:
             with contextlib.ExitStack() as stack:
                 self._run(given, stack)
@@ -103,7 +107,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         if self._called_from_command_line and count and sys.orig_argv[-count:] == sys.argv[1:]:
             return sys.executable, *sys.orig_argv[1:-count], *words  # manage.py may prepare the environment
         code = f"import sys; sys.path = {sys.path!r}; import django.core.management as m; m.execute_from_command_line()"
-        return sys.executable, "-c", code, *words
+        return find_python(), "-c", code, *words
 
 
 def parse_options(given: dict[str, Any]) -> dict[str, Any]:
