@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 import logging
 import re
@@ -13,6 +12,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, g
 import msgspec
 
 from quorate.app.core._core import KEY_BYTES_MAX, BaseDefinition, slot_of
+from quorate.app.core.cached import cached_property
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import Declaration, Offer, Slot
 from quorate.app.model.component import Component
@@ -150,7 +150,7 @@ class Definition(BaseDefinition):
             self._warnings.add(about or text)
             _log.warning("%s: %s", self.name, text)
 
-    @functools.cached_property
+    @cached_property
     def _functions(self) -> dict[str, FunctionType]:
         return {
             name: function
@@ -164,7 +164,7 @@ class Definition(BaseDefinition):
             method.mark_arguments(self.argument_types[name])
         return method
 
-    @functools.cached_property
+    @cached_property
     def methods(self) -> Mapping[str, Method]:
         """The methods that other processes can call. Their types are resolved on first use.
 

@@ -28,6 +28,7 @@ import msgspec
 from quorate._forks import after_fork
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import Step, StepContext, new_message, new_message_id
+from quorate.app.core.cached import cached_property
 from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage
@@ -146,13 +147,13 @@ class Task(Generic[P, R]):
         self.workflow: Final = self._create_workflow(name, codec, step, has_connection)
         """The one-step workflow that implements this task."""
 
-    @functools.cached_property
+    @cached_property
     def method(self) -> Method:
         """Describes the parameters that callers pass: all except the connection and the resources."""
         function = call(without_parameters(self.function, ()))  # mark a wrapper, and not the user's function
         return Method(self.workflow.__name__, "start", function, self._codec, types=self._types)
 
-    @functools.cached_property
+    @cached_property
     def _decode_input(self) -> Callable[[bytes], Any]:
         return self._codec.decoder_for(self._input_type).decode
 

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar, final, get_args
 
 import msgspec
 
+from quorate.app.core.cached import cached_property
 from quorate.app.values import flags
 from quorate.app.values.annotations import (
     cached_by_annotation,
@@ -133,7 +134,7 @@ class _TypeNode:
             self._items[position] = _TypeNode(item_kinds(self._kinds, position))
         return self._items[position]
 
-    @functools.cached_property
+    @cached_property
     def is_plain_array(self) -> bool:
         """Whether an array at this node is not a record, and has no item that is declared as a secret."""
         return not self._records and not any(self.item(position).is_secret for position in range(self._item_type_count))
@@ -146,7 +147,7 @@ class _TypeNode:
             self._narrowed[cls] = _TypeNode([declared] if class_of(declared) is cls else [declared, cls], declared)
         return self._narrowed[cls]
 
-    @functools.cached_property
+    @cached_property
     def fields(self) -> dict[Any, _Field]:
         """The fields of this node's record types, by key. In a union, a field is hidden if any member hides it."""
         by_key: dict[Any, list[Any]] = {}
@@ -162,7 +163,7 @@ class _TypeNode:
             for key, pairs in by_key.items()
         }
 
-    @functools.cached_property
+    @cached_property
     def _declared_keys(self) -> set[Any]:
         keys: set[Any] = {field.key for kind in self._declared for field in fields_of(kind)}
         configs = [config for kind in self._records if (config := getattr(kind, "__struct_config__", None))]
@@ -246,7 +247,7 @@ class _SubclassMarker:
         self._annotation = annotation
         self._records = records
 
-    @functools.cached_property
+    @cached_property
     def _known(self) -> tuple[list[tuple[type, list[type]]], set[bytes]]:
         """The declared classes and all their descendants, each with its subclasses, and the names of added fields."""
         family = list(self._records)

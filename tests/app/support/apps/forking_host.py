@@ -360,6 +360,23 @@ def locks_of_first_use():
 
 
 @state
+def lock_of_a_cached_property():
+    class Slow:
+        @property
+        def function(self):
+            entered.set()
+            threading.Event().wait()
+
+    @q.App("fresh").task
+    def unused() -> None: ...
+
+    entered = threading.Event()
+    threading.Thread(target=type(echo).method.__get__, args=[Slow()], daemon=True).start()
+    assert entered.wait(PATIENCE)
+    in_child(lambda: unused.method)
+
+
+@state
 def fork_in_another_thread():
     with quorate.connect() as client, ThreadPoolExecutor(1) as thread:
         client.increment("threaded")

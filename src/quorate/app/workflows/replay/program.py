@@ -16,6 +16,7 @@ from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, final
 import msgspec
 
 from quorate.app.core._core import StepContext
+from quorate.app.core.cached import cached_property
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import FirstAttempt, JournalEntry, RunRecord
 from quorate.app.limits.limit import Limit
@@ -157,23 +158,23 @@ class Program:
         self._start_methods: dict[str, Method] = {}
         """The ``start`` method of each child workflow that has been started so far, by the child workflow's name."""
 
-    @functools.cached_property
+    @cached_property
     def task_step(self) -> QueuedStep:
         """For a task, its only step."""
         assert self.queued is not None, "this is a task"
         return self.queued
 
-    @functools.cached_property
+    @cached_property
     def task_key(self) -> str:
         """For a task, the key of its only step in the journal."""
         return f"{self.task_step.name}#1"
 
-    @functools.cached_property
+    @cached_property
     def takes_input(self) -> bool:
         """Whether ``run()`` has a parameter for the input."""
         return len(inspect.signature(self.cls.run).parameters) > 1
 
-    @functools.cached_property
+    @cached_property
     def patches(self) -> tuple[str, ...]:
         """The string literals that the workflow's methods pass to ``patched()``."""
         return tuple(sorted({name for member in self._members.values() for name in _patches_of(member)}))
@@ -254,7 +255,7 @@ class Program:
             conceal_error(error, data)
             raise self._type_mismatch(type, role, error) from None
 
-    @functools.cached_property
+    @cached_property
     def _decode_input(self) -> Callable[[bytes | msgspec.Raw], Any]:
         return self.extensions.codec.decoder_for(self.input_type).decode
 
@@ -329,12 +330,12 @@ class Program:
 
         return self._input_shapes.difference((input,), shape, first, record.shape, has_old_digest)
 
-    @functools.cached_property
+    @cached_property
     def must_conceal_input(self) -> bool:
         """Whether the decoded input may hold a secret as a plain value, as in a pydantic model's extra fields."""
         return needs_concealing(self.input_type)
 
-    @functools.cached_property
+    @cached_property
     def _input_shapes(self) -> Shapes:
         return Shapes(self.extensions.codec, [Field("input", 0, self.input_type)])
 
@@ -373,7 +374,7 @@ class Program:
                 line = f"{_base_name(frame.f_code.co_filename)}:{number}"
         return line
 
-    @functools.cached_property
+    @cached_property
     def first_line(self) -> str:
         """The ``file:line`` at which ``run()`` is defined. For an ``@app.task``, it is that of the task's function."""
         code = inspect.unwrap(self.task.function if self.task else self.cls.run).__code__

@@ -17,7 +17,6 @@ import asyncio
 import bisect
 import contextlib
 import dataclasses
-import functools
 import inspect
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
@@ -27,6 +26,7 @@ import msgspec
 
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core._core import BaseReplay, target_of
+from quorate.app.core.cached import cached_property
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
@@ -220,7 +220,7 @@ class Replay(BaseReplay):
     _postponed_cancel: Canceled | None = None
     """The run's ``Canceled`` error, held back so that ``run()`` first gets the result of a committed transaction."""
 
-    @functools.cached_property
+    @cached_property
     def _subscriptions(self) -> dict[str, str]:
         """For each child run, the key of the step that has subscribed to its outcome."""
         return {}

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import sys
 import traceback
 from collections import defaultdict
@@ -20,6 +19,7 @@ from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
+from quorate.app.core.cached import cached_property
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry
 from quorate.app.values.exceptions import members_of
 from quorate.app.workflows.journal.kept import find_saved_key, find_unused_outcomes, has_same_arguments
@@ -66,7 +66,7 @@ class Retries(NamedTuple):
 class _TrialLoop(RunLoop):  # type: ignore[misc]
     """A run's event loop that records which exception was being handled when each asyncio task was created."""
 
-    @functools.cached_property
+    @cached_property
     def _inherited_errors(self) -> dict[object, BaseException | None]:
         return {}
 
@@ -95,7 +95,7 @@ class TrialReplay(Replay):  # type: ignore[misc]
     raised: Error | None = None
     """The error with which ``run()`` has ended, if any."""
 
-    @functools.cached_property
+    @cached_property
     def begun_steps(self) -> dict[str, tuple[Step, list[BaseException]]]:
         """Each step by its key, with the exceptions that the code was handling when the step began."""
         return {}
