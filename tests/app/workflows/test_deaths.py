@@ -1,7 +1,10 @@
 """Only a death counts against an attempt, and only against the one that caused it."""
 
 import asyncio
+import contextlib
+import threading
 import time
+import types
 
 import pytest
 
@@ -11,6 +14,8 @@ from app.support.apps.scripted_workflow_app import in_world
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, end_session, until
 from quorate.app.delivery import poison
+from quorate.app.jobs.runner import Runner
+from quorate.app.model.threads import ThreadPool
 from quorate.app.placement import plan
 from quorate.app.runtime import watchdog
 
@@ -79,6 +84,101 @@ async def test_code_does_not_begin_if_the_session_has_expired_during_the_wait_fo
         await runs[kind].result(timeout=PATIENCE)
         assert not session.alive
     assert (had_session, calls) == ([True], ["anna"])
+
+
+@pytest.mark.parametrize("wait", ["the step before", "middleware", "the thread of a call", "the record of a job"])
+@in_event_loop
+async def test_code_does_not_begin_if_the_session_has_expired_during_another_wait(wait, monkeypatch):
+    app, had_session = q.App("mail"), []
+    acquire, start, step = ThreadPool.acquire, ThreadPool.start, Runner.step
+
+    def lose_session():
+        if session.alive:
+            session.limit(0)
+        while session.alive:
+            time.sleep(0.01)
+
+    @app.workflow
+    class Mail(q.Workflow[str, None]):
+        async def run(self, address: str) -> None:
+            await self.prepare()
+            if wait == "the step before":
+                lose_session()
+            await self.deliver()
+
+        @q.step
+        async def prepare(self) -> None: ...
+
+        @q.step(retry=q.Retry(attempts=1))
+        async def deliver(self) -> None:
+            had_session.append(worker.host.is_alive())
+
+    @app.singleton
+    class Printer(q.Component):
+        @q.call
+        def print(self) -> None: ...
+
+    @app.job(every=10**8)
+    async def digest() -> None:
+        had_session.append(worker.host.is_alive())
+
+    async def pause_in_middleware(call, proceed):
+        if call.method == "deliver":
+            lose_session()
+        return await proceed()
+
+    async def pause_after_acquire(*arguments):
+        place = await acquire(*arguments)
+        lose_session()
+        return place
+
+    def note_start(*arguments):
+        had_session.append(worker.host.is_alive())
+        start(*arguments)
+
+    async def pause_after_put(runner, owned, state, **options):
+        async def put(record):
+            await state.put(record)
+            if runner.starting:
+                lose_session()
+
+        await step(runner, owned, types.SimpleNamespace(get=state.get, put=put), **options)
+
+    if wait == "middleware":
+        app.middleware(pause_in_middleware)
+    async with quorate.aio.local() as client, app.run(client, ttl=30) as worker:
+        session = worker.membership._session
+        if wait == "the thread of a call":
+            monkeypatch.setattr(ThreadPool, "acquire", pause_after_acquire)
+            monkeypatch.setattr(ThreadPool, "start", note_start)
+            with contextlib.suppress(quorate.QuorateError):
+                await Printer.at(timeout=PATIENCE).print()
+            await Printer.at(timeout=PATIENCE).print()
+        elif wait == "the record of a job":
+            monkeypatch.setattr(Runner, "step", pause_after_put)
+            await digest.trigger()
+        else:
+            await Mail.at("a").start("anna")
+        await until(lambda: bool(had_session))
+        assert (session.alive, set(had_session)) == (False, {True})
+
+
+@in_event_loop
+async def test_thread_that_the_system_refuses_counts_no_attempt(monkeypatch, caplog):
+    app = q.App("mail")
+
+    @app.task(retry=q.Retry(attempts=1))
+    def send() -> int:
+        return q.attempt()
+
+    def refuse(thread):
+        monkeypatch.undo()
+        raise RuntimeError("can't start new thread")
+
+    async with quorate.aio.local() as client, app.run(client):
+        monkeypatch.setattr(threading.Thread, "start", refuse)
+        assert await (await send.start()).result(timeout=PATIENCE) == 1
+    assert "cannot start a thread" in caplog.text
 
 
 @in_world(workers=1)

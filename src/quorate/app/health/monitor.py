@@ -127,6 +127,8 @@ class HealthMonitor:
         """Returns the queues of the whole app. None if this worker has none."""
         self.task_queues: Mapping[str, str] = {}
         """The queue of each of this worker's tasks."""
+        self.child_obstacles: Mapping[str, str] = {}
+        """For each task that a new child process cannot execute, the reason."""
         self.growth: StoreGrowth | None = None
         """Tracks how fast the cluster's store fills up. None if the app keeps its state elsewhere."""
         self._count_stuck_runs = count_stuck_runs
@@ -212,6 +214,7 @@ class HealthMonitor:
             runs=runs,
             limits=self.get_limit_loads(),
             overdue_threads={thread.component: f"{thread.subject}: {thread.describe()}" for thread in overdue},
+            child_obstacles=dict(self.child_obstacles),
         )
 
     def _recent_queues(self) -> Sequence[QueueLoad] | str:

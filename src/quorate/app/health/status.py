@@ -39,7 +39,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "runs_undeclared", "store_filling"), "needs attention"),
     **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock", "schedule_held_up"), "needs attention"),
     **dict.fromkeys(("queue_behind", "queue_paused", "queue_no_worker"), "needs attention"),
-    "threads_overdue": "needs attention",
+    **dict.fromkeys(("threads_overdue", "children_failing"), "needs attention"),
     "unknown": "unknown",
 }
 
@@ -171,6 +171,8 @@ class Report(msgspec.Struct, omit_defaults=True):
     """The limits that this worker owns."""
     overdue_threads: dict[str, str] = {}
     """By component: a description of the oldest thread that is still running after its time limit."""
+    child_obstacles: dict[str, str] = {}
+    """By task: why a new child process cannot execute it."""
 
 
 class Reason(NamedTuple):
@@ -296,6 +298,8 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
             yield Reason("keys_unhealthy", component, error)
         for component, text in report.overdue_threads.items():
             yield Reason("threads_overdue", component, f"on {name}, {text}")
+        for text, tasks in _group(report.child_obstacles).items():
+            yield Reason("children_failing", "", f"on {name}, no new child process can execute {tasks}: {text}")
         # Each worker is judged alone: the others must not hide a broken one, and its metrics know only its own calls.
         for kind, noun, counts in (
             ("calls_failing", "calls to", report.calls),

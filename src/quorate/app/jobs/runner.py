@@ -36,7 +36,9 @@ _log = logging.getLogger("quorate.app")
 class Runner:
     """One job in one worker. ``on_wake`` is called when it needs a step earlier than it had scheduled."""
 
-    def __init__(self, job: Job, environment: Environment, on_wake: Callable[[], None]) -> None:
+    def __init__(
+        self, job: Job, environment: Environment, on_wake: Callable[[], None], has_session: Callable[[], bool]
+    ) -> None:
         self.job: Final = job
         self.owned: OwnedSlot | None = None
         self.tasks: Final[dict[str, asyncio.Task[None]]] = {}
@@ -49,6 +51,7 @@ class Runner:
         self._environment = environment
         self._clock = environment.runtime.clock
         self._on_wake = on_wake
+        self._has_session = has_session
         self._owned_since = self._stepped_at = -math.inf
         self._ended: dict[tuple[str, int], str] = {}
         """The errors of attempts whose end may not be stored yet; empty for a success."""
@@ -113,7 +116,7 @@ class Runner:
                 self.starting = 0
         for attempt in ended:
             del self._ended[attempt]
-        if owned.closing:
+        if owned.closing or (begin and not self._has_session()):
             self.wake()  # look again, because this worker may have regained the slot meanwhile
         else:
             self._unstarted.clear()

@@ -40,7 +40,9 @@ class JobScheduler:
         self._table = table
         self._definition = definition
         self._changed = asyncio.Event()
-        self.runners: Final = {name: Runner(job, host.environment, self._changed.set) for name, job in jobs.items()}
+        self.runners: Final = {
+            name: Runner(job, host.environment, self._changed.set, host.is_alive) for name, job in jobs.items()
+        }
         self._slots: dict[SlotId, list[Runner]] = {}
         for name, runner in self.runners.items():
             self._slots.setdefault((definition.name, definition.slot_of(name.encode())), []).append(runner)

@@ -18,6 +18,7 @@ Three workers may take part in one attempt. The *owner* of the run's slot stores
     link.py                a worker's exchange with one dispatcher
     admission.py           the room that the worker has;  execution.py: from an offer to the end of its attempt
     processes.py, child_process.py      the two sides of process=True;  frames.py: their messages
+    process_groups.py, child_state.py   keep one attempt in a child from harming another
 
     enqueuing.py           enqueue() in its caller;  child_enqueuing.py: through the worker of a child
     stand_ins.py           definitions for the tasks that only other workers declare

@@ -11,7 +11,6 @@ that comes from elsewhere, such as systemd stopping the whole service. The child
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import contextvars
 import importlib
 import inspect
@@ -39,10 +38,11 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Interrupted, RetryAfter
 from quorate.app.stats.sentry import export_sentry_scope, fork_sentry_scopes
 from quorate.app.tasks.child_enqueuing import WorkerDestination
+from quorate.app.tasks.child_state import ChildState
 from quorate.app.tasks.enqueuing import enqueue_through
 from quorate.app.tasks.frames import read_frame, to_frame
-from quorate.app.values.codec import Codec
-from quorate.app.values.exceptions import Exceptions, free_locals
+from quorate.app.tasks.process_groups import GroupChange, OwnGroup
+from quorate.app.values.exceptions import free_locals
 from quorate.app.values.tracebacks import format_traceback
 from quorate.errors import CallFailed, ConfigError
 
@@ -76,19 +76,21 @@ class _DjangoState(NamedTuple):
 class AttemptOutcome(NamedTuple):
     """How an attempt in a child process has ended. The kind "mistake" is a bug in the task that makes the run stuck."""
 
-    kind: Literal["result", "mistake", "retry_after", "give_up", "error"]
+    kind: Literal["result", "mistake", "retry_after", "give_up", "error", "obstacle"]
     value: Any
     """The encoded result for "result", the reason for "mistake" and "give_up", and the seconds for "retry_after".
 
-    For "error", it is the encoded exception if that is declared with ``@app.error``, and otherwise empty.
+    For "error", it is the encoded exception if that is declared with ``@app.error``, and otherwise empty. For
+    "obstacle", it is the reason why the task's code has not begun.
     """
     type: str = ""
     text: str = ""
     traceback: str = ""
     was_signaled: bool = False
     """Whether the child has got a SIGTERM during the attempt."""
-    has_left_programs: bool = False
-    """Whether the attempt has failed, and other processes of the child's group still run."""
+    ends_child: bool = False
+    """Whether the attempt has failed and left programs, or has damaged the child."""
+    group_change: GroupChange | None = None
     is_retried: bool = True
     """Whether the task's ``Retry(on=)`` covers the error. Only the child has the error's class."""
     sentry_scope: bytes = b""
@@ -100,13 +102,13 @@ class ChildSettings(NamedTuple):
     """What a child process takes over from its worker."""
 
     worker_pid: int
-    imports: list[tuple[str, str]]
-    """The module and the attribute of each task."""
+    imports: dict[str, tuple[str, str]]
+    """The module and the attribute of each task, by its name."""
     log_levels: dict[str, int]
     django: _DjangoState | None
 
     @classmethod
-    def capture(cls, imports: list[tuple[str, str]]) -> ChildSettings:
+    def capture(cls, imports: dict[str, tuple[str, str]]) -> ChildSettings:
         """Return the present settings of this process, for a child that imports these tasks."""
         levels = {logger.name: logger.level for logger in _loggers() if logger.level or logger is logging.root}
         return cls(os.getpid(), imports, levels, _capture_django_state())
@@ -148,26 +150,51 @@ class _LogRecordSender(logging.handlers.QueueHandler):
 
 
 def serve(
-    settings: ChildSettings, connection: socket.socket, log_socket: socket.socket, row_socket: socket.socket
-) -> None:
-    """The main function of a child. Its first message says that it is ready."""
+    settings: ChildSettings, connection: socket.socket, log_socket: socket.socket, row_socket: socket.socket,
+    begin_socket: socket.socket,
+) -> None:  # fmt: skip
+    """The main function of a child.
+
+    Its first message has the error of each task that it cannot import, and a :class:`GroupChange` or None. Before it
+    begins an attempt, it sends one byte over ``begin_socket``.
+    """
     die_with_parent(settings.worker_pid)
-    os.setsid()
     reset_process()
-    for inherited in (connection, log_socket, row_socket):
+    group = OwnGroup()
+    for inherited in (connection, log_socket, row_socket, begin_socket):
         inherited.set_inheritable(False)
         inherited.setblocking(True)  # the program may have set a default timeout
     with resetting_signals_in_forks(), connection, connection.makefile("rb") as requests:
-        _prepare(settings, log_socket)
-        signals, worker = _Signals(connection), WorkerDestination(row_socket)
-        connection.sendall(to_frame(None))
+        import_errors = _prepare(settings, log_socket)
+        signals, worker, state = _Signals(connection), WorkerDestination(row_socket), ChildState()
+        change = group.leave()._replace(serves_child=True) if group.has_programs() else None
+        connection.sendall(to_frame((import_errors, change)))
         while (request := read_frame(requests)) is not None:
+            begin_socket.sendall(b"\0")
             try:
                 outcome = signals.run_interruptibly(request, worker)
             except Interrupted:
                 return
-            connection.sendall(to_frame(outcome))
+            connection.sendall(to_frame(_clean_up(outcome, state, group, connection)))
             del request, outcome  # an idle child keeps no data
+
+
+def _clean_up(outcome: AttemptOutcome, state: ChildState, group: OwnGroup, connection: socket.socket) -> AttemptOutcome:
+    """Make the child ready for its next attempt, and add to an outcome what the worker has to do for that."""
+    state.stop_timers()
+    has_programs = group.has_programs()
+    if not state.restore():
+        outcome = outcome._replace(ends_child=True)
+    if has_programs and outcome.kind == "result" and not _is_shut_down(connection):
+        return outcome._replace(group_change=group.leave())
+    return outcome._replace(ends_child=True) if has_programs else outcome
+
+
+def _is_shut_down(connection: socket.socket) -> bool:
+    try:
+        return not connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except BlockingIOError:
+        return False
 
 
 @final
@@ -186,12 +213,12 @@ class _Signals:
         self._reset()
 
     def run_interruptibly(self, request: AttemptRequest, worker: WorkerDestination) -> AttemptOutcome:
+        self._reset()  # a signal to an idle child says nothing about this attempt
         self._is_interruptible = True
         self._interrupt_if_asked()
         outcome = contextvars.copy_context().run(_run_attempt, request, worker)
         self._is_interruptible = False
-        has_left_programs = outcome.kind != "result" and _has_programs()
-        return outcome._replace(was_signaled=signal.SIGTERM in self._reset(), has_left_programs=has_left_programs)
+        return outcome._replace(was_signaled=signal.SIGTERM in self._reset())
 
     def _reset(self) -> bytes:
         """Undo what an attempt has changed about SIGTERM, and return the signals since the last call."""
@@ -203,33 +230,37 @@ class _Signals:
             return b""
 
     def _interrupt_if_asked(self, *_: object) -> None:
-        with contextlib.suppress(BlockingIOError):
-            if self._is_interruptible and not self._connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):
-                self._is_interruptible = False  # let the clean-up finish
-                raise Interrupted("the attempt has timed out, or was canceled")
+        if self._is_interruptible and _is_shut_down(self._connection):
+            self._is_interruptible = False  # let the clean-up finish
+            raise Interrupted("the attempt has timed out, or was canceled")
 
 
-def _has_programs() -> bool:
-    """Return whether the child's process group has other members. False on a system without ``/proc``."""
-    names = os.listdir("/proc") if os.path.isdir("/proc") else []
-    for process in set(map(int, filter(str.isdecimal, names))) - {os.getpid()}:
-        with contextlib.suppress(OSError):  # it has just ended
-            if os.getpgid(process) == os.getpid():
-                return True
-    return False
+def _import_task(name: str, module: str, attribute: str) -> str:
+    """Import a task. Return why that has failed, or an empty string. The files may be newer than the worker."""
+    try:
+        task = getattr(importlib.import_module(module), attribute)
+        program = task.workflow.__quorate__.cls.__quorate_program__ if hasattr(task, "workflow") else None
+        if program is None or task.method.component != name or program.task_step.child is not task:
+            return f"{module}.{attribute} is no longer the task {name} with process=True"
+    except (Exception, SystemExit) as error:
+        return f"cannot import {module} ({type(error).__name__}: {error})"
+    return ""
 
 
-def _prepare(settings: ChildSettings, log_socket: Any) -> None:
+def _prepare(settings: ChildSettings, log_socket: Any) -> dict[str, str]:
+    """Import the tasks, and set up logging. Return the error of each task that this child cannot execute."""
     if settings.django is not None:  # set up Django first, because the modules may import its models
-        _set_up_django(settings.django)
-    for module, attribute in settings.imports:
-        with contextlib.suppress(Exception):  # the attempt imports it again, and reports the error
-            getattr(importlib.import_module(module), attribute)
+        try:
+            _set_up_django(settings.django)
+        except Exception as error:
+            return dict.fromkeys(settings.imports, f"cannot set up Django ({type(error).__name__}: {error})")
+    errors = {name: text for name, path in settings.imports.items() if (text := _import_task(name, *path))}
     for name, level in settings.log_levels.items():
         logging.getLogger(name).setLevel(level)
     for logger in _loggers():  # the worker has the same handlers, so keeping them here would log each record twice
         logger.handlers, logger.propagate = [], True
     logging.root.addHandler(_LogRecordSender(log_socket))
+    return errors
 
 
 def _set_up_django(django: _DjangoState) -> None:
@@ -271,12 +302,7 @@ def _describe_error(error: BaseException, program: Any) -> AttemptOutcome:
 
 
 def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptOutcome:
-    try:
-        task = getattr(importlib.import_module(request.module), request.attribute)
-    except Exception as error:
-        return AttemptOutcome(
-            "error", b"", type(error).__name__, str(error), format_traceback(error, Exceptions(Codec()))
-        )
+    task = getattr(importlib.import_module(request.module), request.attribute)
     program, name = task.workflow.__quorate__.cls.__quorate_program__, task.method.component
     extensions, context = program.extensions, StepContext(name)
     unused: Any = None
@@ -291,6 +317,10 @@ def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptO
     enqueue_through(worker, task.workflow.__quorate__.app.name)
     current.set(context)
     current_headers.set(request.headers)
+    try:
+        task._decode_input(request.input)
+    except Exception as error:  # the worker has accepted this input, so the files have changed
+        return AttemptOutcome("obstacle", extensions.exceptions.text_of(error))
     call = CallInfo("step", name, request.run_id, name, request.headers)
     try:
         result = _call(extensions.apply_thread_middleware(lambda: task._call_function(request.input, (), {}), call))
@@ -306,7 +336,6 @@ def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptO
             )
         return _describe_error(error, program)._replace(value=encoded_error)
     finally:
-        sys.stdout.flush()  # a child that is killed later would lose buffered output
         # Close stale Django connections here. In a worker, Quorate's Django middleware does this, but a child process
         # does not have that middleware.
         if _has_django():

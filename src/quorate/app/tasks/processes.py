@@ -1,7 +1,10 @@
 """``@app.task(process=True)``: the worker's pool of child processes. ``child_process.py`` has the code of a child.
 
 Each child has its own sockets and its own process group. So nothing that happens to one child holds up another, and
-the programs that an attempt has started end with its child.
+the programs of an attempt that fails end with its child; see ``process_groups.py``.
+
+An attempt counts only once a child has begun it. Any earlier trouble is an *obstacle*: the task returns to its queue,
+and the worker starts a child after each pause, until one can execute that task.
 
 ::
 
@@ -16,20 +19,22 @@ import contextlib
 import logging
 import multiprocessing
 import multiprocessing.util
-import os
 import signal
 import socket
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextvars import Context, ContextVar
+from dataclasses import dataclass
 from typing import Any, Final, final
 
 import msgspec
 
-from quorate._system import ChildGuard, count_cores
+from quorate._system import count_cores
+from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.variables import current, current_headers
-from quorate.app.model.retry import GiveUp, RetryAfter, mark_retried
+from quorate.app.model.retry import GiveUp, RetryAfter, backoff, mark_retried
+from quorate.app.stats.problems import first_line
 from quorate.app.stats.sentry import add_to_sentry_scope
 from quorate.app.tasks.child_enqueuing import StoreRows, serve_child
 from quorate.app.tasks.child_process import (
@@ -40,13 +45,16 @@ from quorate.app.tasks.child_process import (
     serve,
 )
 from quorate.app.tasks.frames import receive_frame, to_frame
+from quorate.app.tasks.process_groups import EXIT_POLL_SECONDS, GroupChange, ProcessGroup
 from quorate.app.tasks.spawning import read_exit_code, start_process
 from quorate.app.transport.waiting import wait_for
 from quorate.app.values.forwarding import forwarded_result
 from quorate.app.values.tracebacks import ChildTraceback
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.transaction import Obstacle
 from quorate.errors import CallFailed, ConfigError
 
-__all__ = ["GRACE_SECONDS", "Processes", "run_in_process"]
+__all__ = ["GRACE_SECONDS", "Processes", "TaskChildren", "run_in_process"]
 
 GRACE_SECONDS: Final = 3.0
 """The default time between SIGTERM and SIGKILL."""
@@ -54,10 +62,16 @@ START_SECONDS: Final = 600.0
 """How long a child may take to import the modules of the tasks."""
 CHECK_SECONDS: Final = 1.0
 """How often the worker checks that a busy child is alive. A fork of a dead child would keep its connection open."""
-EXIT_POLL_SECONDS: Final = 0.01
+WAIT_SECONDS: Final = 60.0
+"""How long an attempt waits for a child, before it leaves its task to other workers."""
+RETRY_SECONDS: Final = 1.0
+RETRY_SECONDS_MAX: Final = 10.0
+"""The pauses between the starts of children while there is an obstacle."""
 
-_acquired_pool: Final[ContextVar[Processes]] = ContextVar("quorate.processes")
-"""The pool in which the current attempt has reserved a child process."""
+_ADVICE: Final = "complete the deployment, or restart the worker"
+
+_reservation: Final[ContextVar[_Reservation]] = ContextVar("quorate.processes")
+_log = logging.getLogger("quorate.app")
 
 
 class ProcessDied(Exception):
@@ -74,27 +88,35 @@ class ProcessDied(Exception):
 class _Child:
     """The worker's end of one child process. The constructor starts the process, and raises OSError if it cannot."""
 
-    def __init__(self, imports: list[tuple[str, str]], store_rows: StoreRows) -> None:
+    def __init__(self, imports: dict[str, tuple[str, str]], store_rows: StoreRows) -> None:
         self.attempt_count = 0
+        self.started_at: Final = time.monotonic()
+        self.tasks: set[str] = set()
+        """The tasks that it has imported."""
+        self.helpers: Final[set[ProcessGroup]] = set()
+        """Its former groups whose programs work for it."""
+        self.group: ProcessGroup | None = None
         self._loop = asyncio.get_running_loop()
         with contextlib.ExitStack() as on_error, contextlib.ExitStack() as after_start:
             self._connection, connection = map(on_error.enter_context, socket.socketpair())
             self._logs, logs = map(on_error.enter_context, socket.socketpair(type=socket.SOCK_DGRAM))
             self._rows, rows = map(on_error.enter_context, socket.socketpair())
+            self._begins, begins = map(on_error.enter_context, socket.socketpair())
             self._logs.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * LOG_RECORD_BYTES_MAX)
             logs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LOG_RECORD_BYTES_MAX)
-            arguments = ChildSettings.capture(imports), *map(after_start.enter_context, (connection, logs, rows))
+            sockets = map(after_start.enter_context, (connection, logs, rows, begins))
+            arguments = ChildSettings.capture(imports), *sockets
             context = multiprocessing.get_context("spawn")  # a fork would copy locks held by native threads
             self._process = context.Process(target=serve, args=arguments)
             start_process(self._process)
             assert self._process.pid is not None, "it has started"
-            self._group = self._process.pid
             # If the program exits without stopping its worker, this runs before multiprocessing waits for the child.
             self._kill = multiprocessing.util.Finalize(None, self._signal, (signal.SIGKILL,), exitpriority=0)
             on_error.callback(self._kill)
-            self._guard = ChildGuard(-self._group, always=True)
+            self.group = ProcessGroup(self._process.pid)
             on_error.pop_all()
         self._connection.setblocking(False)
+        self._begins.setblocking(False)
         self._logs.setblocking(False)
         self._loop.add_reader(self._logs, self._forward_log_record)
         self._rows.setblocking(False)
@@ -121,6 +143,17 @@ class _Child:
         finally:
             self._check_timer.cancel()
 
+    def take_begin_mark(self) -> bool:
+        """Return whether the child has begun an attempt since the last call."""
+        try:
+            return bool(self._begins.recv(1))
+        except OSError:
+            return False
+
+    def forbid_attempts(self) -> None:
+        """Keep the child from calling a task. It checks this after it has sent its mark."""
+        self._shut_down(socket.SHUT_WR)
+
     def _check_alive(self) -> None:
         if self.exit_code is None:
             self._check_timer = self._loop.call_later(CHECK_SECONDS, self._check_alive)
@@ -134,7 +167,7 @@ class _Child:
     async def end(self, grace_seconds: float) -> None:
         """End the child and its process group, and close the sockets."""
         try:
-            self._shut_down(socket.SHUT_WR)
+            self.forbid_attempts()
             self._signal(signal.SIGTERM)
             await self._wait_for_group(grace_seconds)
             self._kill()
@@ -142,13 +175,15 @@ class _Child:
                 await asyncio.sleep(EXIT_POLL_SECONDS)
         finally:
             self._kill()  # in case of a cancel; it acts only once
-            self._guard.release()
+            if self.group is not None:
+                self.group.kill()
             while self._forward_log_record():
                 pass
             self._loop.remove_reader(self._logs)
             self._logs.close()
             self._row_server.cancel()
             self._connection.close()
+            self._begins.close()
 
     async def _wait_for_group(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds
@@ -156,13 +191,11 @@ class _Child:
             await asyncio.sleep(EXIT_POLL_SECONDS)
 
     def _signal(self, number: int) -> bool:
-        """Send a signal to the child's process group, and return whether that group has a member."""
-        try:
-            os.killpg(self._group, number)
-        except (ProcessLookupError, PermissionError):
-            self._process.kill()  # a child that is still starting has no group yet
-            return False
-        return True
+        """Send a signal to the child's group and its helpers, and return whether they have a member."""
+        reached = [group for group in (self.group, *self.helpers) if group is not None and group.send(number)]
+        if number == signal.SIGKILL or self.group not in reached:
+            self._process.kill()  # it may have no group yet, or may just have left it
+        return bool(reached)
 
     def _forward_log_record(self) -> bool:
         """Pass one log record from the child to the handlers of this process. Return whether there was a record."""
@@ -191,62 +224,182 @@ class Processes:
                     f"a child process cannot import the task {task.method.component} as {task.__module__}."
                     f"{task.__qualname__}: write @app.task(process=True) above a `def` at the top level of a module"
                 )
-        self._imports = sorted((task.__module__, task.__qualname__) for task in tasks)
+        paths = sorted((task.__module__, task.__qualname__, task.method.component) for task in tasks)
+        self._imports = {name: (module, attribute) for module, attribute, name in paths}
         self.count = count or count_cores()
-        self._free_children = asyncio.Semaphore(self.count)
+        self.places: Final = asyncio.Semaphore(self.count)
+        self.obstacles: Final[dict[str, str]] = {}
+        """For each task that the latest child cannot execute, the reason."""
+        self.blocked: set[str] = set()
+        """The tasks with an obstacle that no earlier child can execute either."""
+        self.on_blocked: Callable[[], None] = lambda: None
+        """Called when ``blocked`` has changed."""
         self._attempts_max = attempts_max
         self._store_rows = store_rows
-        self._reserved_count = 0
+        self._waiting_count = 0
+        self._changed = asyncio.Event()
         self._children: set[_Child] = set()
-        """The children that are starting, idle or busy."""
+        """The children that are idle or busy."""
         self._idle: list[_Child] = []
+        self._starts: set[asyncio.Task[None]] = set()
+        self._retrying: asyncio.Task[None] | None = None
         self._endings: dict[_Child, asyncio.Task[None]] = {}
+        self._left_groups: dict[ProcessGroup, asyncio.Task[None]] = {}
+        """The groups that children have left, each until its last program has ended."""
 
     async def close(self) -> None:
-        """End the children."""
+        """End the children and all programs."""
+        await _cancel([*self._starts, *filter(None, [self._retrying])])
         for child in list(self._children):
             self._end(child)
-        await asyncio.gather(*self._endings.values())
+        await asyncio.gather(*self._endings.values(), *(group.end(GRACE_SECONDS) for group in self._left_groups))
+        await _cancel(list(self._left_groups.values()))
 
-    async def acquire(self, step: str) -> None:
-        """Wait until a child is free and has imported the modules of the tasks.
+    # Attempts
 
-        This wait does not count toward the task's timeout.
-        """
-        await self._free_children.acquire()
-        self._reserved_count += 1
-        _acquired_pool.set(self)
+    async def take(self, task: str) -> _Child:
+        """Wait for an idle child that has imported a task. The caller holds one of ``places``. Raises Obstacle."""
+        for child in [child for child in self._idle if child.exit_code is not None]:
+            self._end(child)
+        deadline = time.monotonic() + WAIT_SECONDS
+        self._waiting_count += 1
         try:
-            self._remove_dead_children()
-            if len(self._children) < self._reserved_count:
-                with contextlib.suppress(ProcessDied):  # the attempt tries again, and reports the failure
-                    self._idle.append(await self._start_child())
-        except BaseException:
-            self.release()
-            raise
+            while not (suitable := [child for child in self._idle if task in child.tasks]):
+                is_late = time.monotonic() >= deadline
+                if is_late and task not in self.obstacles:
+                    reason = f"its imports take more than {WAIT_SECONDS:g} s: check whether a module hangs"
+                    self._set_obstacles(self.obstacles | {task: reason})
+                if is_late or task in self.blocked:
+                    raise Obstacle(f"no child process can execute it: {self.obstacles[task]}")
+                if task not in self.obstacles and len(self._starts) < self._waiting_count:
+                    self._end_idle_children(self.count - len(self._starts) - 1)
+                    self._begin_start()
+                with contextlib.suppress(asyncio.TimeoutError):
+                    await wait_for(self._changed.wait(), deadline - time.monotonic())
+        finally:
+            self._waiting_count -= 1
+        self._idle.remove(suitable[-1])
+        return suitable[-1]
 
-    def release(self) -> None:
-        """Free the child that :meth:`acquire` has reserved."""
-        self._reserved_count -= 1
-        self._free_children.release()
+    def put_back(self, child: _Child) -> None:
+        """Make a child idle, unless it is ending."""
+        if child in self._children:
+            self._idle.append(child)
+            self._end_idle_children(self.count)
+            self._note_change()
 
-    async def run(self, request: AttemptRequest, grace_seconds: float) -> AttemptOutcome:
-        """Make an attempt in a child. A cancel ends the child, and waits for that. Raises ProcessDied."""
-        self._remove_dead_children()
-        child = self._idle.pop() if self._idle else await self._start_child()
+    async def run(self, child: _Child, request: AttemptRequest, grace: float, deadline: float) -> AttemptOutcome:
+        """Make an attempt in a child. A cancel ends the child, and waits for that. Raises ProcessDied and Obstacle."""
         try:
             outcome: AttemptOutcome = await child.exchange(request)
-        except (Exception, asyncio.CancelledError):
-            await self._end_and_wait(child, grace_seconds)
-            raise
+        except (Exception, asyncio.CancelledError) as error:
+            child.forbid_attempts()
+            has_begun, is_late = child.take_begin_mark(), time.monotonic() >= deadline
+            await self._end_and_wait(child, grace)
+            if has_begun or not (is_late or isinstance(error, ProcessDied)):
+                raise
+            reason = error if isinstance(error, ProcessDied) else "the child process has not answered in time"
+            raise Obstacle(f"the task has not begun: {reason}") from None
+        child.take_begin_mark()
         child.attempt_count += 1
-        if outcome.has_left_programs:
-            await self._end_and_wait(child, grace_seconds)
-        elif child.attempt_count == self._attempts_max or len(self._children) > self.count:
+        self._follow_group(child, outcome.group_change)
+        # After an obstacle, a new child may find files that fit again.
+        is_outdated = outcome.kind == "obstacle" and time.monotonic() > child.started_at + RETRY_SECONDS_MAX
+        if outcome.ends_child:
+            await self._end_and_wait(child, grace)
+        elif child.attempt_count == self._attempts_max or child.group is None or is_outdated:
             self._end(child)
-        elif child in self._children:
-            self._idle.append(child)
+        else:
+            self.put_back(child)
         return outcome
+
+    def _follow_group(self, child: _Child, change: GroupChange | None) -> None:
+        """Take over the programs that a child has left. If it has no group afterward, the caller has to end it."""
+        if change is None or (former := child.group) is None:
+            return
+        watch = self._left_groups[former] = Context().run(asyncio.create_task, former.watch())
+        watch.add_done_callback(lambda _: self._left_groups.pop(former))
+        if change.serves_child:
+            child.helpers.add(former)
+            watch.add_done_callback(lambda _: child.helpers.discard(former))
+        try:
+            child.group = None if change.group is None else ProcessGroup(change.group)
+        except OSError:
+            child.group = None
+
+    # Starting children
+
+    def _begin_start(self) -> None:
+        # A start outlives the attempt that has caused it, and must not see the context of that attempt.
+        self._starts.add(Context().run(asyncio.create_task, self._start()))
+
+    async def _start(self) -> None:
+        try:
+            errors = {task: f"{first_line(error)}: {_ADVICE}" for task, error in (await self._add_child()).items()}
+        except ProcessDied as error:
+            advice = 'see the standard error, and let a script start its worker under `if __name__ == "__main__":`'
+            errors = dict.fromkeys(self._imports, f"during its imports, {error}: {advice}")
+        except asyncio.TimeoutError:
+            errors = dict.fromkeys(self._imports, f"its imports have not ended within {START_SECONDS:g} s: {_ADVICE}")
+        except Exception as error:
+            advice = "check the worker's directory, and its limits on memory, processes and open files"
+            errors = dict.fromkeys(self._imports, f"cannot start a process ({error}): {advice}")
+        finally:
+            self._starts -= {asyncio.current_task()}
+        self._set_obstacles(errors)
+
+    async def _add_child(self) -> dict[str, str]:
+        """Start a child, and keep it if it can execute any task. Return the errors of the other tasks."""
+        child = _Child(self._imports, self._store_rows)
+        errors: dict[str, str]
+        try:
+            errors, change = await wait_for(child.exchange(None), START_SECONDS)
+            self._follow_group(child, change)
+            if child.group is None:
+                raise OSError("the system has refused a process group")
+            child.tasks = self._imports.keys() - errors.keys()
+        finally:
+            self._children.add(child)
+            if not child.tasks:
+                self._end(child)
+        self.put_back(child)
+        return errors
+
+    def _set_obstacles(self, obstacles: dict[str, str]) -> None:
+        for reason in sorted(set(obstacles.values()) - set(self.obstacles.values())):
+            tasks = first_line(", ".join(task for task in obstacles if obstacles[task] == reason))
+            _log.warning("no new child process can execute %s, and this worker keeps trying: %s", tasks, reason)
+        if self.obstacles and not obstacles:
+            _log.info("child processes can execute all tasks again")
+        self.obstacles.clear()
+        self.obstacles.update(obstacles)
+        if obstacles and (self._retrying is None or self._retrying.done()):
+            self._retrying = Context().run(asyncio.create_task, self._retry_starts())
+        self._note_change()
+
+    async def _retry_starts(self) -> None:
+        failures = 0
+        while self.obstacles:
+            await asyncio.sleep(backoff(failures := failures + 1, RETRY_SECONDS, RETRY_SECONDS_MAX))
+            if self.obstacles and not self._starts:
+                self._begin_start()
+                await asyncio.wait(self._starts)
+
+    def _note_change(self) -> None:
+        if self._waiting_count:
+            self._changed.set()
+            self._changed = asyncio.Event()
+        blocked = {task for task in self.obstacles if not any(task in child.tasks for child in self._children)}
+        if blocked != self.blocked:
+            self.blocked = blocked
+            self.on_blocked()
+
+    # Ending children
+
+    def _end_idle_children(self, count_max: int) -> None:
+        """End idle children while there are too many: first those with the fewest tasks, and of those the newest."""
+        while self._idle and len(self._children) > count_max:
+            self._end(min(self._idle, key=lambda child: (len(child.tasks), -child.started_at)))
 
     async def _end_and_wait(self, child: _Child, grace_seconds: float) -> None:
         """End a child and its programs. A cancel is raised only afterward, so that no later step overlaps with them."""
@@ -260,25 +413,6 @@ class Processes:
                         await asyncio.wait([ending])
                 raise
 
-    async def _start_child(self) -> _Child:
-        try:
-            self._children.add(child := _Child(self._imports, self._store_rows))
-            try:
-                await wait_for(child.exchange(None), START_SECONDS)
-            except (Exception, asyncio.CancelledError):
-                self._end(child)
-                raise
-        except (ProcessDied, OSError, asyncio.TimeoutError) as error:
-            raise ProcessDied(
-                f"cannot start a child process ({str(error) or 'its imports take too long'}): see the worker's "
-                'standard error, and let a script start its worker under `if __name__ == "__main__":`'
-            ) from None
-        return child
-
-    def _remove_dead_children(self) -> None:
-        for child in [child for child in self._idle if child.exit_code is not None]:
-            self._end(child)
-
     def _end(self, child: _Child, grace_seconds: float = GRACE_SECONDS) -> None:
         """Begin to end a child in the background, unless that has been done."""
         if child in self._idle:
@@ -287,6 +421,62 @@ class Processes:
             self._children.remove(child)
             self._endings[child] = asyncio.ensure_future(child.end(grace_seconds))
             self._endings[child].add_done_callback(lambda _: self._endings.pop(child))
+            self._note_change()
+
+
+async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@dataclass
+class _Reservation:
+    """An attempt's place in the pool, and its child until it uses that child."""
+
+    owner: TaskChildren
+    child: _Child | None
+
+
+@final
+class TaskChildren:
+    """Reserves children for the attempts at one task. It implements ``StepPool``."""
+
+    def __init__(self, processes: Processes, task: str, engine: Engine) -> None:
+        self.processes: Final = processes
+        self._task = task
+        self._engine = engine
+
+    async def acquire(self, step: str) -> None:
+        """Wait until a child is ready, which does not count toward the task's timeout. Raises Obstacle."""
+        await self.processes.places.acquire()
+        try:
+            _reservation.set(_Reservation(self, await self.processes.take(self._task)))
+        except BaseException:
+            self.processes.places.release()
+            raise
+
+    def release(self) -> None:
+        """Free what :meth:`acquire` has reserved in the current asyncio task."""
+        if (reservation := _reservation.get(None)) is not None and reservation.owner is self and reservation.child:
+            self.processes.put_back(reservation.child)
+            reservation.child = None
+        self.processes.places.release()
+
+    async def run(self, request: AttemptRequest, grace_seconds: float, deadline: float) -> AttemptOutcome:
+        """Make an attempt in the reserved child. Raises ProcessDied and Obstacle."""
+        reservation = _reservation.get()
+        reservation.child = reservation.child or await self.processes.take(self._task)  # middleware may proceed twice
+        self._engine.require_session()
+        child, reservation.child = reservation.child, None
+        try:
+            outcome = await self.processes.run(child, request, grace_seconds, deadline)
+            if outcome.kind == "obstacle":
+                raise Obstacle(f"the code on disk does not fit this task ({outcome.value}): {_ADVICE}")
+        except Obstacle as obstacle:
+            self._engine.definitions[self._task].warn_once(f"will repeat an attempt: {obstacle}", about="child")
+            raise
+        return outcome
 
 
 async def run_in_process(task: Any, input: bytes, grace_seconds: float) -> Any:
@@ -296,10 +486,14 @@ async def run_in_process(task: Any, input: bytes, grace_seconds: float) -> Any:
     request = AttemptRequest(
         task.__module__, task.__qualname__, input, context.run_id, context.step, context.attempt, headers
     )
-    outcome = await _acquired_pool.get().run(request, grace_seconds)
+    outcome = await _reservation.get().owner.run(request, grace_seconds, context.deadline)
     if outcome.kind == "result":
         forwarded_result.set(outcome.value)
-        return task.method.decode_result(outcome.value)
+        try:
+            return task.method.decode_result(outcome.value)
+        except (CallFailed, *ENCODING_ERRORS):  # the task has succeeded, so a retry would only repeat its effects
+            reason = f"the code on disk has changed the result type of {task.method.component}: restart the worker"
+            outcome = AttemptOutcome("mistake", reason)
     if outcome.kind == "mistake":
         context.mistake = (outcome.value, "")
         return None

@@ -23,7 +23,7 @@ from quorate.app.tasks.execution import Execution, ExecutorParts, SparePlaces
 from quorate.app.tasks.headroom import Headroom
 from quorate.app.tasks.link import QueueLink
 from quorate.app.tasks.messenger import Messenger
-from quorate.app.tasks.processes import Processes
+from quorate.app.tasks.processes import Processes, TaskChildren
 from quorate.app.tasks.reader import QUEUED_RUNS, RUNNING_RUNS, BacklogReader
 from quorate.app.tasks.records import Nudge, Offers, QueueRequest, TaskRow
 from quorate.app.tasks.roster import Roster, explain_wait, find_pause, may_execute
@@ -58,6 +58,7 @@ class WorkerQueues:
         self._headroom: Headroom | None = None
         if isinstance(store, ClusterStore):
             self._headroom = Headroom(engine.environment, store.read_usage, self._count_open_tasks)
+        self._processes: Processes | None = None
         self._admission = Admission({task.name: self._set_up_bounds(task, threads) for task in tasks}, self._on_room)
         limits: dict[str, PermitClient] = {
             task.name: clients.by_component[limit.definition.name]
@@ -83,8 +84,10 @@ class WorkerQueues:
         """Return the bounds of a task, and let it have as many threads as they allow."""
         task, pool = program.task_step, self._engine.runtime.threads
         bounds = {f"queue {task.queue.name}": task.queue.concurrency, f"task {program.name}": task.policy.concurrency}
-        if isinstance(processes := self._engine.step_pools[program], Processes):
-            bounds[CHILDREN] = processes.count
+        if isinstance(children := self._engine.step_pools[program], TaskChildren):
+            self._processes = children.processes
+            self._processes.on_blocked = self._reconsider_tasks
+            bounds[CHILDREN] = self._processes.count
         elif not task.is_async:
             bounds[THREADS] = threads
             if task.queue.concurrency is None:
@@ -112,8 +115,7 @@ class WorkerQueues:
 
     def stop(self) -> None:
         """Take no more tasks, because the engine is stopping."""
-        self._seen_changes = -1
-        self._follow_table()
+        self._reconsider_tasks()
         self._confirming = self._engine.tasks.repeat(self._forget_stored_results, after=CONFIRM_SECONDS)
 
     async def _forget_stored_results(self) -> float:
@@ -130,6 +132,10 @@ class WorkerQueues:
         self._admission.allow(())
         self._keep_only((), ())
 
+    def _reconsider_tasks(self) -> None:
+        self._seen_changes = -1
+        self._follow_table()
+
     def _follow_table(self) -> None:
         table = self._table
         if self._seen_changes == table.worker_changes or self._engine.queues is None:
@@ -144,6 +150,7 @@ class WorkerQueues:
             task
             for task, offer in self.offers.items()
             if worker is not None and not self._engine.is_stopping
+            if self._processes is None or task not in self._processes.blocked
             if may_execute(table, worker, task) and not (table.pauses and find_pause(table, offer.queue, task))
         )
         dispatched = [queue for queue in roster.tasks if roster.dispatcher_of(queue) is worker]

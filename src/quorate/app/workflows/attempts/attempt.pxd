@@ -26,6 +26,7 @@ cdef class Attempt(AttemptResult):
 
     cdef _succeed(self, bytes value)
     cdef bint _needs_crash_trial(self)
+    cdef bint _can_start_at_once(self)
     cdef StepContext _open_context(self)
     cdef _close_context(self, StepContext context, failure)
     cdef _record_result(self, StepContext context, result)

@@ -248,7 +248,7 @@ class Attempt(AttemptResult):
                         await self._run_call()
                     elif self._permit is not None and not self._permit.is_valid:
                         pass  # the task returns to the backlog
-                    elif not (self._needs_crash_trial() or step.method.uses_thread) or await self._wait_for_start():
+                    elif self._can_start_at_once() or await self._wait_for_start():
                         context = self._open_context()
                         try:
                             result = await self._start_code(context)
@@ -409,6 +409,9 @@ class Attempt(AttemptResult):
         entry = self.entry
         return bool(self.is_inherited or entry.epoch or entry.is_alone or entry.level or entry.rounds)
 
+    def _can_start_at_once(self) -> bool:
+        return not (self._needs_crash_trial() or self.step.method.uses_thread) and self._site.engine.is_alive()
+
     async def _wait_for_start(self) -> bool:
         """Wait until the step's code may start. Return False if it must not run in this attempt.
 
@@ -418,14 +421,18 @@ class Attempt(AttemptResult):
         site = self._site
         if self.step.method.uses_thread:
             had_queues = site.engine.has_queues
-            await site.engine.step_pools[site.program].acquire(self.step.name)
-            self._acquired_pool = site.engine.step_pools[site.program]
-            if not site.engine.poison.is_alive():  # another worker may have the step already
-                await site.engine.await_session()  # or the run would try again and again until the worker drops it
+            try:
+                await site.engine.step_pools[site.program].acquire(self.step.name)
+            except Obstacle as obstacle:
+                self._record_prevented_attempt(obstacle)
                 return False
+            self._acquired_pool = site.engine.step_pools[site.program]
             if not had_queues and site.program.queued is not None and site.engine.has_queues:
                 return False  # the app was finalized during the wait, so the task joins its queue
         if site.engine.is_stopping or (self._needs_crash_trial() and not await self._begin_crash_trial()):
+            return False
+        if not site.engine.is_alive():  # another worker may have the step already
+            await site.engine.await_session()  # or the run would try again and again until the worker drops it
             return False
         self.entry.started = site.engine.now()
         return self._permit is None or self._permit.is_valid
@@ -591,9 +598,9 @@ class Attempt(AttemptResult):
             proceed = functools.partial(site.engine.probe.around_leased, program.name, self.instance.id, step, proceed)
         if context.transaction is not None:
             context.transaction.tickets = self._tickets
-        elif self._tickets:
-            # A rate limit takes the time of ticket.start() as the time at which the step starts. Middleware or the
-            # emitter may delay the step's code, so call ticket.start() in the innermost wrapper.
+        else:
+            # Middleware or the emitter may delay the step's code. So the innermost wrapper checks the session again,
+            # and calls ticket.start(), whose time a rate limit takes as the start of the step.
             proceed = functools.partial(self._report_start_and_proceed, proceed)
         if program.outputs:
             if program.queued is not None:
@@ -606,6 +613,7 @@ class Attempt(AttemptResult):
         return resolve(extensions.around(call, proceed)) if extensions.middleware else proceed()
 
     def _report_start_and_proceed(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+        self._site.engine.require_session()
         for ticket in self._tickets:
             ticket.start()
         return proceed()

@@ -8,7 +8,7 @@ cdef object time
 @cython.final
 cdef class Engine:
     cdef dict __dict__  # holds the attributes that the fast path of a step does not use
-    cdef readonly object environment, clock, tasks, parking
+    cdef readonly object environment, clock, tasks, parking, is_alive
     cdef readonly Deadlines deadlines
     cdef readonly dict busy, step_failures
     cdef public object failing_since, probe

@@ -27,7 +27,7 @@ from quorate.app.workflows.attempts.admission import PermitSource
 from quorate.app.workflows.attempts.detached import DetachedAttempts, LocalAttempt
 from quorate.app.workflows.attempts.failing import Failures
 from quorate.app.workflows.attempts.permits import Parking
-from quorate.app.workflows.attempts.transaction import Marks
+from quorate.app.workflows.attempts.transaction import Marks, Obstacle
 from quorate.app.workflows.journal.reading import ReadingBudget
 from quorate.app.workflows.journal.retention import Retention
 from quorate.app.workflows.replay.program import Program
@@ -56,7 +56,7 @@ class BusyRun(Protocol):
 
 
 class StepPool(Protocol):
-    """Threads or child processes. An attempt reserves one before its timeout begins."""
+    """Threads or child processes. An attempt reserves one before its timeout begins, or gets an Obstacle."""
 
     async def acquire(self, step: str) -> None: ...
     def release(self) -> None: ...
@@ -129,7 +129,7 @@ class Engine:
         self.step_failures = {program: Failures() for program in programs}
         self.run_failures = {program: Failures() for program in programs}
         self.definitions: Final = host.definitions
-        self._is_alive = host.is_alive
+        self.is_alive = host.is_alive
         self.worker_name = worker_name
         self.formats = host.storage.formats
         self._runs_to_advance: list[BusyRun] = []
@@ -222,15 +222,20 @@ class Engine:
                 if not self.is_stopping:
                     await asyncio.sleep(FINISH_POLL_SECONDS)
 
+    def require_session(self) -> None:
+        """Raise Obstacle if the session may have expired, because another worker may then have the step already."""
+        if not self.is_alive():
+            raise Obstacle(f"the worker {self.worker_name()} lost contact with the cluster before the step began")
+
     async def await_session(self) -> None:
         """Wait until this worker has a live session again, or is stopping."""
-        while not (self._is_alive() or self.is_stopping):
+        while not (self.is_alive() or self.is_stopping):
             await asyncio.sleep(FINISH_POLL_SECONDS)
 
     async def finish(self, deadline: float) -> None:
         """Wait until the running steps have ended and their results are stored, or until the deadline."""
         had_peers_at = time.monotonic()
-        while self.waits_for_attempts and self._is_alive() and time.monotonic() < deadline:
+        while self.waits_for_attempts and self.is_alive() and time.monotonic() < deadline:
             detached, has_peers = self.detached.attempts.values(), len(self.table.workers) > 1
             if has_peers:
                 had_peers_at = time.monotonic()

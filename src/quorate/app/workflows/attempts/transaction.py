@@ -33,7 +33,7 @@ __all__ = ["Marks", "Obstacle", "StepMark", "StepMistake", "StepTransaction", "i
 
 
 class Obstacle(RetryAfter):
-    """Raised if an attempt cannot use its SQL transaction yet, as when an earlier attempt's transaction is still open.
+    """Raised if an attempt cannot begin yet, as when an earlier attempt's SQL transaction is still open.
 
     The step is retried, and this attempt does not count toward its maximum number of attempts.
     """
