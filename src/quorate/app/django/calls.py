@@ -39,8 +39,7 @@ class TaskCaller(NamedTuple):
 
     def call(self, state: TaskState, size_max: int, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> str:
         """Send ``task_started``, call the task, and return the JSON of its result. ``wait`` runs a coroutine."""
-        if (task := self.find_task(state.enqueued.task)) is None:  # the worker has it, so the files have changed
-            raise LookupError(f"a child process has no task {state.enqueued.task!r}: restart the worker")
+        task = self.find_task(state.enqueued.task)
         result = state.to_result(task, self.alias)
         signals.task_started.send_robust(self.sender, task_result=result)
         context_argument = [base.TaskContext(task_result=result)] if task.takes_context else []
@@ -129,8 +128,15 @@ class ChildQueue:
         """Return what the worker sends to a child for the arguments of :meth:`TaskCaller.call`."""
         return msgspec.msgpack.encode((state, size_max))
 
-    def _call_function(self, input: bytes, *_: object) -> str:
+    def _decode_input(self, input: bytes) -> tuple[TaskState, int]:
         state, size_max = msgspec.msgpack.decode(input, type=tuple[TaskState, int])
+        if self._caller.find_task(state.enqueued.task) is None:
+            causes = task_backends[self._caller.alias]._task_app.import_tasks()
+            raise LookupError("; ".join([f"a child process has no task {state.enqueued.task!r}", *map(str, causes)]))
+        return state, size_max
+
+    def _call_function(self, input: bytes, *_: object) -> str:
+        state, size_max = self._decode_input(input)
         value = self._caller.call(state, size_max, lambda code: asyncio.run(run_async_task(code)))
         self._caller.send_success(state, value)
         return value
