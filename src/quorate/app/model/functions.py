@@ -72,7 +72,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     if place is None or place.is_used or place.state != "held":
         # Pass no name for a job. The pool remembers the CPU use of each name, and each run of a job has a different
         # name.
-        place = await threads.acquire(component, context.name if component != "jobs" else "")
+        place = await threads.acquire_in_session(component, context.name if component != "jobs" else "")
     outcome: futures.Future[Any] = futures.Future()
     variables, ended = contextvars.copy_context(), asyncio.Event()
 

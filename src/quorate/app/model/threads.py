@@ -20,6 +20,8 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Final, Literal, NamedTuple, TypeAlias, final
 
+from quorate.errors import NoQuorum, Overloaded
+
 __all__ = ["LateThread", "StepThreads", "ThreadPlace", "ThreadPool", "current_place"]
 
 IDLE_SECONDS: Final = 10.0
@@ -107,6 +109,8 @@ class ThreadPool:
         """The functions that were canceled, but still run in their threads."""
         self.on_lent: Callable[[int], None] = lambda change: None
         """Called with 1 when a function lends its place, and with -1 when that ends."""
+        self.has_session: Callable[[], bool] = lambda: True
+        """Returns whether the worker's session is certainly alive."""
         self._thread_names = (f"{name}_{number}" for number in itertools.count())
         self._loop = asyncio.get_running_loop()
         self._queues: dict[str, deque[ThreadPlace]] = {}
@@ -178,6 +182,15 @@ class ThreadPool:
                     del self._queues[component]
             self.release(place)
             raise
+        return place
+
+    async def acquire_in_session(self, component: str, name: str) -> ThreadPlace:
+        """Like :meth:`acquire`, but raise NoQuorum if another worker may have taken over during the wait."""
+        had_session = self.has_session()
+        place = await self.acquire(component, name)
+        if had_session and not self.has_session():
+            self.release(place)
+            raise NoQuorum("the worker lost contact with the cluster before the function began: try again")
         return place
 
     def release(self, place: ThreadPlace) -> None:
@@ -281,9 +294,11 @@ class ThreadPool:
             self._work.append((place, function, on_end))
             try:
                 self._wake_thread()
-            except RuntimeError:  # the system has no more threads
+            except RuntimeError as error:
                 self._work.pop()
-                raise
+                raise Overloaded(
+                    f"cannot start a thread ({error}): lower threads=, or raise the system's limit"
+                ) from None
 
     def _wake_thread(self) -> None:
         """Wake or start a thread for the waiting work, unless one is already on its way.
