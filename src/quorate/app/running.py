@@ -90,7 +90,7 @@ from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.counting import SearchableStore
 from quorate.app.tasks.enqueuing import store_with_client
 from quorate.app.tasks.offline import MeasureOutboxAt
-from quorate.app.tasks.processes import Processes
+from quorate.app.tasks.processes import Processes, TaskChildren
 from quorate.app.tasks.programs import store_programs
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.queues import WorkerQueues
@@ -334,6 +334,7 @@ class Running:
         poison = PoisonDetector(environment, table, lambda: host.is_alive())
         inbox, scheduler = Inbox(table, poison), dispatcher.scheduler
         host: Host = Host(definitions, environment, storage, self.caller, self.provide, scheduler, inbox)
+        self.runtime.threads.has_session = host.is_alive
         receivers = DefinitionsWithStandIns(definitions, table) if has_tasks else definitions
         outbox = Outbox(receivers, table, self.caller, problems, DeclaredSignals(self.watcher, self.clock))
         scheduler.register(Reminders(host, poison), outbox, Sweeps())
@@ -368,8 +369,8 @@ class Running:
                 self.limit_clients,
                 {} if self.databases is None else self.databases.marks,
             )
-            if process_programs:
-                self.engine.step_pools.update(dict.fromkeys(process_programs, processes))
+            for program in process_programs:
+                self.engine.step_pools[program] = TaskChildren(processes, program.name, self.engine)
             self.engine.app_version = options.worker.version
             if (task_programs := [one for one in programs if one.queued]) and isinstance(self.store, IndexStore):
                 self.queues = WorkerQueues(self.engine, task_programs, self.store, clients, options.threads)
@@ -385,6 +386,7 @@ class Running:
         monitor.get_limit_loads = clients.loads
         monitor.extra_counters.extend(rows.add_rows_to_backlog for rows in (self.databases, self.incoming) if rows)
         monitor.extra_counters.append(functools.partial(add_undeclared_runs, self.client, table, host.storage.store))
+        monitor.child_obstacles = processes.obstacles if process_programs else {}
         if self.app._schedules:
             monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:
