@@ -185,6 +185,7 @@ class Faults:
         """Shift a worker's wall clock. All clocks stay within a minute of each other, as Quorate requires."""
         if process := self._choose_worker(worker):
             process.clock_error = min(max(process.clock_error + seconds, -25.0), 25.0)
+            self._stage.clocks_set_at.append(self._world.now)
             self._stage.clock_errors.append(process.clock_error)
             self._world.note(f"has its wall clock moved by {seconds} s", process)
 

@@ -104,6 +104,8 @@ class Stage:
         self.drains = []
         self.store_errors = _record_store_errors(world)
         StepPolicy.keeps_late = StepPolicy.keep_late  # also for async steps; see policies.py
+        self.clocks_set_at = []
+        """The true times at which a clock has jumped."""
         self.clock_errors = [0.0]
         """Each offset from the true time that a process's wall clock has had, in seconds."""
         self._globals_by_version = {}
@@ -257,6 +259,7 @@ class Stage:
 
     def jump_clock(self, seconds):
         """Advance the clock in one jump. Timers that were due meanwhile fire late, but no session is lost."""
+        self.clocks_set_at += [self.world.now, self.world.now + seconds]
         self.world.note(f"{seconds:,} s pass")
         self.note_fault("skip", None, seconds + 1)
         for connection in self.cluster.clients:

@@ -114,7 +114,7 @@ async def test_code_does_not_begin_if_the_session_has_expired_during_another_wai
             had_session.append(worker.host.is_alive())
 
     @app.singleton
-    class Printer(q.Component):
+    class Printer(q.Component[None]):
         @q.call
         def print(self) -> None: ...
 

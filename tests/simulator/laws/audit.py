@@ -80,6 +80,11 @@ async def _compare_health(judge, caller):
         "runs_stuck": any(history.last.status == "stuck" for history in _existing_runs(judge)),
         "messages_set_aside": bool(judge.store_history.find_rows("failed")),
     }
+    errors = [worker.clock_error for worker in judge.stage.live_workers()]
+    if any(sum(abs(error - other) > 6 for other in errors) == len(errors) - 1 > 0 for error in errors):
+        expected["clock_off"] = True
+    elif max(errors) - min(errors) > 4:
+        expected["clock_off"] = "clock_off" in reasons  # accept both: no single clock is clearly off
     if judge.store_history.find_rows("message"):
         expected["messages_waiting"] = "messages_waiting" in reasons  # accept both: it depends on the messages' age
     for reason in (
@@ -89,6 +94,7 @@ async def _compare_health(judge, caller):
         "reminders_overdue",
         "no_owner",
         "store_down",
+        "clock_off",
     ):
         if (reason in reasons) != expected.get(reason, False):
             yield Violation(LAW, "health agrees with the rows", f"{reason} is {reason in reasons}")

@@ -5,6 +5,7 @@ import math
 
 from quorate.errors import RequestTimeout
 from simulator.laws.judge import Violation
+from simulator.laws.queues import find_stays, hand_out_seconds, is_calm
 from simulator.witness import RETRY_AFTER_SECONDS
 
 LAW = "time"
@@ -13,6 +14,8 @@ ADMISSION_SECONDS = 0.5
 
 Without faults, at most this much time passes in between.
 """
+COMPARE_SECONDS = 4.0
+"""Without faults, all workers know within this time that a clock was set."""
 
 
 def check(judge):
@@ -22,6 +25,7 @@ def check(judge):
                 yield from _check_wait(judge, model, operation)
     yield from _check_after_option(judge)
     yield from _check_retry_after(judge)
+    yield from _check_pauses_of_tasks(judge)
     for name, _, wall_time in judge.witness.delivered_reminders:
         if wall_time < judge.witness.reminders[name] - 1e-3:
             yield Violation(LAW, "a reminder is not early", f"the reminder {name} has come before its time")
@@ -81,3 +85,23 @@ def _check_retry_after(judge):
         is_same_segment = attempt.history.segment_at(attempt.began) is attempt.history.segment_at(before.began)
         if is_early and is_same_segment:
             yield Violation(LAW, "RetryAfter does not end early", f"the {attempt} has begun too early")
+
+
+def _check_pauses_of_tasks(judge):
+    """Check delays and pauses by the true time. Clocks may differ by any amount, as long as none is set meanwhile."""
+    stage, slack = judge.stage, 1.0 + hand_out_seconds(judge.story)
+    for stay in (*find_stays(judge, "delayed"), *find_stays(judge, "retrying")):
+        write = next(write for write in stay.history.writes if write.at == stay.since and write.stage == stay.stage)
+        seconds = write.record.due - write.sent_at
+        begin, end = stay.since - COMPARE_SECONDS, min(stay.until, stay.since + max(seconds, 0.0) + slack)
+        is_disturbed = stage.had_slot_moves(begin, end) or any(begin <= at <= end + slack for at in stage.clocks_set_at)
+        if is_disturbed or not is_calm(judge, stay.task, begin, end):
+            continue
+        if stay.until > end:
+            text = f"{stay.history.name} was {stay.stage} for {stay.until - stay.since:.1f} s, not {seconds:.1f} s"
+            yield Violation(LAW, "the pause of a task ends on time, whatever the clocks", text)
+        attempts = [one for one in judge.witness.attempts if one.history is stay.history and one.began < stay.since]
+        has_asked = attempts and attempts[-1].how_ended == "retry later" and stay.since - slack < attempts[-1].ended
+        if has_asked and abs(seconds - RETRY_AFTER_SECONDS) > slack:
+            text = f"{stay.history.name} has got a pause of {seconds:.1f} s"
+            yield Violation(LAW, "a task gets the pause that it asks for, whatever the clocks", text)

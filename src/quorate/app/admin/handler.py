@@ -24,6 +24,7 @@ from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.wire import Call, Reply, SendAnswer
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.receipts import release_unnamed
+from quorate.app.health.clocks import ClockComparison, ReadClock
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.indexes.requests import Prepare, Reindex
 from quorate.app.indexes.writer import IndexWriter
@@ -60,10 +61,11 @@ class RequestHandler:
 
     def __init__(
         self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter, engine: Engine | None,
-        queues: WorkerQueues | None, counts: WorkerCounts | None,
+        queues: WorkerQueues | None, counts: WorkerCounts | None, clocks: ClockComparison,
     ) -> None:  # fmt: skip
         self._queues = queues
         self._counts = counts
+        self._clocks = clocks
         self._detached = DetachedAttempts(host.environment.deadlines) if engine is None else engine.detached
         self._dispatcher = dispatcher
         self._indexes = indexes
@@ -109,6 +111,8 @@ class RequestHandler:
                 return Traffic(self._meter.report(), self._host.active)
             case requests.Examine(for_app):
                 return await self._monitor.report(start_by, for_app=for_app)
+            case ReadClock():
+                return self._clocks.answer(request)
             case requests.Settle(address, name):
                 owned = self._owned(address)
                 async with self._dispatcher.hold((owned, address.key, "message", name), start_by):

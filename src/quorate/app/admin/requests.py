@@ -10,6 +10,7 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from quorate.app.health.clocks import ReadClock
 from quorate.app.indexes.requests import IndexRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
 from quorate.app.tasks.counts import CountQueues, ReportActivity
@@ -140,6 +141,7 @@ Read: TypeAlias = Load | Scan | Keys | Entries
 Change: TypeAlias = Write | WriteIf | Settle | Erase | Release
 """Only the owner of the key answers these."""
 TaskRequest: TypeAlias = QueueRequest | CountQueues | ReportActivity
+HealthRequest: TypeAlias = Measure | Examine | ReadClock
 Request: TypeAlias = (
-    Read | Change | ParseKey | ParseSignal | Measure | Examine | IndexRequest | Collect | Forget | TaskRequest
+    Read | Change | ParseKey | ParseSignal | HealthRequest | IndexRequest | Collect | Forget | TaskRequest
 )

@@ -195,7 +195,7 @@ class HealthMonitor:
         return report
 
     def _facts(self, *, backlog_age_max: float) -> Report:
-        problems = self.host.environment.problems
+        problems, offsets = self.host.environment.problems, self.host.environment.clock_offsets
         is_doubtful = self._is_store_up and self._probe.running_seconds > DOUBT_SECONDS
         steps, runs = self.recent_failures()
         overdue = reversed(self.host.environment.runtime.threads.overdue())
@@ -214,6 +214,7 @@ class HealthMonitor:
             runs=runs,
             limits=self.get_limit_loads(),
             overdue_threads={thread.component: f"{thread.subject}: {thread.describe()}" for thread in overdue},
+            clock_offsets=offsets.by_worker if offsets.lowest or offsets.highest else {},
             child_obstacles=dict(self.child_obstacles),
         )
 

@@ -6,6 +6,7 @@ past events, so a restart hides nothing and an old failure raises no alarm.
 
 from __future__ import annotations
 
+import statistics
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -17,8 +18,8 @@ from quorate.app.placement.table import Table, advise_worker, explain_undeclared
 from quorate.app.stats.traffic import RecentCalls, kind_of_error
 
 __all__ = [
-    "STATUSES", "Backlog", "Filling", "Forecast", "Health", "LimitLoad", "QueueLoad", "Reason", "Report",
-    "RunningCall", "StageLoad", "StuckGroup", "WorkCount", "judge", "unowned_slots",
+    "CLOCK_OFF_SECONDS", "STATUSES", "Backlog", "Filling", "Forecast", "Health", "LimitLoad", "QueueLoad", "Reason",
+    "Report", "RunningCall", "StageLoad", "StuckGroup", "WorkCount", "describe_clock", "judge", "unowned_slots",
 ]  # fmt: skip
 
 FAILING_SHARE: Final = 0.05
@@ -29,6 +30,8 @@ ERRORS_MAX: Final = 5
 """A reason names up to this many errors, of which each has at least that share of the failures."""
 LATE_SECONDS: Final = 60.0
 """A message or reminder that has waited longer than this counts as stalled."""
+CLOCK_OFF_SECONDS: Final = 5.0
+"""A clock is off if it differs by more than this from most of the other workers' clocks."""
 
 STATUSES: Final = ("unavailable", "needs attention", "unknown", "healthy")
 """Ordered from worst to best."""
@@ -39,7 +42,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "runs_undeclared", "store_filling"), "needs attention"),
     **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock", "schedule_held_up"), "needs attention"),
     **dict.fromkeys(("queue_behind", "queue_paused", "queue_no_worker"), "needs attention"),
-    **dict.fromkeys(("threads_overdue", "children_failing"), "needs attention"),
+    **dict.fromkeys(("threads_overdue", "children_failing", "clock_off"), "needs attention"),
     "unknown": "unknown",
 }
 
@@ -173,6 +176,8 @@ class Report(msgspec.Struct, omit_defaults=True):
     """By component: a description of the oldest thread that is still running after its time limit."""
     child_obstacles: dict[str, str] = {}
     """By task: why a new child process cannot execute it."""
+    clock_offsets: dict[str, float] = {}
+    """By worker: how many seconds its wall clock is ahead of this worker's. Empty if all agree."""
 
 
 class Reason(NamedTuple):
@@ -237,6 +242,7 @@ def judge(
     elif known and all(report.is_store_up is not False for report in known.values()):
         reasons.append(Reason("unknown", "", f"the queues are unknown: {queues}"))
     reasons += _judge_workers(known)
+    reasons += _judge_clocks(known)
     reasons += _judge_forecasts([item for report in known.values() for item in report.forecasts.items()])
     for text, names in _group({name: text for name, text in reports.items() if isinstance(text, str)}).items():
         reasons.append(Reason("unknown", "", f"no report from {names}: {text}"))
@@ -314,6 +320,24 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
         error = _describe_errors(by_worker.values())
         text = f"{share:.0%} of the recent {noun} {component} failed on {_list([*by_worker])}: {error}"
         yield Reason(kind, component, text)
+
+
+def _judge_clocks(reports: Mapping[str, Report]) -> Iterator[Reason]:
+    named: set[str] = set()
+    for name, report in reports.items():
+        others = {other: offset for other, offset in report.clock_offsets.items() if abs(offset) > CLOCK_OFF_SECONDS}
+        # Nobody can tell which of two clocks is wrong, so one reason names both.
+        if 2 * len(others) > len(report.clock_offsets) and not named.issuperset(others):
+            named.add(name)
+            offset = statistics.median_low(others.values())
+            witnesses = sorted(other for other in others if abs(others[other] - offset) <= CLOCK_OFF_SECONDS)
+            yield Reason("clock_off", "", describe_clock(name, -offset, _list(witnesses)))
+
+
+def describe_clock(worker: str, offset: float, others: str) -> str:
+    """Return the text for a worker whose clock is ``offset`` seconds ahead."""
+    difference = f"{_duration(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"
+    return f"the clock of {worker} is {difference} that of {others}: check the time synchronization of their machines"
 
 
 def _describe_errors(by_worker: Iterable[RecentCalls]) -> str:

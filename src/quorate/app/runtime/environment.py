@@ -7,6 +7,7 @@ from typing import Any
 
 from quorate.app.core._core import Capacity, Deadlines
 from quorate.app.model.context import Runtime
+from quorate.app.placement.clock_offsets import ClockOffsets
 from quorate.app.runtime.tasks import Tasks
 from quorate.app.stats.problems import Problems
 
@@ -22,5 +23,6 @@ class Environment:
     deadlines: Deadlines
     problems: Problems
     capacity: Capacity = field(default_factory=Capacity)
+    clock_offsets: ClockOffsets = field(default_factory=ClockOffsets)
     used: dict[Any, None] | None = None
     """In a test, the instances that were created or invoked. Only these can be busy, so the test skips the rest."""

@@ -21,6 +21,7 @@ from quorate.app.core.records.messages import StoredMessage
 from quorate.app.health.status import WorkCount
 from quorate.app.indexes.builds import watched_builds
 from quorate.app.model.search import index_prefix
+from quorate.app.placement.clock_offsets import ClockOffsets
 from quorate.app.placement.table import Table
 from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import IndexRange, IndexStore, Match, StateStore
@@ -76,10 +77,12 @@ class _RecordFields(msgspec.Struct):
 
 
 async def take_census(
-    client: Client, table: Table, programs: Programs, store: SearchableStore, measure_outbox: MeasureOutbox, now: float
-) -> Census:
+    client: Client, table: Table, programs: Programs, store: SearchableStore, measure_outbox: MeasureOutbox, now: float,
+    clocks: ClockOffsets | None = None,
+) -> Census:  # fmt: skip
     """Count the tasks among ``programs``. ``client`` is in the app's namespace. Raises the stores' errors."""
-    arrivals = _Arrivals(now)
+    offsets = clocks or ClockOffsets()
+    arrivals = _Arrivals(now + offsets.median)
     relays = sorted(name for name in table.declarations if name.startswith(RELAYS))
     if table.has_incoming:
         await arrivals.add_enqueued(client)
@@ -93,7 +96,7 @@ async def take_census(
     async def count(task: str) -> TaskCounts:
         builds = watched_builds(table, task)
         is_index_complete = builds is not None and "by_status" in builds.select("complete")
-        reader = _TaskReader(store, task, now, is_index_complete)
+        reader = _TaskReader(store, task, now, is_index_complete, table, offsets)
         counts = await reader.count(arrivals.by_task.get(task, WorkCount()))
         if reader.may_miss_runs:
             unindexed.append(task)
@@ -187,11 +190,21 @@ class _TaskReader:
     ``is_index_complete`` says whether its index ``by_status`` is complete. The rows of its backlog always are.
     """
 
-    def __init__(self, store: SearchableStore, task: str, now: float, is_index_complete: bool) -> None:
+    def __init__(
+        self,
+        store: SearchableStore,
+        task: str,
+        now: float,
+        is_index_complete: bool,
+        table: Table,
+        offsets: ClockOffsets,
+    ) -> None:
         self._store = store
         self._task = task
         self._now = now
         self._is_index_complete = is_index_complete
+        self._table = table
+        self._offsets = offsets
         self.may_miss_runs = False
         """Whether :meth:`count` has found runs, although the index is not complete."""
 
@@ -227,19 +240,23 @@ class _TaskReader:
             max(arrivals.age, self._now - min(since, delayed_since, retrying_since)),
         )  # fmt: skip
 
+    def _time_of(self, row: Match) -> float:
+        """Return the time of a row by this process's clock."""
+        return time_of(row.name) - self._offsets.of_owner(self._table, self._task, row.key)
+
     async def _count_due(self, folder: bytes, total: int) -> tuple[int, float]:
         """Return how many of the ``total`` rows in a folder are due, and the time of the first."""
-        end = due_until(folder, self._now)
+        end = due_until(folder, self._now + self._offsets.lowest)
         if not total or not (first := await self._read(folder, end, 1)):
             return 0, math.inf
-        return min(await self._count(folder, end), total), time_of(first[0].name)
+        return min(await self._count(folder, end), total), self._time_of(first[0])
 
     async def _find_oldest_wait(self) -> float:
         """Return since when the oldest waiting task has waited. The cost does not grow with the number of groups."""
         since, start = math.inf, WAITING
         for _ in range(LANE_READS_MAX):
             rows = await self._read(start, prefix_end(WAITING), LANE_PAGE_ROWS)
-            since = min([since, *(time_of(row.name) for row in rows)])
+            since = min([since, *map(self._time_of, rows)])
             if len(rows) < LANE_PAGE_ROWS:
                 return since
             start = prefix_end(lane_of(rows[-1].name))
@@ -249,7 +266,9 @@ class _TaskReader:
             rows = await self._read(start, prefix_end(RUNNING_RUNS), limit)
             values = [value for row in rows for value in decode_head(row.head).value]
             records = [msgspec.msgpack.decode(value, type=_RecordFields) for value in values]
-            since = min([since, *(record.due for record in records if record.stage == "waiting")])
+            since = min(
+                [since, *(record.due - self._offsets.lowest for record in records if record.stage == "waiting")]
+            )
             if len(rows) < limit or any(record.started >= since for record in records):
                 break
             start = rows[-1].name + rows[-1].key + b"\0"

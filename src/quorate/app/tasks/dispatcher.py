@@ -74,7 +74,7 @@ class QueueDispatcher:
         """Keeps reports away from the windows during a read, whose rows may be older than the report."""
         self._wake = asyncio.Event()
         self._backlog = QueueBacklog()
-        self._timers = BacklogTimers(environment, messenger.check_times, self._wake.set)
+        self._timers = BacklogTimers(environment, messenger, self._wake.set)
         self._pollers: dict[int, _Poller] = {}
         """By session, beginning with the worker whose last poll is the oldest."""
         self._new_roster: Roster | None = None

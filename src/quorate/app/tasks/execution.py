@@ -238,6 +238,8 @@ class Execution:
 
     async def _make_attempt(self, lease: Lease) -> None:
         engine, program, record = self._engine, self._parts.programs[self._row.task], lease.record
+        if record.lost_at:
+            record.lost_at -= self._parts.messenger.clock_offset(self._row)
         replay, key = engine.new_replay(program, self._row.key.decode(), record), program.task_key
         entry = msgspec.structs.replace(lease.entry, runner=None)
         try:

@@ -10,9 +10,9 @@ from typing import Any, Final, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
-from quorate.app.core._core import slot_of
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
+from quorate.app.placement.clock_offsets import owner_of
 from quorate.app.tasks.records import QueueRequest, TaskRow
 from quorate.app.tasks.stand_ins import stand_in_definition
 from quorate.app.workflows.attempts.admission import Lease
@@ -75,10 +75,11 @@ class Messenger:
         return self._silences.get(self._owner_of(row)) if self._silences else None
 
     def _owner_of(self, row: TaskRow) -> str:
-        table = self._engine.table
-        declaration = table.declarations.get(row.task)
-        claim = None if declaration is None else table.claim(row.task, slot_of(row.key, declaration.slots))
-        return "" if claim is None else claim.worker
+        return owner_of(self._engine.table, row.task, row.key)
+
+    def clock_offset(self, row: TaskRow) -> float:
+        """Return how many seconds the clock of a row's owner is ahead of this worker's."""
+        return self._engine.environment.clock_offsets.of_owner(self._engine.table, row.task, row.key)
 
     def _check_owner(self, owner: str) -> None:
         if owner not in self._silences and self._engine.caller.is_silent(owner):

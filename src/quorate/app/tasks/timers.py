@@ -1,18 +1,21 @@
 """The delays, pauses and deadlines of a queue's backlog. Only the earliest of each task are in memory.
 
-When a time has come, the dispatcher tells the run's owner, whose own clock decides.
+When a time has come, the dispatcher tells the run's owner, whose own clock decides. A lane is sorted by the
+times of different owners, so it is read by the clock that is furthest ahead. A row whose owner's clock has not reached
+it yet is *early*. It waits outside of its window, and so holds up no later row.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final, final
 
 from quorate.app.model.retry import backoff
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.timer_heap import TimerHeap
+from quorate.app.tasks.messenger import Messenger
 from quorate.app.tasks.records import TaskRow
 from quorate.app.tasks.windows import LaneWindow, RangeRead
 from quorate.app.workflows.journal.backlog import TIMED_FOLDERS, lane_of, time_of
@@ -23,20 +26,21 @@ __all__ = ["BacklogTimers"]
 RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 1.0
 """The pauses before an owner is told again, if it was not reached or its clock is behind."""
+EARLY_ROWS_MAX: Final = 20_000
+"""Further early rows stay in their windows."""
 
 
 @final
 class BacklogTimers:
     """The timers of one dispatcher.
 
-    ``tell_owner`` returns whether a row is gone. ``on_low`` asks the dispatcher to perform :meth:`wanted_reads`.
+    ``on_low`` asks the dispatcher to perform :meth:`wanted_reads`.
     """
 
-    def __init__(
-        self, environment: Environment, tell_owner: Callable[[TaskRow], Awaitable[bool]], on_low: Callable[[], None]
-    ) -> None:
+    def __init__(self, environment: Environment, messenger: Messenger, on_low: Callable[[], None]) -> None:
         self._tasks, self._clock = environment.tasks, environment.runtime.clock
-        self._tell_owner = tell_owner
+        self._offsets = environment.clock_offsets
+        self._messenger = messenger
         self._on_low = on_low
         self._lanes: dict[tuple[str, bytes], LaneWindow] = {}
         self._changed_lanes: dict[LaneWindow, None] = {}
@@ -44,6 +48,12 @@ class BacklogTimers:
         self._due: dict[TaskRow, asyncio.Task[None]] = {}
         """The rows whose owners are being told. They stay in their windows, which bounds their number."""
         self._pausing_count = 0
+        self._early: dict[str, dict[TaskRow, None]] = {}
+        """The early rows by task."""
+        self._early_alarms: TimerHeap[TaskRow] = TimerHeap(self._clock, lambda row, _: self._recall(row))
+        self._recalled: dict[TaskRow, None] = {}
+        """The early rows that return to their windows as soon as no read is under way."""
+        self._offsets.listeners.append(self._follow_clocks)
 
     @property
     def is_idle(self) -> bool:
@@ -52,12 +62,16 @@ class BacklogTimers:
 
     def close(self) -> None:
         """Stop all timers."""
+        self._offsets.listeners.remove(self._follow_clocks)
+        self._early_alarms.close()
         self._alarms.close()
         for task in self._due.values():
             task.cancel()
 
     def reset(self, task: str, *, is_empty: bool) -> None:
         """Forget the rows of a task. Unless it ``is_empty``, they are read again."""
+        for row in list(self._early.get(task, ())):
+            self._forget_early(row)
         for folder in TIMED_FOLDERS:
             if (lane := self._lanes.get((task, folder))) is not None:
                 self._drop(lane)
@@ -79,12 +93,16 @@ class BacklogTimers:
 
     def remove(self, row: TaskRow) -> None:
         """Remove a row that is gone."""
+        self._forget_early(row)
         if (lane := self._lanes.get((row.task, lane_of(row.name)))) is not None:
             lane.discard(row)
             self._changed_lanes[lane] = None
 
     def wanted_reads(self) -> list[RangeRead]:
         """Set the alarms after a change, and return what has to be read. Call this again until it returns nothing."""
+        for row in list(self._recalled):
+            self._forget_early(row)
+            self.add(row)
         reads = []
         for lane in list(self._changed_lanes):
             if lane.is_low:
@@ -98,18 +116,42 @@ class BacklogTimers:
 
     def _fire(self, lane: LaneWindow) -> None:
         now = self._clock.now()
-        for row in lane.rows:
-            if (due := time_of(row.name)) > now:
-                self._alarms.add(lane, due)
+        for row in list(lane.rows):
+            if (earliest := time_of(row.name) - self._offsets.highest) > now:
+                self._alarms.add(lane, earliest)
                 return
-            if row not in self._due:
-                self._due[row] = self._tasks.start(self._deliver(row))
+            if (due := time_of(row.name) - self._messenger.clock_offset(row)) <= now:
+                if row not in self._due:
+                    self._due[row] = self._tasks.start(self._deliver(row))
+            elif len(self._early_alarms) < EARLY_ROWS_MAX:
+                self.remove(row)
+                self._early.setdefault(row.task, {})[row] = None
+                self._early_alarms.add(row, due)
+                self._on_low()
+            else:
+                self._alarms.add(lane, due)
+
+    def _recall(self, row: TaskRow) -> None:
+        self._recalled[row] = None
+        self._on_low()
+
+    def _forget_early(self, row: TaskRow) -> None:
+        if row in self._early.get(row.task, ()):
+            del self._early[row.task][row]
+            self._early_alarms.discard(row)
+            self._recalled.pop(row, None)
+
+    def _follow_clocks(self) -> None:
+        for rows in self._early.values():
+            self._recalled |= rows
+        self._changed_lanes |= dict.fromkeys(self._lanes.values())
+        self._on_low()
 
     async def _deliver(self, row: TaskRow) -> None:
         failures = 0
         while (lane := self._lanes.get((row.task, lane_of(row.name)))) is not None and row in lane.rows:
             with contextlib.suppress(QuorateError):
-                if await self._tell_owner(row):
+                if await self._messenger.check_times(row):
                     self.remove(row)
                     self._on_low()
                     break

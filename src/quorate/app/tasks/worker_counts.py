@@ -49,6 +49,7 @@ class WorkerCounts:
         self, engine: Engine, client: Client, store: SearchableStore, measure_outbox: MeasureOutbox | None
     ) -> None:
         self._engine, self._table = engine, engine.table
+        self._offsets = engine.environment.clock_offsets
         self._client = client
         self._store = store
         self._measure_outbox = measure_outbox or _refuse_outbox
@@ -78,7 +79,9 @@ class WorkerCounts:
         asking = asyncio.gather(*map(self._ask_for_activity, workers))
         try:
             programs, now = await read_programs(self._client, self._table), self._engine.now()
-            census = await take_census(self._client, self._table, programs, self._store, self._measure_outbox, now)
+            census = await take_census(
+                self._client, self._table, programs, self._store, self._measure_outbox, now, self._offsets
+            )
             answers = await asking
         finally:
             asking.cancel()
@@ -98,7 +101,9 @@ class WorkerCounts:
         with contextlib.suppress(QuorateError):
             caller = self._engine.caller
             activity: Activity = await ask_worker(caller, worker.name, ReportActivity(), Activity, ACTIVITY_SECONDS)
-            return activity
+            offset = self._offsets.of(worker.name)
+            longest = [msgspec.structs.replace(one, started=one.started - offset) for one in activity.attempts]
+            return msgspec.structs.replace(activity, attempts=longest)
         return None
 
     def _report_activity(self) -> Activity:

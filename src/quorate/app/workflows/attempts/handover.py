@@ -98,9 +98,21 @@ class RemoteAttempt(AttemptResult):
                 self.entry = answer.entry or msgspec.structs.replace(self.entry, runner=None)
                 self.has_result, self.fault = answer.entry is not None, answer.fault and Fault(*answer.fault)
                 self.setback = answer.setback
+                offset = self._engine.environment.clock_offsets.of(self._attempt_token.worker)
+                if offset and self.has_result:
+                    self._convert_times(offset)
                 if not (self.has_result or self.is_inherited):
                     forget_attempt(self._engine, self._attempt_token)
                 return
+
+    def _convert_times(self, offset: float) -> None:
+        """Express the result by this worker's clock, which decides when a retry is due."""
+        entry = self.entry
+        entry.started -= offset
+        entry.until = None if entry.until is None else entry.until - offset
+        entry.ended = None if entry.ended is None else entry.ended - offset
+        if self.setback is not None:
+            self.setback = msgspec.structs.replace(self.setback, at=self.setback.at - offset)
 
     async def _request_result(self) -> Collected:
         request = Collect(self._attempt_token.token, self._is_abandoned, takes_setback=True)

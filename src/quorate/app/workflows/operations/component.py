@@ -197,6 +197,9 @@ class Runs(Component[str]):
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
             if options is not None and options.since is not None:
+                # The sender's clock is unknown, and most likely agrees with those of most workers.
+                if offset := engine.environment.clock_offsets.median:
+                    options = msgspec.structs.replace(options, since=options.since - offset)
                 options = options.counted_from(engine.clock.now())
             permit = None if program.queued is None else self._admit_new_task(options)
             await driver.request(events.Start(data, digest, shape, headers, options, parent, bool(permit)), permit)

@@ -1,0 +1,136 @@
+"""Compares this worker's wall clock with those of others, for ``placement/clock_offsets.py`` and for health.
+
+An offset changes by slow drift, or because a clock is set. A worker notices that its own clock was set, and compares
+again. Its requests carry its time, so the others then do the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Callable
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.calling.caller import Caller
+from quorate.app.core.records.wire import ADMIN, Call, Reply
+from quorate.app.health.status import CLOCK_OFF_SECONDS, describe_clock
+from quorate.app.placement.table import Worker
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.runtime.environment import Environment
+from quorate.errors import QuorateError, Unsupported
+
+__all__ = ["ClockComparison", "ReadClock"]
+
+TICK_SECONDS: Final = 1.0
+REPEAT_SECONDS: Final = 300.0
+RETRY_SECONDS: Final = 2.0
+ANSWER_SECONDS: Final = 1.0
+"""A slower answer says too little about the other clock."""
+TOLERANCE_SECONDS: Final = 0.1
+"""Clocks that differ by less count as equal."""
+REFERENCES: Final = 3
+"""Workers with tasks all compare with each other. For health, each worker also compares with the oldest ones."""
+
+_log = logging.getLogger("quorate.app")
+
+
+class ReadClock(msgspec.Struct, tag=True):
+    """Asks a worker for the time of its wall clock. The fields describe the sender. Quorate 0.6 refuses it."""
+
+    worker: str
+    now: float
+
+
+@final
+class ClockComparison:
+    """Keeps ``environment.clock_offsets`` up to date. ``wake`` is set when :meth:`update` has work."""
+
+    def __init__(
+        self, environment: Environment, caller: Caller, watcher: TableWatcher, own_name: Callable[[], str]
+    ) -> None:
+        self.wake: Final = asyncio.Event()
+        self._tasks, self._clock = environment.tasks, environment.runtime.clock
+        self._offsets = environment.clock_offsets
+        self._caller = caller
+        self._table = watcher.table
+        self._own_name = own_name
+        self._due: dict[tuple[str, int], float] = {}
+        """By the name and the session of a worker: when to compare with it, on the monotonic clock."""
+        self._seen_changes = -1
+        self._origin = self._clock.now() - time.monotonic()
+        watcher.listen(self._wake_if_workers_have_changed)
+
+    def _wake_if_workers_have_changed(self) -> None:
+        if self._seen_changes != self._table.worker_changes:
+            self.wake.set()
+
+    def answer(self, request: ReadClock) -> float:
+        """Return this worker's time."""
+        now, sender = self._clock.now(), self._table.workers.get(request.worker)
+        is_unexpected = abs(request.now - now - self._offsets.of(request.worker)) > ANSWER_SECONDS
+        if is_unexpected and sender is not None and (peer := (sender.name, sender.session)) in self._due:
+            self._due[peer] = -math.inf
+        return now
+
+    def update(self) -> float:
+        """Begin the comparisons that are due. Returns when to repeat that."""
+        if self._clock.is_manual:
+            return math.inf
+        if self._seen_changes != self._table.worker_changes:
+            self._seen_changes = self._table.worker_changes
+            self._choose_peers()
+        now = time.monotonic()
+        if abs((origin := self._clock.now() - now) - self._origin) > TOLERANCE_SECONDS:
+            self._origin, self._due = origin, dict.fromkeys(self._due, -math.inf)
+        for peer in [peer for peer, due in self._due.items() if due <= now]:
+            self._due[peer] = now + REPEAT_SECONDS
+            self._tasks.start(self._compare(peer))
+        return TICK_SECONDS
+
+    def _choose_peers(self) -> None:
+        workers = sorted(self._table.workers.values(), key=lambda worker: worker.joined)
+        if (own := self._table.workers.get(self._own_name())) is None:
+            workers = []
+        elif own not in workers[:REFERENCES]:
+            workers[REFERENCES:] = filter(_has_tasks, workers[REFERENCES:]) if _has_tasks(own) else ()
+        peers = {worker.name: worker.session for worker in workers if worker is not own}
+        self._due = {peer: self._due.get(peer, -math.inf) for peer in peers.items()}
+        self._offsets.replace({name: offset for name, offset in self._offsets.by_worker.items() if name in peers})
+
+    async def _compare(self, peer: tuple[str, int]) -> None:
+        name, _ = peer
+        try:
+            if (offset := await self._measure(name)) != 0.0:
+                offset = await self._measure(name)  # the first request may have waited for a connection
+        except Unsupported:
+            return
+        except QuorateError:
+            offset = None
+        if peer not in self._due:
+            return
+        if offset is None:
+            self._due[peer] = time.monotonic() + RETRY_SECONDS
+            return
+        if abs(offset) > CLOCK_OFF_SECONDS >= abs(self._offsets.of(name)):
+            _log.warning("%s", describe_clock(name, offset, "this worker"))
+        self._offsets.replace(self._offsets.by_worker | {name: offset})
+
+    async def _measure(self, name: str) -> float | None:
+        """Return the smallest offset that explains a worker's answer, or None if that answer is too slow."""
+        before = self._clock.now()
+        call = Call(0, ADMIN, b"", 0, 0, ANSWER_SECONDS, msgspec.msgpack.encode(ReadClock(self._own_name(), before)))
+        answer = await self._caller.ask(name, call, ANSWER_SECONDS)
+        assert isinstance(answer, Reply), "a request has one answer"
+        theirs, after = msgspec.msgpack.decode(answer.value, type=float), self._clock.now()
+        if not 0 <= after - before <= ANSWER_SECONDS:
+            return None
+        offset = theirs - min(max(theirs, before), after)
+        return offset if abs(offset) > TOLERANCE_SECONDS else 0.0
+
+
+def _has_tasks(worker: Worker) -> bool:
+    return any(offer.task for offer in worker.offers.values())

@@ -1,0 +1,50 @@
+"""How far the wall clocks of other workers are ahead of this worker's. Pure; ``health/clocks.py`` measures them.
+
+The times of a run are those of its owner's clock. Another worker converts them before it compares them with its own.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable
+from typing import Final, final
+
+from quorate.app.core._core import slot_of
+from quorate.app.placement.table import Table
+
+__all__ = ["ClockOffsets", "owner_of"]
+
+
+def owner_of(table: Table, component: str, key: bytes) -> str:
+    """Return the name of the worker that owns a key, or an empty string."""
+    declaration = table.declarations.get(component)
+    claim = None if declaration is None else table.claim(component, slot_of(key, declaration.slots))
+    return "" if claim is None else claim.worker
+
+
+@final
+class ClockOffsets:
+    """Offsets in seconds. That of a clock which agrees with this one, or is unknown, is 0."""
+
+    def __init__(self) -> None:
+        self.by_worker: dict[str, float] = {}
+        self.lowest = self.highest = self.median = 0.0
+        """These include this worker. Of two middle clocks, the median is the earlier one."""
+        self.listeners: Final[list[Callable[[], None]]] = []
+        """Called after each change."""
+
+    def replace(self, by_worker: dict[str, float]) -> None:
+        """Set the offsets of all known clocks."""
+        has_changed = any(self.of(name) != by_worker.get(name, 0.0) for name in self.by_worker | by_worker)
+        self.by_worker, offsets = by_worker, [0.0, *by_worker.values()]
+        self.lowest, self.highest, self.median = min(offsets), max(offsets), statistics.median_low(offsets)
+        for listener in self.listeners if has_changed else ():
+            listener()
+
+    def of(self, worker: str) -> float:
+        """Return the offset of a worker."""
+        return self.by_worker.get(worker, 0.0)
+
+    def of_owner(self, table: Table, component: str, key: bytes) -> float:
+        """Return the offset of the worker that owns a key."""
+        return self.of(owner_of(table, component, key)) if self.lowest or self.highest else 0.0
