@@ -38,6 +38,7 @@ from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.reminders import Reminders
 from quorate.app.health import checks, growth
+from quorate.app.health.clocks import ClockComparison
 from quorate.app.health.metrics import MetricsFile
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.indexes.client import IndexClient
@@ -404,7 +405,9 @@ class Running:
             stack.callback(counts.close)
             monitor.read_queues = counts.read_loads
         monitor.task_queues = {one.name: one.task_step.queue.name for one in programs if one.queued}
-        handler = RequestHandler(host, dispatcher, monitor, indexes, self.engine, self.queues, counts)
+        clocks = ClockComparison(environment, self.caller, self.watcher, lambda: self.name)
+        stack.callback(tasks.repeat(clocks.update, wake=clocks.wake).cancel)
+        handler = RequestHandler(host, dispatcher, monitor, indexes, self.engine, self.queues, counts, clocks)
         stack.callback(handler.close)
         for subscription in self.app.subscriptions:
             subscription.method.check_types()
