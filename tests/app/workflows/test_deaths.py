@@ -118,7 +118,7 @@ async def test_code_does_not_begin_if_the_session_has_expired_during_another_wai
         @q.call
         def print(self) -> None: ...
 
-    @app.job(every=10**8)
+    @app.every(10**7)
     async def digest() -> None:
         had_session.append(worker.host.is_alive())
 

@@ -239,7 +239,8 @@ class Execution:
     async def _make_attempt(self, lease: Lease) -> None:
         engine, program, record = self._engine, self._parts.programs[self._row.task], lease.record
         if record.lost_at:
-            record.lost_at -= self._parts.messenger.clock_offset(self._row)
+            lost_at = record.lost_at - self._parts.messenger.clock_offset(self._row)
+            lease = msgspec.structs.replace(lease, record=msgspec.structs.replace(record, lost_at=lost_at))
         replay, key = engine.new_replay(program, self._row.key.decode(), record), program.task_key
         entry = msgspec.structs.replace(lease.entry, runner=None)
         try:

@@ -224,7 +224,10 @@ class WorkerQueues:
 
     def explain_wait(self, task: str) -> str:
         """See :class:`PermitSource`."""
-        return explain_wait(self._table, self.offers[task].queue, task)
+        reason = explain_wait(self._table, self.offers[task].queue, task)
+        if not reason and self._processes is not None and task in self._processes.blocked:
+            return f"no child process of {self._engine.worker_name()} can execute it: {self._processes.obstacles[task]}"
+        return reason
 
     # As an executor
 
