@@ -118,7 +118,7 @@ async def test_code_does_not_begin_if_the_session_has_expired_during_another_wai
         @q.call
         def print(self) -> None: ...
 
-    @app.every(10**7)
+    @app.every(1 if wait == "the record of a job" else 10**7)
     async def digest() -> None:
         had_session.append(worker.host.is_alive())
 
@@ -156,7 +156,8 @@ async def test_code_does_not_begin_if_the_session_has_expired_during_another_wai
             await Printer.at(timeout=PATIENCE).print()
         elif wait == "the record of a job":
             monkeypatch.setattr(Runner, "step", pause_after_put)
-            await digest.trigger()
+            await until(lambda: session.alive, False)
+            await until(worker.host.is_alive)
         else:
             await Mail.at("a").start("anna")
         await until(lambda: bool(had_session))

@@ -351,9 +351,9 @@ class Processes:
     async def _add_child(self) -> dict[str, str]:
         """Start a child, and keep it if it can execute any task. Return the errors of the other tasks."""
         child = _Child(self._imports, self._store_rows)
-        errors: dict[str, str]
         try:
-            errors, change = await wait_for(child.exchange(None), START_SECONDS)
+            ready: tuple[dict[str, str], GroupChange | None] = await wait_for(child.exchange(None), START_SECONDS)
+            errors, change = ready
             self._follow_group(child, change)
             if child.group is None:
                 raise OSError("the system has refused a process group")
