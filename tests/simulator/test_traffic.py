@@ -1,6 +1,9 @@
 """The requests of a large app, counted in simulated time."""
 
+from quorate.app.tasks.dispatcher import QueueDispatcher
 from simulator import seam
+from simulator.generator import generate
+from simulator.play import judge
 from simulator.traffic import count_traffic
 
 TASKS, SLOTS, WORKERS = 130, 16, 4
@@ -23,3 +26,15 @@ def test_requests_are_shared_by_many_slots_and_an_idle_app_costs_the_same_at_any
         assert large[part]["events"] <= 2 * moved_slots + 2 * TASKS + 10
     assert (large["idle"]["writes"], large["idle"]["events"]) == (0, 0)
     assert extra["idle"]["reads"] <= WORKERS
+
+
+def test_worker_does_not_poll_in_a_loop_for_tasks_that_it_refuses(monkeypatch):
+    """In this story, a worker may execute neither of two tasks that share a limit."""
+
+    async def count_polls(self, poll, serve=QueueDispatcher.poll):
+        if poll.number > 2000:
+            raise SystemExit("a worker polls without a pause")
+        return await serve(self, poll)
+
+    monkeypatch.setattr(QueueDispatcher, "poll", count_polls)
+    assert not judge(generate(2000004)).violations

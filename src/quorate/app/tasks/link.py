@@ -60,6 +60,9 @@ class QueueLink:
         self._tasks: dict[str, None] = {}
         self._waiting: dict[str, None] = {}
         """The tasks that may have waiting runs."""
+        self._refused: dict[str, None] = {}
+        """The tasks whose offers were given back since the last poll that brought none. Each poll describes them too,
+        or two tasks that share a limit would be offered and refused in turns without a pause."""
         self._held: dict[TaskRow, Execution] = {}
         self._changes: dict[TaskRow, bool] = {}
         """The rows that are not reported yet, each with whether it exists."""
@@ -171,7 +174,7 @@ class QueueLink:
             self._removal_timer.cancel()
         changes, stale, number = self._changes, self._stale, next(_poll_numbers)
         self._changes, self._stale, self._removal_timer = {}, {}, None
-        room = self._admission.describe(self._queue, self._waiting, self._count_wanted_offers())
+        room = self._admission.describe(self._queue, self._waiting | self._refused, self._count_wanted_offers())
         added, removed = ([row for row in changes if changes[row] is exists] for exists in (True, False))
         poll = Poll(self._queue, worker.session, number, room, list(self._held), added, removed, list(stale))
         try:
@@ -184,9 +187,12 @@ class QueueLink:
         for row in offers.gone:
             if row in self._held and self._held[row].state == "limited":
                 self._held[row].stop()
+        if not offers.rows:
+            self._refused.clear()
         for row in offers.rows:
             if row in self._held or (permit := self._admission.admit(row.task)) is None:
                 self.note_waiting([row.task])  # the next poll gives the offer back
+                self._refused[row.task] = None
             else:
                 self.served_at = number
                 self._held[row] = Execution(
