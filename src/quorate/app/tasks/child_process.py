@@ -239,8 +239,7 @@ def _import_task(name: str, module: str, attribute: str) -> str:
     """Import a task. Return why that has failed, or an empty string. The files may be newer than the worker."""
     try:
         task = getattr(importlib.import_module(module), attribute)
-        program = task.workflow.__quorate__.cls.__quorate_program__ if hasattr(task, "workflow") else None
-        if program is None or task.method.component != name or program.task_step.child is not task:
+        if not (hasattr(task, "workflow") and task.method.component == name and getattr(task, "_in_process", True)):
             return f"{module}.{attribute} is no longer the task {name} with process=True"
     except (Exception, SystemExit) as error:
         return f"cannot import {module} ({type(error).__name__}: {error})"

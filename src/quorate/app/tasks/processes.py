@@ -290,6 +290,8 @@ class Processes:
 
     async def run(self, child: _Child, request: AttemptRequest, grace: float, deadline: float) -> AttemptOutcome:
         """Make an attempt in a child. A cancel ends the child, and waits for that. Raises ProcessDied and Obstacle."""
+        # Even a sound child may miss a very short timeout, and that attempt must not be repeated without end.
+        deadline = max(deadline, time.monotonic() + CHECK_SECONDS)
         try:
             outcome: AttemptOutcome = await child.exchange(request)
         except (Exception, asyncio.CancelledError) as error:
