@@ -517,6 +517,18 @@ class Children(TransactionTestCase):
             self.assertEqual([error.exception_class for error in result.errors], [ProcessDied])
             self.assertNotEqual(result.return_value, child)
 
+    @with_options(by_queue={"default": {"process": True}})
+    def test_task_that_only_the_worker_has_waits(self):
+        declared = default_task_backend._task_app._declared_tasks
+        self.addCleanup(setattr, tasks.add.func, "__qualname__", "add")
+        tasks.add.func.__qualname__ = "deleted"
+        with mock.patch.dict(declared):
+            declared[tasks.add.module_path] = tasks.add
+            with worker() as rig:
+                result = tasks.add.enqueue(1)
+                rig.settle()
+                self.assertEqual((fresh(result).is_finished, result.errors), (False, []))
+
     @with_options(by_queue={"default": {"process": True, "timeout": 0.2, "grace": 0}})
     def test_timeout_ends_a_plain_task(self):
         heard = hear_ends(self)
