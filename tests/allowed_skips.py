@@ -36,6 +36,7 @@ ALLOWED = [
     Allowed("QUORATE_DIST names no folder", DEFAULT, "`package` runs them"),
     Allowed("could not import '(Cython|ruff)'", DEFAULT, "`package` runs them", "tests/package/*"),
     Allowed("could not import 'uvloop'", DEFAULT, "`apps` runs it; the default tests stay on asyncio"),
+    Allowed("psycopg2 needs libpq", ("py314", "py314t", "py315"), "`test` runs them; its wheels are missing there"),
     Allowed("not in release builds", (*DEFAULT, "slow"), "`sanitize` runs them"),
     Allowed("a release build cannot put bugs back", DEFAULT, "`debug` runs them"),
     Allowed("the sanitizer has an allocator of its own", SANITIZED, "`test` runs them"),
