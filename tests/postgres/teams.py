@@ -34,7 +34,7 @@ class Transaction:
 
     async def execute(self, text, *parameters):
         rows = await self.call(lambda: connection_of(self.connection).execute(text, *parameters))
-        return [tuple(row) for row in rows]
+        return [tuple(bytes(value) if isinstance(value, memoryview) else value for value in row) for row in rows]
 
     async def send(self, database, /, *arguments, **named):
         send = database.send if self.is_async else database.send_sync
@@ -124,9 +124,10 @@ async def with_async_psycopg(url, is_pooled):
 
 
 @contextlib.asynccontextmanager
-async def with_alchemy(url, is_pooled, *, has_sessions=False):
+async def with_alchemy(url, is_pooled, *, has_sessions=False, driver="psycopg"):
+    pytest.importorskip(driver, reason=f"{driver} needs libpq", exc_type=ImportError)
     options = {"connect_args": {"prepare_threshold": None}} if is_pooled else {}
-    engine = sqlalchemy.create_engine(url.replace("postgresql:", "postgresql+psycopg:"), **options)
+    engine = sqlalchemy.create_engine(url.replace("postgresql:", f"postgresql+{driver}:"), **options)
     pool = sqlalchemy.orm.sessionmaker(engine) if has_sessions else engine
     try:
         yield Team(pool, pool.begin)
@@ -135,8 +136,8 @@ async def with_alchemy(url, is_pooled, *, has_sessions=False):
 
 
 @contextlib.asynccontextmanager
-async def with_async_alchemy(url, is_pooled, *, has_sessions=False):
-    url = url.replace("postgresql:", "postgresql+asyncpg:").replace("sqlite:", "sqlite+aiosqlite:")
+async def with_async_alchemy(url, is_pooled, *, has_sessions=False, driver="asyncpg"):
+    url = url.replace("postgresql:", f"postgresql+{driver}:").replace("sqlite:", "sqlite+aiosqlite:")
     unnamed = {"statement_cache_size": 0, "prepared_statement_cache_size": 0, "prepared_statement_name_func": str}
     engine = alchemy.create_async_engine(url, connect_args=unnamed if is_pooled else {})
     pool = alchemy.async_sessionmaker(engine) if has_sessions else engine
@@ -178,6 +179,13 @@ TEAMS = [
     *(f"{driver} on pgbouncer" for driver in DRIVERS if "session" not in driver),
     *(f"{driver} on sqlite" for driver in EVERYWHERE),
 ]
+DRIVERS |= {
+    "alchemy with pg8000": functools.partial(with_alchemy, driver="pg8000"),
+    "alchemy session with pg8000": functools.partial(with_alchemy, driver="pg8000", has_sessions=True),
+    "alchemy with psycopg2": functools.partial(with_alchemy, driver="psycopg2"),
+    "async alchemy with psycopg": functools.partial(with_async_alchemy, driver="psycopg"),
+}
+TEAMS += [f"{driver} on postgres" for driver in DRIVERS if " with " in driver]
 
 
 def empty_database(place, fixture):

@@ -10,7 +10,8 @@ import sqlalchemy
 from app.support.event_loop import in_event_loop
 from postgres.teams import TEAMS, open_team
 from quorate import ConfigError, InvalidArgument
-from quorate.app.database.drivers import MISSING_TABLE, connection_of, pool_of, sqlstate
+from quorate.app.database.drivers import connection_of, pool_of
+from quorate.app.database.errors import MISSING_TABLE, sqlstate
 
 MARK = "INSERT INTO quorate_marks VALUES ('shop', ?, 'book', '', 'book#1', ?)"
 

@@ -80,7 +80,7 @@ async def test_rollback_and_commit_of_sqlalchemy_write_nothing_outside_of_the_st
 
     async def book(session, cents: int) -> None:
         try:
-            await execute(session, "INSERT INTO quorate_marks (app) VALUES (NULL)")
+            await execute(session, "INSERT INTO quorate_marks SELECT * FROM quorate_marks")
         except sqlalchemy.exc.IntegrityError:
             await done(session.rollback())
             if cents == 3:
@@ -263,7 +263,9 @@ async def behind_firewall(driver, request):
         await firewall.__aexit__()  # or else the pool would wait for its silent connections
 
 
-@pytest.mark.parametrize("driver", DRIVERS)
+@pytest.mark.parametrize(
+    "driver", [pytest.param(driver, marks=[pytest.mark.slow] * (" with " in driver)) for driver in DRIVERS]
+)
 @in_event_loop
 async def test_relay_and_steps_replace_connections_that_are_dropped_silently(driver, request, monkeypatch, caplog):
     for module, name, seconds in (relay, "SILENCE", 1.0), (relay, "TIMEOUT", 4.0), (marks, "CUT", 0.1):

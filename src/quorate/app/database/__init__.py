@@ -3,6 +3,7 @@
 ::
 
     drivers.py    one interface to the connections and pools of all drivers
+    errors.py     recognizes their errors
     breaker.py    cuts a connection that has stopped answering
     tables.py     the SQL that creates Quorate's tables, and their declaration for Alembic
     rows.py       a row of the outbox, and the statements that write and read it

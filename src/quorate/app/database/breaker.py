@@ -59,6 +59,11 @@ class Breaker:
         if self._descriptor is not None:
             os.close(self._descriptor)
 
+    @property
+    def has_borrowed(self) -> bool:
+        """Whether the block has borrowed a connection that has a socket."""
+        return self._attached_at < math.inf
+
     def attach(self, descriptor: int) -> None:
         """Note the socket of a connection that the block has borrowed. Any thread may call this."""
         with self._lock:
@@ -94,4 +99,6 @@ def watch(connection: Any) -> Any:
             breaker.attach(transport.get_extra_info("socket").fileno())
         elif hasattr(connection, "fileno") and not connection.closed:
             breaker.attach(connection.fileno())
+        elif (own_socket := getattr(connection, "_usock", None)) is not None:  # pg8000 has no public way either
+            breaker.attach(own_socket.fileno())
     return connection

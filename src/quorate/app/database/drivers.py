@@ -25,8 +25,8 @@ from quorate.app.database.breaker import watch
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = [
-    "ISOLATION_LEVELS", "MISSING_TABLE", "NO_SAVEPOINT", "Dialect", "Script", "SqlConnection", "SqlPool",
-    "TransactionEnded", "check_dialect", "connection_of", "pool_of", "sqlstate",
+    "ISOLATION_LEVELS", "Dialect", "Script", "SqlConnection", "SqlPool", "TransactionEnded", "check_dialect",
+    "connection_of", "pool_of",
 ]  # fmt: skip
 
 T = TypeVar("T")
@@ -38,35 +38,12 @@ Script: TypeAlias = Generator[tuple[Any, ...], Rows, T]
 If a statement fails, the error is raised to the code that runs the generator, not inside the generator.
 """
 
-# Two of PostgreSQL's SQLSTATE codes.
-MISSING_TABLE: Final = "42P01"
-NO_SAVEPOINT: Final = "3B001"
 ISOLATION_LEVELS: Final = ("read committed", "repeatable read", "serializable")
 SUPPORTED_DRIVERS: Final = "asyncpg or psycopg 3 on PostgreSQL, or SQLAlchemy 2 or Django on PostgreSQL or SQLite"
-_SQLSTATES_BY_SQLITE_TEXT: Final = {
-    "no such table": MISSING_TABLE,
-    "no such savepoint": NO_SAVEPOINT,
-    "database is locked": "busy",
-    "is locked": "locked",
-}
 
 
 class TransactionEnded(Exception):
     """Raised instead of running a statement of SQLAlchemy, if a step has committed or rolled back its connection."""
-
-
-def sqlstate(error: BaseException) -> str:
-    """Return the SQLSTATE of a driver's error, which SQLAlchemy or Django may have wrapped, or an empty string.
-
-    SQLite has no SQLSTATE, so its errors map to "busy", "locked", ``MISSING_TABLE`` or ``NO_SAVEPOINT``.
-    """
-    library = _library_of(error)
-    if library in ("sqlalchemy", "django"):
-        cause = getattr(error, "orig", None) or error.__cause__
-        return "" if cause is None else sqlstate(cause)
-    if library == "sqlite3":
-        return next((state for text, state in _SQLSTATES_BY_SQLITE_TEXT.items() if text in str(error)), "")
-    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
 
 
 @functools.lru_cache(maxsize=256)
@@ -203,7 +180,10 @@ class _Alchemy(SqlConnection):
     @staticmethod
     def _execute(raw: Any, text: str, parameters: tuple[Any, ...]) -> Any:
         connection = raw.connection(bind_arguments={"bind": _bind_of(raw)}) if hasattr(raw, "get_bind") else raw
-        result = connection.exec_driver_sql(_with_placeholders(text, connection.dialect.paramstyle), parameters)
+        if parameters:
+            result = connection.exec_driver_sql(_with_placeholders(text, connection.dialect.paramstyle), parameters)
+        else:  # drivers disagree on whether "%" needs an escape if the parameters are empty
+            result = connection.exec_driver_sql(text, execution_options={"no_parameters": True})
         return result.all() if result.returns_rows else []
 
 
@@ -562,10 +542,6 @@ POOL_WRAPPERS: Final[dict[str, Callable[[Any], SqlPool]]] = {
     "sqlalchemy.async_sessionmaker": _AsyncAlchemyPool,
     "builtins.str": _DjangoPool,
 }
-
-
-def _library_of(value: object) -> str:
-    return type(value).__module__.partition(".")[0]
 
 
 @functools.lru_cache(maxsize=64)  # called for every Database.send()

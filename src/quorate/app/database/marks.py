@@ -18,12 +18,21 @@ from typing import Any, Final, NamedTuple, TypeVar, final
 
 from quorate.app.core.entropy import random_fraction
 from quorate.app.database.breaker import Breaker
-from quorate.app.database.drivers import NO_SAVEPOINT, Dialect, Script, SqlPool, TransactionEnded, sqlstate
+from quorate.app.database.drivers import Dialect, Script, SqlPool, TransactionEnded
+from quorate.app.database.errors import (
+    CONFLICTS,
+    LOCK_TIMEOUT,
+    NO_SAVEPOINT,
+    NO_TRANSACTION,
+    is_from_conflict,
+    may_be_disconnect,
+    sqlstate,
+)
 from quorate.app.database.parameters import OpaqueBytes
 from quorate.app.database.tables import explaining_missing_tables
 from quorate.app.model.context import current
 from quorate.app.model.functions import call_function, resolve
-from quorate.app.model.retry import backoff
+from quorate.app.model.retry import GiveUp, RetryAfter, backoff
 from quorate.app.model.threads import current_place
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.attempts.transaction import Obstacle, StepMark, StepMistake, StepTransaction
@@ -41,15 +50,13 @@ event loop to write to the run's journal or output."""
 CUT_SECONDS = 3.0
 """How long after a step's time limit its connection is cut, if the transaction has not ended by then."""
 WARN_SECONDS = 30.0
-"""A warning is logged if a step's transaction keeps failing with one of ``_CONFLICTS`` for this long."""
+"""A warning is logged if a step's transaction keeps failing with one of ``CONFLICTS`` for this long."""
 REMOVAL_DELAY_SECONDS: Final = 0.05
 """How long unneeded rows of ``quorate_marks`` are collected, so that one statement deletes them all."""
 BATCH_MAX: Final = 1000
 """How many rows of ``quorate_marks`` :meth:`DatabaseMarks.sweep` reads at a time."""
-_CONFLICTS: Final = ("40001", "40P01", "busy", "locked")
-"""The errors that are retried: a serialization failure, a deadlock, and SQLite's errors for a second writer."""
-_LOCK_TIMEOUT: Final = "55P03"
-_NO_TRANSACTION: Final = "25P01"
+STALE_CONNECTIONS_MAX: Final = 32
+"""How many closed connections an attempt skips, if its pool has no limit."""
 
 _INSERT: Final = (
     "INSERT INTO quorate_marks (app, step, workflow, run, entry) VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
@@ -94,6 +101,12 @@ def _noting_end(transaction: StepTransaction) -> Iterator[None]:
     except Exception as error:
         transaction.was_ended_by_code |= sqlstate(error) == NO_SAVEPOINT
         raise
+
+
+def _is_deliberate(error: BaseException) -> bool:
+    """Return whether an error says by itself what becomes of the current step."""
+    context: Any = current.get()
+    return isinstance(error, (GiveUp, RetryAfter)) or context.runtime.extensions.exceptions.is_declared(error)
 
 
 @final
@@ -144,9 +157,9 @@ class DatabaseMarks:
         conflicts, warn_at = 0, math.inf
         while True:
             try:
-                return await self._run_once(transaction, code)
+                return await self._run_on_live_connection(transaction, code)
             except Exception as error:
-                if sqlstate(error) not in _CONFLICTS:
+                if not is_from_conflict(error, _is_deliberate):
                     raise
                 now = asyncio.get_running_loop().time()
                 if not conflicts:
@@ -161,9 +174,28 @@ class DatabaseMarks:
             conflicts += 1
             await asyncio.sleep(backoff(conflicts, 0.005, 0.5) * (0.5 + random_fraction()))
 
-    async def _run_once(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
+    async def _run_on_live_connection(self, transaction: StepTransaction, code: Callable[[Any], Any]) -> bytes:
+        """Run one transaction. Skip the connections that the server has closed while they were idle in the pool."""
+        has_begun, skipped = False, 0
+
+        def begin_code(connection: Any) -> Any:
+            nonlocal has_begun
+            has_begun = True
+            return code(connection)
+
+        while True:
+            breaker = Breaker(transaction.seconds + CUT_SECONDS, is_canceled_first=self._pool.is_async)
+            try:
+                return await self._run_once(transaction, begin_code, breaker)
+            except Exception as error:
+                was_stale = breaker.has_borrowed and not (has_begun or breaker.has_cut) and may_be_disconnect(error)
+                if not was_stale or skipped == (self._pool.size or STALE_CONNECTIONS_MAX):
+                    raise
+            skipped += 1
+
+    async def _run_once(self, transaction: StepTransaction, code: Callable[[Any], Any], breaker: Breaker) -> bytes:
         try:
-            with Breaker(transaction.seconds + CUT_SECONDS, is_canceled_first=self._pool.is_async):
+            with breaker:
                 if self._pool.is_async:
                     async with self._pool_limit:
                         return await self._run_async(transaction, code)
@@ -290,9 +322,9 @@ class DatabaseMarks:
 
         A failed statement or a lost connection makes this check fail too. The transaction then just rolls back.
         """
-        if sqlstate(error) in (NO_SAVEPOINT, _NO_TRANSACTION):  # a session of SQLAlchemy has missed its savepoint
+        if sqlstate(error) in (NO_SAVEPOINT, NO_TRANSACTION):  # a session of SQLAlchemy has missed its savepoint
             transaction.was_ended_by_code = True
-        elif sqlstate(error) in _CONFLICTS:
+        elif sqlstate(error) in CONFLICTS:
             return  # the database may have rolled back by itself
         elif self._pool.dialect == "sqlite":
             yield ("RELEASE quorate_step",)
@@ -312,7 +344,7 @@ class DatabaseMarks:
             with explaining_missing_tables(self._database):
                 yield
         except Exception as error:
-            if sqlstate(error) == _LOCK_TIMEOUT:
+            if sqlstate(error) == LOCK_TIMEOUT:
                 raise Obstacle(f"another attempt has an open transaction in {self._database}") from None
             raise
 

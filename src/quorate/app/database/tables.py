@@ -10,7 +10,8 @@ import logging
 from collections.abc import Iterator
 from typing import Any, Final
 
-from quorate.app.database.drivers import MISSING_TABLE, Dialect, Script, sqlstate
+from quorate.app.database.drivers import Dialect, Script
+from quorate.app.database.errors import MISSING_TABLE, sqlstate
 from quorate.errors import ConfigError
 from quorate.postgres.rights import without_public_rights
 
