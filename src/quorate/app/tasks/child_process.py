@@ -20,6 +20,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 from collections.abc import Callable
 from typing import Any, Final, Literal, NamedTuple, NoReturn, final
 
@@ -46,12 +47,15 @@ from quorate.app.values.exceptions import free_locals
 from quorate.app.values.tracebacks import format_traceback
 from quorate.errors import CallFailed, ConfigError
 
-__all__ = ["LOG_RECORD_BYTES_MAX", "AttemptOutcome", "AttemptRequest", "ChildSettings", "serve"]
+__all__ = ["LOG_RECORD_BYTES_MAX", "AttemptOutcome", "AttemptRequest", "ChildSettings", "serve", "was_interrupted"]
 
 MESSAGE_CHARACTERS_MAX: Final = 16_000
 """A child truncates a log message to this many characters."""
 LOG_RECORD_BYTES_MAX: Final = 100_000
 """The maximum size of an encoded log record that a child sends to the worker."""
+
+was_interrupted: Final = threading.Event()
+"""Set once this child has raised :class:`Interrupted`, which the task may have caught. No further attempt follows."""
 
 
 class AttemptRequest(NamedTuple):
@@ -232,6 +236,7 @@ class _Signals:
     def _interrupt_if_asked(self, *_: object) -> None:
         if self._is_interruptible and _is_shut_down(self._connection):
             self._is_interruptible = False  # let the clean-up finish
+            was_interrupted.set()
             raise Interrupted("the attempt has timed out, or was canceled")
 
 
