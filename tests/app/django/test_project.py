@@ -103,6 +103,13 @@ def test_backend_in_the_tests_of_a_project(project):
     assert "\nOK" in project.manage("test", "--noinput", "shop")
 
 
+@pytest.mark.parametrize("place", ["InWorker", pytest.param("InChild", marks=pytest.mark.slow)])
+def test_each_way_to_end_an_attempt_reaches_each_kind_of_task(project, place):
+    project.configure(TWO_SETTINGS + 'TASKS["default"]["OPTIONS"] = {"modules": ["shop.lingering"]}')
+    make_immediate(project)
+    assert "\nOK" in project.manage("test", "--noinput", f"shop.endings.{place}")
+
+
 def test_workers_take_their_queues_and_run_the_own_app(project):
     project.configure(f'{TWO_SETTINGS}TASKS["default"]["QUEUES"] = ["default", "mail"]\nQUORATE_APP = "shop.flows:app"')
     project.configure('TASKS["default"]["OPTIONS"] = {"queues": {"mail": {"process": True}}}')

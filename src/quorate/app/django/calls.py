@@ -15,18 +15,22 @@ from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
 import quorate.app as q
-from quorate.app.core.durations import FOREVER_SECONDS
 from quorate.app.django.results import TaskState
 from quorate.app.django.task_api import base, normalize_json, signals, task_backends
 from quorate.app.model.methods import Method
+from quorate.app.model.threads import current_place
 from quorate.app.stats.sentry import uses_sentry
-from quorate.app.transport.waiting import wait_for
+from quorate.app.tasks.child_process import was_interrupted
 from quorate.app.workflows.replay.program import Program
 
-__all__ = ["ChildQueue", "TaskCaller", "run_async_task"]
+__all__ = ["ChildQueue", "TaskCaller", "TaskCanceled", "run_async_task"]
 
 _LOGGERS_OF_DJANGO: Final = ("django.tasks", "django_tasks")
 _SEPARATOR: Final = " of the backend "
+
+
+class TaskCanceled(Exception):
+    """Takes the traceback of a cancel to the thread that waits for an async task. A canceled future has none."""
 
 
 @final
@@ -87,18 +91,34 @@ def _one_sentry_event(task: str) -> Iterator[None]:
         yield
 
 
-async def run_async_task(code: Coroutine[Any, Any, Any], seconds: float = FOREVER_SECONDS) -> Any:
-    """Run the code of an async task. Its ORM queries get their own thread and connection, as an ASGI request's do."""
+async def run_async_task(code: Coroutine[Any, Any, Any]) -> Any:
+    """Run the code of an async task. Its ORM queries get their own thread and connection, as an ASGI request's do.
+
+    If a thread of the worker waits for this, a cancel of that thread's function cancels the code.
+    """
+    place = current_place.get()
 
     async def run() -> Any:
+        if place is not None:
+            if place.is_canceled:
+                code.close()
+                raise TaskCanceled("the task was canceled before it began")
+            place.coroutine_task = asyncio.current_task()
         try:
             return await code
         except (SystemExit, KeyboardInterrupt) as error:  # asyncio would let these end the worker
             raise RuntimeError(f"the task has raised {error!r}") from error
+        except asyncio.CancelledError as error:
+            if place is None or not place.is_canceled:
+                raise
+            raise TaskCanceled("the task was canceled here") from error
+        finally:
+            if place is not None:
+                place.coroutine_task = None
 
     async with ThreadSensitiveContext():
         try:
-            return await wait_for(run(), min(seconds, FOREVER_SECONDS))
+            return await run()
         finally:
             # In this task, asgiref would pass the error on to the thread, and so put it into a reference cycle.
             await asyncio.create_task(sync_to_async(connections.close_all)())
@@ -138,7 +158,8 @@ class ChildQueue:
     def _call_function(self, input: bytes, *_: object) -> str:
         state, size_max = self._decode_input(input)
         value = self._caller.call(state, size_max, lambda code: asyncio.run(run_async_task(code)))
-        self._caller.send_success(state, value)
+        if not was_interrupted.is_set():  # or else the worker discards the result, and reports the failure
+            self._caller.send_success(state, value)
         return value
 
 

@@ -9,18 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import time
+import contextlib
 import traceback
 from collections.abc import Coroutine
 from typing import Any, Final, final
 
 import msgspec
+from django.db import close_old_connections
 
 import quorate.app as q
 from quorate.app.core.records.runs import FirstAttempt
-from quorate.app.django.calls import ChildQueue, TaskCaller, run_async_task
+from quorate.app.django.calls import ChildQueue, TaskCaller, TaskCanceled, run_async_task
 from quorate.app.django.options import QueueOptions
-from quorate.app.django.results import VERSION, AttemptRecord, Enqueued, TaskState, read_attempts
+from quorate.app.django.results import VERSION, AttemptRecord, Enqueued, TaskState, read_attempts, read_state
 from quorate.app.model.context import current
 from quorate.app.model.functions import call_function
 from quorate.app.tasks.processes import run_in_process
@@ -47,10 +48,12 @@ def define_queue(
             value = caller.call(history.state, history.size_max, _wait_in_thread)
             if (interruption := history.attempt.interruption) is not None:
                 raise interruption
-        except concurrent.futures.CancelledError:  # the worker is exiting
-            raise
         except BaseException as error:
-            if not history.attempt.is_stopped and (last_error := q.wait(history.add_error(error))) is not None:
+            if isinstance(error, concurrent.futures.CancelledError) and history.attempt.site.engine.is_stopping:
+                raise  # the worker is exiting
+            if history.attempt.is_stopped:
+                history.report_if_ended(caller)
+            elif (last_error := q.wait(history.add_error(error))) is not None:
                 caller.send_failure(history.state, last_error)
             raise
         caller.send_success(history.state, value)
@@ -64,7 +67,9 @@ def define_queue(
             value: str = await run_in_process(child, input, options.grace)
         except (Exception, asyncio.CancelledError) as error:
             # The worker reports the failure, because the child may be dead, and does not know whether a retry follows.
-            if not history.attempt.is_stopped and (last_error := await history.add_error(error)) is not None:
+            if history.attempt.is_stopped:
+                history.report_if_ended(caller)
+            elif (last_error := await history.add_error(error)) is not None:
                 await call_function(caller.send_failure, history.state, last_error)
             raise
         return value
@@ -99,9 +104,15 @@ def define_queue(
 
 
 def _wait_in_thread(code: Coroutine[Any, Any, Any]) -> Any:
-    """Run an async task on the worker's event loop, until the attempt's deadline."""
-    context: Any = current.get()
-    return q.wait(run_async_task(code, context.deadline - time.monotonic()))
+    """Run an async task on the worker's event loop, until it ends or its attempt is interrupted."""
+    close_old_connections()  # a receiver of task_started may hold the pool's connection that the task needs
+    try:
+        return q.wait(run_async_task(code))
+    except TaskCanceled as error:
+        # With keep_late, a timeout is not an interruption: the attempt has the outcome of this thread.
+        if current_attempt.get().interruption is not None:
+            raise
+        raise TimeoutError("the task has reached its timeout") from error
 
 
 def _record_of(first: FirstAttempt) -> AttemptRecord:
@@ -153,6 +164,30 @@ class _History:
             self.state = self.state._replace(attempts=[*self.state.attempts[:-1], record])
             await self._store(record)
         return error if await self.attempt.is_last_failure(error) else None
+
+    def report_if_ended(self, caller: TaskCaller) -> None:
+        """Send ``task_finished`` if the attempt was stopped because an operator has ended its run. Thread-safe.
+
+        Only the run's owner knows that. It may be waiting for this attempt to end, so ask it in the background.
+        """
+        engine, context = self.attempt.site.engine, current.get()
+
+        async def report() -> None:
+            try:
+                state = await read_state(self._workflow.at(self.state.id))
+            except QuorateError:  # the run is erased, or an outage has stopped the attempt
+                return
+            reason = dict(state.errors).get("quorate.errors.Canceled")
+            if reason is not None and len(state.attempts) <= len(self.state.attempts):  # a later attempt reports itself
+                current.set(context)
+                await call_function(caller.send_failure, state, q.Canceled(reason))
+
+        def start() -> None:
+            if not engine.is_stopping:
+                engine.tasks.start(report())
+
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            engine.tasks.loop.call_soon_threadsafe(start)
 
     async def _store(self, *records: AttemptRecord) -> None:
         implied, self._implied = self._implied, []

@@ -91,6 +91,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
             try:
                 await ended.wait()
             except asyncio.CancelledError as error:  # noqa: PERF203
+                place.cancel()
                 # Keep the first CancelledError, because AnyIO recognizes its own cancellations by their message.
                 if outcome.cancel() or error.args != (KEEP_LATE,):
                     cancellation = cancellation or error

@@ -18,7 +18,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Final, Literal, NamedTuple, TypeAlias, final
+from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
 
 from quorate.errors import NoQuorum, Overloaded
 
@@ -69,6 +69,15 @@ class ThreadPlace:
         """Whether a function has been handed to the pool to run with this place."""
         self.has_begun = False
         """Whether the function has begun to run. Set by its thread."""
+        self.is_canceled = False
+        self.coroutine_task: asyncio.Task[Any] | None = None
+        """A task that does the function's work on the event loop. Unlike the thread, it can be canceled."""
+
+    def cancel(self) -> None:
+        """Note that the function was canceled, and pass that on to its task."""
+        self.is_canceled = True
+        if self.coroutine_task is not None:
+            self.coroutine_task.cancel()
 
 
 class LateThread(NamedTuple):
@@ -331,6 +340,7 @@ class ThreadPool:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(on_end)
             del function, on_end  # an idle thread keeps no arguments alive
+        _close_django_connections()
 
     def _take_work(self, wakeups: queue.SimpleQueue[None], *, was_woken: bool = False) -> _Work | None:
         """Return the oldest waiting work. If there is none, register the calling thread as idle and return None."""
@@ -356,6 +366,15 @@ class ThreadPool:
                     return False
             wakeups.get()
         return True
+
+
+def _close_django_connections() -> None:
+    """Close this thread's connections. They are in reference cycles, so they would outlive it by a long time."""
+    handler = getattr(sys.modules.get("django.db"), "connections", None)
+    if handler is not None and sys.modules["django.conf"].settings.configured:
+        for connection in handler.all(initialized_only=True):
+            with contextlib.suppress(Exception):  # a broken connection must not keep the others open
+                connection.close()
 
 
 @final
