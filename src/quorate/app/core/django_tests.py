@@ -1,0 +1,81 @@
+"""Keeps the tests of a Django project away from its real workers, as Django keeps them away from its real database.
+
+A URL is *real* if the process was configured with it before its tests began. A test may use any other URL, and a real
+one only if the test passes it by itself. A project need not install ``quorate.app.django``, so this is not a part of
+that package, and never imports Django.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+import traceback
+from typing import Final
+
+from quorate.client.urls import VARIABLE
+from quorate.errors import ConfigError
+
+__all__ = [
+    "add_real_url", "environment_url", "inherited_url", "is_django_test", "is_refused", "note_environment",
+    "refuse_real_url",
+]  # fmt: skip
+
+_OPT_OUT: Final = "QUORATE_URL_IN_TESTS"
+
+_real_urls: Final[dict[str, str]] = {}
+"""Maps each real URL to the one string that the settings and ``quorate.app.django.url()`` return for it.
+
+That object tells ``app.connect(url())`` in a view from a test that spells out the same URL.
+"""
+
+
+def is_django_test() -> bool:
+    """Return whether Django's test runner or pytest-django has set this process up."""
+    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # Django has no public API for this
+    return hasattr(test_state, "saved_data")
+
+
+def add_real_url(url: str) -> str:
+    """Note a URL of the project's configuration, and return the string that stands for it."""
+    return url and _real_urls.setdefault(url, url)
+
+
+@functools.cache
+def note_environment() -> None:
+    """Note QUORATE_URL as real. Only the first call does so, because later a test may have replaced it."""
+    add_real_url(environment_url())
+
+
+def environment_url() -> str:
+    """Return QUORATE_URL from the environment, or an empty string."""
+    url = os.environ.get(VARIABLE, "")
+    return _real_urls.get(url, url)
+
+
+def inherited_url(target: object) -> str:
+    """Return the URL for the target of a new connection, or an empty string if a test has chosen that target."""
+    if not isinstance(target, str):
+        return environment_url() if target is None else ""
+    return target if not is_django_test() or _real_urls.get(target) is target or _is_importing() else ""
+
+
+def _is_importing() -> bool:
+    """Return whether a module is being imported. ``manage.py test`` imports most of a project after its set-up."""
+    frames = traceback.walk_stack(sys._getframe())
+    return any(frame.f_globals.get("__name__") == "importlib._bootstrap" for frame, _ in frames)
+
+
+def is_refused(url: str) -> bool:
+    """Return whether a URL from :func:`inherited_url` must not be used now."""
+    return url in _real_urls and is_django_test() and not getattr(sys.modules["django.conf"].settings, _OPT_OUT, False)
+
+
+def refuse_real_url(url: str) -> None:
+    """Raise ConfigError if a URL from :func:`inherited_url` must not be used now."""
+    if is_refused(url):
+        raise ConfigError(
+            "a test of Django cannot use the project's URL, because it leads to the real workers: use "
+            "quorate.testing.run_app_sync(app) or run_inline(app). If that URL is meant for tests, add the setting "
+            f"{_OPT_OUT} = True"
+        )
