@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, Typ
 
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
+from quorate.app.core.django_tests import inherited_url, note_environment, refuse_real_url
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.names import is_printable, list_names
 from quorate.app.core.records.runs import Stage, Status
@@ -133,6 +134,7 @@ class App:
         self.extensions = Extensions()
         self._statistics = CallStatistics()
         self._is_django = False
+        note_environment()
         self._running: list[Running] = []
         runtime = RuntimeFinder(self._running, lambda: self.running.runtime)
         self._enqueuer = Enqueuer(name, self._running)
@@ -737,6 +739,7 @@ class App:
         options = WorkerOptions(
             worker, listen, advertise, provide, ttl, stop_seconds, store, threads, processes, child_tasks
         )
+        refuse_real_url(inherited_url(target))
         return Running(self, target, options)
 
     def connect(self, target: Target = None) -> Running:
@@ -745,6 +748,7 @@ class App:
         ``target`` is the cluster, as a URL, a :class:`quorate.Node` or an asyncio client. By default the URL in
         QUORATE_URL. Entering the block raises ConfigError if it is invalid.
         """
+        refuse_real_url(inherited_url(target))
         return Running(self, target, None)
 
     def connect_sync(self, target: str | None = None) -> SyncRunning:
@@ -755,7 +759,8 @@ class App:
         ``target`` is the URL of the cluster; by default the one in QUORATE_URL. Entering the block raises ConfigError
         if it is invalid.
         """
-        return SyncRunning(functools.partial(self.connect, target))
+        # A module may connect at its import, so in a test of Django only the use of the connection is refused.
+        return SyncRunning(functools.partial(Running, self, target, None))
 
     async def broadcast(self, topic: str, value: object) -> int:
         """Send ``value`` to every worker that subscribes to ``topic`` with :meth:`on`, and return how many received it.

@@ -25,6 +25,7 @@ from quorate.app.calling.caller import Caller
 from quorate.app.cleanup.expiry import ExpiryScan
 from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import THREADS, Deadlines
+from quorate.app.core.django_tests import inherited_url
 from quorate.app.core.forks import resetting_signals_in_forks
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
 from quorate.app.core.signals import wait_for_stop_signal
@@ -176,6 +177,7 @@ class Running:
         """Returns a new ``Running`` for a forked child process, which cannot use this one."""
         self._is_entered = False
         self._target = target
+        self.inherited_url: Final = inherited_url(target)
         self._options = options
         self.resources: Final = Resources()
         self.resources.add(() if options is None else options.provide)

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Final, TypeVar, final
 
 from quorate.app.calling.reference import Reference
+from quorate.app.core.django_tests import refuse_real_url
 from quorate.app.running import Running
 from quorate.backends.reply import Reply
 from quorate.client.thread_loops import new_event_loop, run_forever
@@ -96,6 +97,7 @@ class SyncRunning:
         connection = self._connection
         if connection is None:
             raise ConfigError(NOT_CONNECTED)
+        refuse_real_url(connection.running.inherited_url)
         return connection if connection.running.process == os.getpid() else self.open()._current()
 
     def _reconnect(self) -> Running:
@@ -189,6 +191,7 @@ class _AcrossForks:
         return reference
 
     def _here(self) -> Running:
+        refuse_real_url(self._running.inherited_url)
         return self._running if self._running.process == os.getpid() else self._reconnect()
 
     async def call(self, *arguments: Any, **named: Any) -> Any:
