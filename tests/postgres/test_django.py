@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from app.django.test_isolation import test_tables_exist_without_migrations
 from app.django.test_project import (
     test_backend_in_the_tests_of_a_project,
     test_own_task_is_enqueued_at_the_url_of_the_project_except_in_tests,
@@ -20,6 +21,7 @@ from app.support.django_project import TWO_SETTINGS, new_project
 __all__ = [
     "test_backend_in_the_tests_of_a_project",
     "test_own_task_is_enqueued_at_the_url_of_the_project_except_in_tests",
+    "test_tables_exist_without_migrations",
     "test_task_of_a_killed_worker_runs_again",
     "test_task_runs_later_unless_its_request_rolls_back",
     "test_two_settings_and_two_commands_run_a_task",

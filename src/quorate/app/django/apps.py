@@ -7,8 +7,11 @@ import importlib
 
 from django.apps import AppConfig
 from django.core import checks
+from django.db.models.signals import post_migrate
 
+from quorate.app.django.connections import note_real_settings
 from quorate.app.django.project import check_project, find_url_for_enqueue
+from quorate.app.django.unmigrated import complete_tables
 from quorate.app.tasks.enqueuing import url_finders
 
 __all__ = ["QuorateConfig"]
@@ -25,6 +28,8 @@ class QuorateConfig(AppConfig):  # type: ignore[misc]
 
         Django registers its checks only when its task API is imported, so this method imports that API.
         """
+        note_real_settings()
+        post_migrate.connect(complete_tables, sender=self)
         url_finders.add(find_url_for_enqueue)
         checks.register(check_project)
         with contextlib.suppress(ImportError):  # if the settings have TASKS, check_project() reports the missing API

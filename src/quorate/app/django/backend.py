@@ -18,6 +18,7 @@ from django.db import connections
 from django.utils.module_loading import module_has_submodule
 
 import quorate.app as q
+from quorate.app.core.django_tests import inherited_url, is_django_test, is_refused
 from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.entropy import random_id
 from quorate.app.database.drivers import connection_of
@@ -229,18 +230,24 @@ class TaskApp:
             return await read_state(workflow.at(id))
         return None
 
-    def _run_blocking(self, call: Coroutine[Any, Any, T]) -> T:
+    def _run_blocking(self, call: Coroutine[Any, Any, T]) -> T | None:
         """Run the coroutine ``call`` and wait for it: in this process's worker, or else through a client connection.
 
         The call gets empty context variables. Otherwise, if a step is running in this thread, Quorate would treat the
-        call as made by that step.
+        call as made by that step. Returns None in a test that has no worker, and could only ask the real ones.
         """
         context = contextvars.Context()
         for running in self.app._running:
             if running.host is not None and running.process == os.getpid():
                 return context.run(asyncio.run_coroutine_threadsafe, call, running.runtime.loop).result()
         with contextlib.closing(call):
-            return context.run(lambda: self._connection.open().call(call))
+            if not is_django_test():
+                return context.run(lambda: self._connection.open().call(call))
+            if is_refused(inherited_url(target := url(self.database.name))):
+                return None
+            # The next test may have another URL, and Django cannot drop a database that has connections.
+            with contextlib.closing(context.run(self.app.connect_sync(target).open)) as connection:
+                return context.run(connection.call, call)
 
 
 def _undelivered_state(workflow: Any, id: str, arguments: bytes) -> TaskState:

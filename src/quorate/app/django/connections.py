@@ -6,20 +6,27 @@ import contextlib
 import functools
 import os
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from concurrent.futures import Future
+from typing import Any, Final, final
 from urllib.parse import urlencode
 
+from asgiref.sync import SyncToAsync
 from django.conf import settings
 from django.db import close_old_connections, connections, reset_queries
 
 from quorate import Node
 from quorate.api.sharing import socket_path
 from quorate.app import App, CallInfo, Database
+from quorate.app.core.django_tests import add_real_url, environment_url, note_environment
 from quorate.app.database.drivers import Dialect, pool_of
+from quorate.app.model.extensions import Finish, Observer
 from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError
 
-__all__ = ["OPTION_VARIABLE", "database", "dialect_of", "embedded_node", "manage_connections", "url"]
+__all__ = [
+    "OPTION_VARIABLE", "configured_url", "database", "dialect_of", "embedded_node", "manage_connections",
+    "note_real_settings", "url",
+]  # fmt: skip
 
 OPTION_VARIABLE: Final = "_QUORATE_URL_OPTION"
 """Passes ``quorate_worker --url``, which overrides the settings, on to the command's child processes."""
@@ -29,6 +36,9 @@ _DJANGO_ONLY_OPTIONS: Final = (
     "autocommit", "context", "cursor_factory", "isolation_level", "pool", "prepare_threshold", "row_factory",
     "server_side_binding",
 )  # fmt: skip
+
+_real_names: Final[dict[str, object]] = {}
+"""The ``NAME`` of each database before a test runner has replaced it."""
 
 
 def database(app: App, alias: str = "default") -> Database:
@@ -53,6 +63,7 @@ def manage_connections(app: App) -> None:
     """
     if _close_old_connections_around not in app.extensions._thread_middleware:
         app.thread_middleware(_close_old_connections_around)
+        app.extensions.add_observer(_SharedThreadCheck())
 
 
 def _close_old_connections_around(call: CallInfo, proceed: Callable[[], Any]) -> Any:
@@ -63,6 +74,34 @@ def _close_old_connections_around(call: CallInfo, proceed: Callable[[], Any]) ->
         return proceed()
     finally:
         close_old_connections()
+
+
+@final
+class _SharedThreadCheck(Observer):
+    """After a failure, closes the broken connections of the one thread in which ``async def`` functions use the ORM.
+
+    Otherwise all their queries would fail forever after a restart of the database. A connection that is merely old
+    stays open, because another function may be reading from it.
+    """
+
+    def __init__(self) -> None:
+        self._check: Future[None] | None = None
+
+    def invoke(self, call: CallInfo) -> Finish:
+        return self._finish
+
+    def _finish(self, error: BaseException | None) -> None:
+        if error is None or not SyncToAsync.single_thread_executor._threads:  # most apps never start that thread
+            return
+        if self._check is None or self._check.running() or self._check.done():
+            with contextlib.suppress(RuntimeError):  # the interpreter is exiting
+                self._check = SyncToAsync.single_thread_executor.submit(_close_broken_connections)
+
+
+def _close_broken_connections() -> None:
+    for connection in connections.all(initialized_only=True):
+        if connection.errors_occurred and connection.connection is not None and not connection.is_usable():
+            connection.close()
 
 
 def dialect_of(alias: str) -> Dialect:
@@ -83,8 +122,27 @@ def _usable_alias(alias: str) -> str:
     return alias
 
 
-def _configured_url() -> str | None:
-    return os.environ.get(OPTION_VARIABLE) or getattr(settings, VARIABLE, None) or os.environ.get(VARIABLE)
+@functools.cache  # a test that overrides INSTALLED_APPS sets the installed apps up again
+def note_real_settings() -> None:
+    """Note the URLs and the databases that tests must not reach. Call this while Django is set up."""
+    note_environment()
+    add_real_url(environment_url())  # the settings may have loaded a file of variables since
+    if isinstance(configured := getattr(settings, VARIABLE, None), str):
+        setattr(settings, VARIABLE, add_real_url(configured))
+    _real_names.update({alias: entry.get("NAME") for alias, entry in settings.DATABASES.items()})
+
+
+def _is_real_database(alias: str) -> bool:
+    """Return whether a database is not that of a test. A test runner replaces only those that its tests declare."""
+    entry = connections[alias].settings_dict
+    name = entry["NAME"]
+    has_test_name = name == entry["TEST"]["NAME"] or str(name).startswith("test_")  # a child process starts with it
+    return name == _real_names.get(alias, name) and not has_test_name
+
+
+def configured_url() -> str:
+    """Return the URL of the option ``--url``, the settings or the environment, or an empty string."""
+    return os.environ.get(OPTION_VARIABLE) or getattr(settings, VARIABLE, None) or environment_url()
 
 
 def _directory_beside(alias: str) -> str:
@@ -99,7 +157,7 @@ def _node_directory(alias: str) -> str | None:
     Only SQLite needs the node, and only if QUORATE_URL is not set, or is what ``url()`` would return without it.
     Without QUORATE_URL, raises ConfigError for an unknown or unsupported database.
     """
-    if not (configured := _configured_url()):
+    if not (configured := configured_url()):
         return _directory_beside(alias) if dialect_of(alias) == "sqlite" else None
     if alias in connections and configured.partition("?")[0] == f"unix:{_directory_beside(alias)}/socket":
         return _directory_beside(alias)
@@ -126,8 +184,13 @@ def url(alias: str = "default") -> str:
 
     Raises ConfigError for an unknown alias, another kind of database, or a path unsuitable for a Unix socket.
     """
-    if configured := _configured_url():
+    if configured := configured_url():
         return configured
+    derived = _url_of_database(alias)
+    return add_real_url(derived) if _is_real_database(alias) else derived
+
+
+def _url_of_database(alias: str) -> str:
     if (directory := _node_directory(alias)) is not None:
         with contextlib.suppress(ConfigError):
             if not {",", "?"} & set(directory):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.util
 import pkgutil
-import sys
 from typing import Any
 
 from django.conf import settings
@@ -12,7 +11,8 @@ from django.core import checks
 from django.db import connections
 
 from quorate.app import App
-from quorate.app.django.connections import dialect_of, manage_connections, url
+from quorate.app.core.django_tests import is_django_test
+from quorate.app.django.connections import configured_url, dialect_of, manage_connections, url
 from quorate.app.django.pools import THREADS, count_connections, find_small_pools
 from quorate.client.urls import is_postgres
 from quorate.errors import ConfigError
@@ -49,11 +49,9 @@ def find_configured_app() -> App | None:
 def find_url_for_enqueue(app_name: str) -> str | None:
     """Return the URL of the project's workers if an app is ``QUORATE_APP``, and else None. Raises ConfigError.
 
-    A test gets None. Its tasks must not reach the real workers, and an open connection would keep Django from dropping
-    the test's database.
+    A test gets only a QUORATE_URL, because an open connection would keep Django from dropping the test's database.
     """
-    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # Django has no public API for this
-    if hasattr(test_state, "saved_data") or (app := find_configured_app()) is None:
+    if (is_django_test() and not configured_url()) or (app := find_configured_app()) is None:
         return None
     return url() if app.name == app_name else None
 

@@ -19,6 +19,7 @@ from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.api.core import Core
 from quorate.app.core._core import StepContext, new_message_id
+from quorate.app.core.django_tests import environment_url, inherited_url, is_refused, refuse_real_url
 from quorate.app.core.durations import FOREVER_SECONDS, DefaultTimeout, Duration, to_seconds
 from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import Runtime, current, read_only_refusal
@@ -64,6 +65,8 @@ class RunningApp(Protocol):
 
     @property
     def process(self) -> int: ...
+    @property
+    def inherited_url(self) -> str: ...
 
 
 def enqueue_through(worker: Destination, app: str) -> None:
@@ -114,6 +117,8 @@ class Enqueuer:
         """
         loop, newest = asyncio._get_running_loop(), None
         for connection in self._connections[::-1]:
+            if is_refused(connection.inherited_url):
+                continue
             if connection.process == os.getpid() or not isinstance(connection.client._core.backend, EmbeddedBackend):
                 if connection.runtime.loop is loop:
                     return connection.client
@@ -121,8 +126,11 @@ class Enqueuer:
         return newest
 
     def _connect(self) -> Core:
-        configured = next(filter(None, (find(self.app) for find in url_finders)), None)
-        if not (url := configured or os.environ.get(VARIABLE, "").strip()):
+        configured = next(filter(None, (find(self.app) for find in url_finders)), "")
+        if not configured or is_refused(inherited_url(configured)):  # a test may have set the variable
+            configured = environment_url() or configured
+            refuse_real_url(configured)
+        if not (url := configured.strip()):
             raise ConfigError(
                 f"cannot enqueue a task of the app {self.app} without a URL: set {VARIABLE} to that of the cluster or "
                 "the database, or connect with app.connect_sync(url). In a test, use quorate.testing.run_app_sync(app) "

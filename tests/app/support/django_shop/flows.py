@@ -2,6 +2,7 @@
 
 import gc
 
+from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
 from django.core import mail
 
@@ -34,6 +35,11 @@ class Checkout(q.Workflow[str, int]):
 @app.task(retry=q.Retry(attempts=1))
 def in_task() -> int:
     return tasks.server_process.call()
+
+
+@app.task(retry=q.Retry(attempts=2, pause=0))
+async def in_async_task() -> int:
+    return await sync_to_async(tasks.server_process.func)()
 
 
 @app.task(process=True, retry=q.Retry(attempts=1))

@@ -1,6 +1,7 @@
 """The tasks. Groups of django.contrib.auth serve as rows, so that the app needs no migration."""
 
 import asyncio
+import concurrent.futures
 import multiprocessing
 import os
 import signal
@@ -8,8 +9,9 @@ import threading
 import time
 import weakref
 
+from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
-from django.db import connection
+from django.db import connection, connections
 from django.utils import translation
 
 import quorate.app as q
@@ -62,6 +64,8 @@ def fail(context, times, text="no"):
 def misbehave(context, how):
     if how == "exit":
         raise SystemExit(3)
+    if how == "canceled":
+        raise concurrent.futures.CancelledError
     if how == "give up":
         raise q.GiveUp("for good")
     if how == "later" and context.attempt == 1:
@@ -118,6 +122,8 @@ if multiprocessing.parent_process() is not None:
 async def misbehave_async(how):
     if how == "exit":
         raise SystemExit(3)
+    if how == "canceled":
+        raise asyncio.CancelledError
     await asyncio.Event().wait()
 
 
@@ -166,3 +172,14 @@ async def leave_traces_async():
         leave_traces.func()
     finally:
         held.add(buffer)
+
+
+@task
+def connect_everywhere():
+    for one in connections.all():
+        one.ensure_connection()
+
+
+@task
+async def connect_everywhere_async():
+    await sync_to_async(connect_everywhere.func)()

@@ -2,6 +2,7 @@
 # ruff: noqa: PT009, PT027
 
 import asyncio
+import concurrent.futures
 import contextlib
 import datetime
 import functools
@@ -14,11 +15,13 @@ import time
 import unittest
 from unittest import mock
 
+from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.contrib.auth.models import Group
 from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
+from django.db.backends.signals import connection_created
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, override_settings
 
 import quorate.app as q
@@ -267,8 +270,10 @@ class Tasks(TransactionTestCase):
 
     def test_unusual_ends_fail_only_their_task(self):
         expected = {"exit": SystemExit, "object": TypeError, "give up": q.GiveUp}
+        expected["canceled"] = concurrent.futures.CancelledError
         results = [(tasks.misbehave.enqueue(how), cls) for how, cls in expected.items()]
         results.append((tasks.misbehave_async.enqueue("exit"), RuntimeError))
+        results.append((tasks.misbehave_async.enqueue("canceled"), expected["canceled"]))
         later = tasks.misbehave.enqueue("later")
         with worker() as rig:
             for result, cls in results:
@@ -603,6 +608,55 @@ class OwnApp(TransactionTestCase):
             self.assertEqual(len(processes), 4)
             until(lambda: not query("SELECT 1 FROM pg_stat_activity WHERE pid = ANY (%s)", processes))
 
+    @only_on_postgres
+    def test_async_task_goes_on_after_the_server_has_closed_its_connection(self):
+        self.addCleanup(lambda: asyncio.run(sync_to_async(connections.close_all)()))
+        with run_app_sync(flows.app) as rig:
+            for _ in range(2):
+                process = rig.call(flows.in_async_task.execute())
+                self.assertEqual(query("SELECT pg_terminate_backend(%s, 60000)", process), [(True,)])
+
+
+class LastingConnections(TransactionTestCase):
+    databases = "__all__"
+
+    def setUp(self):
+        self.opened = []  # also keeps the garbage collector from closing them
+        connection_created.connect(self.note_connection)
+        self.addCleanup(connection_created.disconnect, self.note_connection)
+        for entry in connections.settings.values():
+            self.addCleanup(entry.update, CONN_MAX_AGE=0)
+            entry["CONN_MAX_AGE"] = 600
+
+    def note_connection(self, connection, **_):
+        if threading.current_thread() is not threading.main_thread():
+            self.opened.append((threading.current_thread().name, connection))
+
+    def threads_with_connections(self):
+        return {name for name, one in self.opened if one.connection is not None}
+
+    @contextlib.contextmanager
+    def after_all_kinds_of_work(self):
+        with run_app_sync(flows.app) as rig, run_app_sync(bare.app) as bare_rig, worker() as task_rig:
+            results = [tasks.connect_everywhere.enqueue(), tasks.connect_everywhere_async.enqueue()]
+            rig.call(flows.Checkout.at("1").execute("vase"))
+            bare_rig.call(bare.in_thread.execute())
+            if connection.vendor == "postgresql":
+                OwnApp.server_processes(self, rig, task_rig)
+            task_rig.settle()
+            self.assertEqual({fresh(result).status for result in results}, {"SUCCESSFUL"})
+            yield
+
+    def test_idle_threads_close_their_connections_when_they_end(self):
+        relays = {"shop-default_0", "django-default_0"}
+        with mock.patch("quorate.app.model.threads.IDLE_SECONDS", 0.01), self.after_all_kinds_of_work():
+            until(lambda: self.threads_with_connections() == relays)
+
+    def test_worker_keeps_its_connections_until_it_stops(self):
+        with mock.patch("quorate.app.model.threads.IDLE_SECONDS", 600), self.after_all_kinds_of_work():
+            self.assertTrue(any("handler" in name for name in self.threads_with_connections()))
+        until(lambda: not self.threads_with_connections())
+
 
 class WithoutCommits(TestCase):
     def test_worker_is_refused_because_it_would_see_nothing(self):
@@ -742,6 +796,20 @@ class Settings(SimpleTestCase):
         ]:
             with self.subTest(options), self.assertRaisesMessage(CommandError, error):
                 call_command("quorate_worker", **options)
+
+    @with_options(database="second")
+    @override_settings(QUORATE_APP="shop.flows:app")
+    def test_command_quorate_uses_the_database_of_the_app_that_it_names(self):
+        module = "quorate.app.django.management.commands.quorate"
+        for command, alias in {
+            "app status django": "second",
+            "app runs list shop --error django": "default",
+            "app run shop.flows:app": "default",
+            "lock disk -- df -h": "second",
+        }.items():
+            with mock.patch(f"{module}._project_url") as project_url, mock.patch(f"{module}.main.main"):
+                call_command("quorate", *command.split())
+            project_url.assert_called_once_with(alias)
 
     def test_url_of_the_settings_comes_first(self):
         with mock.patch.dict("os.environ", QUORATE_URL="unix:/environment"):

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 from argparse import REMAINDER, ArgumentParser
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 import click
+from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from quorate._inherited import reset_process
+from quorate.app.core.django_tests import inherited_url, refuse_real_url
 from quorate.app.django.connections import embedded_node, url
 from quorate.app.django.project import find_aliases
 from quorate.cli import main
@@ -37,10 +40,9 @@ class QuorateCommand(BaseCommand):  # type: ignore[misc]
             reset_process()
         try:
             with contextlib.ExitStack() as stack:
-                if _needs_url(words):
-                    aliases = find_aliases()
-                    alias = next((aliases[app] for app in aliases if app.name in words), None)
-                    stack.enter_context(_project_url(alias or next(iter(aliases.values()), "default")))
+                own_words = list(itertools.takewhile("--".__ne__, words))  # the rest is a program to run
+                if _needs_url(own_words):
+                    stack.enter_context(_project_url(_choose_alias(own_words)))
                 main.main(list(words or ["--help"]), prog_name="manage.py quorate")
         except QuorateError as error:
             raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from error
@@ -65,9 +67,18 @@ def _needs_url(words: Sequence[str]) -> bool:
     return any(parameter.envvar == VARIABLE for command in commands for parameter in command.params)
 
 
+def _choose_alias(words: Sequence[str]) -> str:
+    """Return the database of the first app that the words name, or else that of the project's first app."""
+    aliases = {app.name: alias for app, alias in find_aliases().items()}
+    if target := getattr(settings, "QUORATE_APP", None):
+        aliases[target] = "default"
+    return next((aliases[word] for word in (*words, *aliases) if word in aliases), "default")
+
+
 @contextlib.contextmanager
 def _project_url(alias: str) -> Iterator[None]:
     """Set QUORATE_URL. Beside an SQLite file, also run the node while no worker does."""
+    refuse_real_url(inherited_url(url(alias)))
     former = os.environ.get(VARIABLE)
     with embedded_node(alias):
         os.environ[VARIABLE] = url(alias)

@@ -19,6 +19,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from quorate._inherited import reset_process
 from quorate.app import App
+from quorate.app.core.django_tests import inherited_url, is_django_test, refuse_real_url
 from quorate.app.django.connections import OPTION_VARIABLE, embedded_node, url
 from quorate.app.django.pools import THREADS, fit_to_pools, grow_pools
 from quorate.app.django.project import find_aliases, find_backends, find_configured_app
@@ -83,12 +84,20 @@ class Command(BaseCommand):  # type: ignore[misc]
         _configure_logging(settings, given["verbosity"])
         apps = plan_workers(settings)
         aliases = list(dict.fromkeys(alias for app, alias in find_aliases().items() if app in apps))
+        is_supervisor = options["workers"] > 1 or reload
+        if is_supervisor and is_django_test():
+            raise ConfigError(
+                "a test of Django cannot pass --workers or --reload, because new processes would use the real "
+                "databases: run one worker, or use quorate.testing.run_app_sync(app, workers=2)"
+            )
+        for plan in apps.values():
+            refuse_real_url(inherited_url(plan.url))
         # A supervisor takes part in the node too. So the node stays while workers restart, and until all have stopped.
         for alias in aliases:
             stack.enter_context(embedded_node(alias))
         if with_console:
             self.stderr.write(f"console: {stack.enter_context(console_process(url(aliases[0])))}", str)
-        if options["workers"] > 1 or reload:
+        if is_supervisor:
             settings = replace(settings, program=self._find_program(given))
             if exit_code := supervise(settings, options["workers"], reload=reload):
                 raise CommandError("a worker cannot start: see its error above", returncode=exit_code)
