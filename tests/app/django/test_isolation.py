@@ -71,7 +71,6 @@ def test_tests_reach_only_a_cluster_that_they_name(project, url, runner, source)
         project.environment["QUORATE_URL"] = real
     if runner in ("fork", "spawn"):
         project.configure(f"import multiprocessing; multiprocessing.set_start_method({runner!r}, force=True)")
-    make_immediate(project)
     run(project, *RUNNERS[runner])
     assert (count_rows(real, b"leak"), count_rows(real, b"chosen"), count_rows(own, b"chosen")) == (0, 2, 6)
 
