@@ -215,7 +215,7 @@ async def test_tasks_of_a_frozen_owner_hold_up_no_others(monkeypatch):
             table = worker.watcher.table
             assert Roster(table).dispatcher_of("jobs").name == "w1"
             await until(
-                lambda: sorted(one.worker for one in table.claims["work"].values()), ["frozen"] * 2 + ["w1"] * 2
+                lambda: sorted(one.worker for one in table.claims.get("work", {}).values()), ["frozen"] * 2 + ["w1"] * 2
             )
             await shop.queue.pause()
             runs = await shop.start(*map(str, range(24)))
