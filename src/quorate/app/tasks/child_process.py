@@ -163,8 +163,8 @@ def serve(
     begins an attempt, it sends one byte over ``begin_socket``.
     """
     die_with_parent(settings.worker_pid)
-    reset_process()
     group = OwnGroup()
+    reset_process()
     for inherited in (connection, log_socket, row_socket, begin_socket):
         inherited.set_inheritable(False)
         inherited.setblocking(True)  # the program may have set a default timeout
