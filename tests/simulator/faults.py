@@ -207,14 +207,12 @@ class Faults:
     def isolate(self, worker=None, seconds=1.0):
         """Cut a worker off from the other workers and from the caller."""
         if process := self._choose_worker(worker):
-            self._stage.note_fault("network", None, seconds + RECOVERY_SECONDS)
             until = self._record_fault(f"reaches no other process for {seconds} s", process, seconds)
             process.isolated_until = max(process.isolated_until, until)
 
     def reset(self, worker=None):
         """Reset a worker's connections, and drop the frames in flight."""
         if process := self._choose_worker(worker):
-            self._stage.note_fault("network", None, RECOVERY_SECONDS)
             self._record_fault("loses its connections, and the frames in them", process, 0.0)
             self._stage.network.reset(process)
 
@@ -225,7 +223,7 @@ class Faults:
             until = self._record_fault(f"gets up to {most} s of delay for {seconds} s", process, seconds)
             process.slow_until = max(process.slow_until, until)
             remaining = process.slow_until - self._world.now
-            self._stage.note_fault("network", None, remaining + process.delay + RECOVERY_SECONDS)
+            self._stage.note_fault("network", process, remaining + process.delay + RECOVERY_SECONDS)
 
     # The store
 
@@ -234,8 +232,6 @@ class Faults:
         if self.cued_process is not None:
             self._stage.fate = Fate(fate, seconds)
             self._record_fault(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued_process, seconds)
-            if fate != "refused":  # other commits may wait for this commit's locks, or behind it in its session
-                self._stage.note_fault("store", None, seconds + RECOVERY_SECONDS)
 
     def fill_store(self, seconds=2.0):
         def make_room():

@@ -45,6 +45,7 @@ class SentRow:
     """Whether the row is one of ``enqueue`` instead. A ``receiver`` like ``T/`` then stands for a new id of a task."""
     is_in_doubt: bool = False
     """Whether the sender does not know if the row is stored."""
+    is_planned_to_fail: bool = False
 
 
 def declare(app):
@@ -67,6 +68,7 @@ async def transact(stage, names, request, accounts, plan, starts, signals, after
     with contextlib.suppress(ConnectionError):
         for number, key in enumerate(accounts if "Account" in names else ""):
             label = record_row(f"Account/{key}", f"{request.token} row {number}")
+            stage.sent_rows[-1].is_planned_to_fail = bool(plan) and number == 0
             await names[NAME].send(transaction, names["Account"].at(key).add, label, plan=plan if number == 0 else ())
         if starts is not None:
             workflow, id = starts.split("/", 1)

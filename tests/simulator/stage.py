@@ -1,6 +1,7 @@
 """Sets up one simulation: the stores, workers that run the real ``app.run()``, and a process that makes requests."""
 
 import asyncio
+import collections
 import dataclasses
 import functools
 import importlib
@@ -10,7 +11,8 @@ import math
 
 import quorate.app as q
 from quorate.app.admin.connection import open_admin
-from quorate.app.state.key import KeyState, Storage
+from quorate.app.state.key import KeyState
+from quorate.app.tasks.roster import Roster
 from quorate.app.workflows.replay.program import StepPolicy
 from quorate.errors import QuorateError
 from simulator import library, outbox, schedules, seam, shortcuts
@@ -22,6 +24,7 @@ from simulator.laws.placement import Placement
 from simulator.network import Network
 from simulator.program import Program
 from simulator.store_history import StoreHistory
+from simulator.tenures import Tenures
 from simulator.witness import Witness
 from simulator.world import Process, World
 
@@ -103,6 +106,7 @@ class Stage:
         self.workers, self.fault_intervals, self.moves, self.requests = [], [], [], []
         self.drains = []
         self.store_errors = _record_store_errors(world)
+        self.dispatchers = _record_dispatchers(world)
         StepPolicy.keeps_late = StepPolicy.keep_late  # also for async steps; see policies.py
         self.clocks_set_at = []
         """The true times at which a clock has jumped."""
@@ -236,8 +240,16 @@ class Stage:
             (worker.started_at, min(worker.ready_at, worker.died_at)) for worker in self.workers[self.story.workers :]
         ]
         changes += [(worker.stop_began, worker.died_at) for worker in self.workers] + self.drains
-        seconds = 1.5 + 30 * (self.story.latency + self.story.commit_latency)  # for the moves and reads that follow
-        return any(since <= end and until + seconds >= begin for since, until in changes)
+        return any(since <= end and until + self._settling_seconds >= begin for since, until in changes)
+
+    def had_move_of(self, history, begin, end):
+        """Return whether a run's slot has been on its way to another worker between ``begin`` and ``end``."""
+        return len(self.placement.owners_of(history, begin - self._settling_seconds, end)) > 1
+
+    @property
+    def _settling_seconds(self):
+        """The time for the moves and reads that follow a change of workers."""
+        return 1.5 + 30 * (self.story.latency + self.story.commit_latency)
 
     def note_slot_move(self, seconds):
         """Record that workers may hand slots over, without any fault, for the next ``seconds + MOVE_SECONDS``."""
@@ -269,22 +281,40 @@ class Stage:
 
 
 def _record_store_errors(world):
-    """Return a list that gets the time, the process and the key of each commit that fails. A read names no key."""
-    errors, fail, read = [], KeyState._fail, Storage.read
+    """Return a list that gets the time, the process and the key of each commit or read that fails."""
+    errors, fail = [], KeyState._fail
+
+    def note(state):
+        errors.append((world.now, world.current, f"{state.address.component}/{state.address.key.decode()}"))
 
     def note_commit(state, batch, cause):
-        errors.append((world.now, world.current, f"{state.address.component}/{state.address.key.decode()}"))
+        note(state)
         fail(state, batch, cause)
 
-    async def note_read(storage, request):
+    async def note_read(state, read, *arguments, **options):
         try:
-            return await read(storage, request)
+            return await read(state, *arguments, **options)
         except QuorateError:
-            errors.append((world.now, world.current, None))
+            note(state)
             raise
 
-    KeyState._fail, Storage.read = note_commit, note_read
+    KeyState._fail = note_commit
+    for name in ("load", "get", "scan", "scan_page"):
+        setattr(KeyState, name, functools.partialmethod(note_read, getattr(KeyState, name)))
     return errors
+
+
+def _record_dispatchers(world):
+    """Return a dict that gets, for each process and queue, the workers that the process takes for the dispatcher."""
+    dispatchers, choose = collections.defaultdict(Tenures), Roster.dispatcher_of
+
+    def note_choice(roster, queue):
+        worker = choose(roster, queue)
+        dispatchers[world.current, queue].pass_to(worker.name, world.now)
+        return worker
+
+    Roster.dispatcher_of = note_choice
+    return dispatchers
 
 
 def _capture_logs(witness):

@@ -42,6 +42,7 @@ BUGS = {
         (relay.IncomingRelay, "_relay", delete_before_the_commit),
         [LOST_COMMIT, ENQUEUE],
     ),
+    "set aside": ("a row is set aside only for a cause", (relay, "VERSION", -1), [ENQUEUE]),
     "asleep": (
         "a committed row is relayed",
         (relay.IncomingRelay, "_wake_at_change", never_wake),

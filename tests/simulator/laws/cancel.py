@@ -6,6 +6,7 @@
 import itertools
 import math
 
+from simulator.laws.blame import may_delay_cancel
 from simulator.laws.judge import Violation
 from simulator.laws.queues import hand_out_seconds
 from simulator.program import QUEUED_TASKS
@@ -123,11 +124,10 @@ def _check_early_return(judge, history, requested_at):
 def _check_task_is_interrupted(judge, history, requested_at):
     """Check that a stored cancel interrupts a task's running attempt, in whichever worker that is."""
     stage, due_at = judge.stage, requested_at + hand_out_seconds(judge.story)
-    if stage.had_fault(requested_at, due_at) or stage.had_change_of_workers(requested_at, due_at):
-        return
     for attempt in judge.witness.attempts:
         has_gone_on = attempt.began <= requested_at and min(attempt.until, attempt.interrupted_at) > due_at
-        if attempt.history is history and has_gone_on and attempt.has_session(due_at):
+        is_overdue = attempt.history is history and has_gone_on and attempt.has_session(due_at)
+        if is_overdue and not may_delay_cancel(stage, attempt, requested_at, due_at):
             yield Violation(LAW, "a cancel reaches the executor", f"the {attempt} has gone on after its cancel")
 
 

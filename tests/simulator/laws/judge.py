@@ -241,7 +241,7 @@ class Judge:
             or has_lost_session
             or min(process.died_at, until) >= process.stop_began + self.story.stop_seconds
             or any(
-                attempt.began <= time <= until and failed is process and key in (None, attempt.history.name)
+                attempt.began <= time <= until and failed is process and key == attempt.history.name
                 for time, failed, key in stage.store_errors
             )
             or (attempt.transaction is not None and self._may_have_lost_error(attempt, until))

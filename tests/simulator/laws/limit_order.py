@@ -72,7 +72,8 @@ def _has_passed(judge, other, wait, executions):
     if not (wait.since < begin and end < attempt.began and _place_of(judge, other) == _place_of(judge, attempt)):
         return False
     # After a fault, an attempt may keep its permit while it waits among the suspects.
-    if not queues.is_calm(judge, attempt.step, min(wait.since, other.history.since), attempt.began):
+    span = min(wait.since, other.history.since), attempt.began
+    if judge.stage.had_fault(*span) or queues.is_paused_or_moving(judge, attempt.step, *span):
         return False
     group = _record_of(attempt).group
     if judge.uses_pool(attempt) and "per_group" in judge.story.pool and _record_of(other).group != group:

@@ -11,6 +11,7 @@ import msgspec
 from quorate.ring import SlotMap
 from quorate.store.views import EventKind
 from simulator.laws.judge import Violation
+from simulator.tenures import Tenures
 
 LAW = "placement"
 FREE_SECONDS_MAX = 10.0
@@ -30,6 +31,8 @@ class Placement:
         self.owners = {}
         self.plans = collections.defaultdict(lambda: collections.deque(maxlen=VALID_PLANS_MAX))
         self._stage = stage
+        self._claimed = collections.defaultdict(Tenures)
+        self._planned = collections.defaultdict(Tenures)
         self._free_since = {}
         self._reassigned_slots = set()
         """The slots that a recent plan assigns to a worker other than their owner. The owner may release these."""
@@ -44,6 +47,12 @@ class Placement:
         elif folder == "workers" and event.kind is EventKind.PUT:
             is_leaving = msgspec.json.decode(event.value).get("leaving", False)
             (self._leaving_workers.add if is_leaving else self._leaving_workers.discard)(names[0])
+
+    def owners_of(self, history, begin, end):
+        """Return the names of the workers that have owned a run's slot, or were planned to."""
+        definition = self._stage.globals_of(1)["app"].definitions[history.workflow]
+        slot_id = history.workflow, definition.slot_of(history.id.encode())
+        return self._claimed[slot_id].holders(begin, end) | self._planned[slot_id].holders(begin, end)
 
     def check_writer(self, component, key, process):
         """Check that the process that has written a key owns its slot. The cluster should refuse any other commit."""
@@ -77,6 +86,7 @@ class Placement:
         if was_free_too_long and stage.had_serving_worker(since) and not had_fault_or_move:
             self._report("a free slot gets an owner", f"{slot_id} has had none for over {FREE_SECONDS_MAX:g} s")
         self.owners[slot_id] = name
+        self._claimed[slot_id].pass_to(name, stage.world.now)
         is_planned_owner = all(plan.owner(slot_id[1]) == name for plan in self.plans[slot_id[0]])
         (self._reassigned_slots.discard if is_planned_owner else self._reassigned_slots.add)(slot_id)
 
@@ -101,6 +111,8 @@ class Placement:
             if moved != moves_needed:
                 self._report("a plan moves as few slots as it can", f"{component}: {moved} instead of {moves_needed}")
         plans.append(plan)
+        for slot in range(sum(plan.counts().values())):
+            self._planned[component, slot].pass_to(plan.owner(slot), self._stage.world.now)
         self._reassigned_slots.update(
             (name, slot)
             for (name, slot), owner in self.owners.items()

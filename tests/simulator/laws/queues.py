@@ -8,6 +8,7 @@ import itertools
 import math
 from typing import NamedTuple
 
+from simulator.laws import blame
 from simulator.laws.judge import Violation
 from simulator.program import QUEUED_TASKS
 
@@ -114,9 +115,32 @@ def _check_bounds(judge):
                 yield Violation("bounds", "a paused task does not begin", f"the {attempt} has begun during a pause")
 
 
-def is_calm(judge, task, begin, end):
+def is_paused_or_moving(judge, task, begin, end):
     is_paused = any(pause.began <= end and pause.ended >= begin for pause in _pauses_of(judge, task))
-    return not (is_paused or judge.stage.had_fault(begin, end) or judge.stage.had_change_of_workers(begin, end))
+    return is_paused or judge.stage.had_change_of_workers(begin, end)
+
+
+def _is_calm(judge, wait, begin, end):
+    """Return whether nothing has disturbed the workers that have a part in handing out a waiting task."""
+    faults = blame.faults_between(judge.stage, begin, end)
+    is_disturbed = any(_may_delay(judge, fault, wait, begin, end) for fault in faults)
+    return not (is_disturbed or is_paused_or_moving(judge, wait.task, begin, end))
+
+
+def _may_delay(judge, fault, wait, begin, end):
+    stage, queue = judge.stage, queue_of(judge, wait.task)
+    if blame.has_hit_owner(stage, fault, wait.history, end) or blame.has_hit_dispatcher(stage, fault, queue, end):
+        return True
+    worker = fault.process
+    if worker in stage.workers and has_room(judge, worker, wait.task, []) and worker.died_at >= wait.history.since:
+        return True  # it may hold the task's offer
+    # An executor keeps a place for another task while it waits for that task's owner.
+    return any(
+        judge.story.workflows[other.workflow].kind == "task"
+        and "running" in other.statuses(min(fault.since, begin), end)
+        and blame.has_hit_owner(stage, fault, other, end)
+        for other in judge.store_history.histories
+    )
 
 
 def tasks_in(judge, worker, executions, begin, end):
@@ -135,7 +159,7 @@ def _check_idle_workers(judge, wait, executions):
     for begin in (wait.since + number * seconds for number in range(SAMPLES_MAX)):
         if (end := begin + 2 * seconds) > wait.until:
             return
-        for worker in judge.stage.workers if is_calm(judge, wait.task, begin, end) else ():
+        for worker in judge.stage.workers if _is_calm(judge, wait, begin, end) else ():
             is_serving = worker.ready_at < begin and end < min(worker.stop_began, worker.died_at)
             if is_serving and has_room(judge, worker, wait.task, tasks_in(judge, worker.name, executions, begin, end)):
                 text = f"{wait.history.name} has waited for {end - wait.since:.2f} s, and {worker.name} has room"
@@ -151,7 +175,7 @@ def _check_order(judge, wait, executions):
     for other in sorted(executions, key=lambda stay: stay.since):
         begin, end = other.since - seconds, other.since + seconds
         is_rival = queue_of(judge, other.task) == queue_of(judge, wait.task) and not _has_limit(judge, other.task)
-        if not (is_rival and wait.since < begin and end < wait.until and is_calm(judge, wait.task, begin, end)):
+        if not (is_rival and wait.since < begin and end < wait.until and _is_calm(judge, wait, begin, end)):
             continue
         if other.task != wait.task and "concurrency" in judge.program.steps[wait.task]:
             continue
@@ -166,12 +190,13 @@ def _check_order(judge, wait, executions):
             yield Violation("order", "within a group, the task that was due first goes first", text)
     for turn in turns:
         later = [one for one in turns if one.record.group == turn.record.group and one.since > turn.since]
-        if len(later) >= 2 and is_calm(judge, wait.task, turn.since, later[1].since):
+        if len(later) >= 2 and _is_calm(judge, wait, turn.since, later[1].since):
             begin, end = turn.since - seconds, later[1].since + seconds
             # A task with a limit uses the turn of its group when it is offered, which may be long before it begins.
             if not any(
-                one.record.group == wait.record.group and (begin < one.since < end or _has_limit(judge, one.task))
+                begin < one.since and (one.history.since if _has_limit(judge, one.task) else one.since) < end
                 for one in executions
+                if one.record.group == wait.record.group
             ):
                 text = f"the group of {turn.history.name} has had three turns, and that of {wait.history.name} none"
                 yield Violation("order", "groups take turns", text)

@@ -3,13 +3,16 @@
 import itertools
 import math
 
+import msgspec
+
+from simulator import enqueuing, outbox
 from simulator.laws.judge import Violation
 
 LAW = "once"
 
 
 def check(judge):
-    store_history, given_up_bytes = judge.store_history, b"".join(judge.store_history.given_up_messages)
+    store_history = judge.store_history
     for row in judge.stage.sent_rows:
         histories = [
             history
@@ -21,23 +24,35 @@ def check(judge):
         ]
         text = f"{row.label!r} for {row.receiver} has taken effect {len(effect_times)} times"
         may_be_missing = (
-            row.is_in_doubt
-            or judge.first_idle_at is None
-            or judge.may_miss_account_writes
-            or row.label.encode() in given_up_bytes
+            row.is_in_doubt or judge.first_idle_at is None or judge.may_miss_account_writes or _is_set_aside(judge, row)
         )
-        if any(time < row.transaction.committed_at for time in effect_times):
+        if _is_set_aside(judge, row) and not _has_cause_to_fail(judge, row):
+            text = f"{row.label!r} for {row.receiver} is set aside"
+            yield Violation(LAW, "a row is set aside only for a cause", text)
+        elif any(time < row.transaction.committed_at for time in effect_times):
             yield Violation(LAW, "a row that is not committed has no effect", text)
         elif len(effect_times) > 1 or not (effect_times or may_be_missing or row.transaction.committed_at == math.inf):
             yield Violation(LAW, "a committed row takes effect once", text)
         for history in histories:
             yield from _check_times(judge, row, history)
     order = {effect.label: number for number, effect in enumerate(store_history.effects)}
-    rows = [row for row in judge.stage.sent_rows if row.label in order and row.label.encode() not in given_up_bytes]
+    rows = [row for row in judge.stage.sent_rows if row.label in order and not _is_set_aside(judge, row)]
     for first, second in itertools.combinations(rows, 2):
         must_come_first = first.transaction is second.transaction or first.transaction.committed_at <= second.at
         if must_come_first and first.receiver == second.receiver and order[first.label] > order[second.label]:
             yield Violation(LAW, "rows keep their order", f"{second.label!r} has overtaken {first.label!r}")
+
+
+def _is_set_aside(judge, row):
+    label = msgspec.msgpack.encode(row.label)  # with its length, because one label may begin with another
+    return any(label in message for message in judge.store_history.given_up_messages)
+
+
+def _has_cause_to_fail(judge, row):
+    """Return whether the story makes a row's call fail, or has given the id of its run to another input."""
+    return row.is_planned_to_fail or any(
+        history.input != row.label for history in judge.store_history.histories_of(row.receiver, row.at)
+    )
 
 
 def _check_times(judge, row, history):
@@ -65,19 +80,27 @@ def _check_times(judge, row, history):
 def find_unrelayed_rows(judge):
     """Return a candidate violation for each row that is still in the outbox table, or that ``enqueue`` has left.
 
-    Return an empty list while a message to a run keeps failing, because other rows may be queued behind it.
+    A row may wait behind a message of its own relay to its own workflow that keeps failing.
     """
     database = judge.stage.app_database
-    if not judge.stage.sent_rows or any(method != "add" for _, _, method in _failing_messages(judge)):
+    if not judge.stage.sent_rows:
         return []
-    waiting = [] if database is None else database.rows("SELECT number, component FROM quorate_outbox")
-    waiting = [*waiting, *judge.stage.cluster.incoming_rows.items()]
-    return [Violation("progress", "a committed row is relayed", f"row {row[0]} for {row[1]} waits") for row in waiting]
+    waiting = {
+        outbox.RELAY: [] if database is None else database.rows("SELECT number, component FROM quorate_outbox"),
+        enqueuing.RELAY: judge.stage.cluster.incoming_rows.items(),
+    }
+    blocked = set(_find_blocked_workflows(judge.store_history))
+    return [
+        Violation("progress", "a committed row is relayed", f"row {name} for {component} waits")
+        for relay, rows in waiting.items()
+        for name, component in rows
+        if (relay, component) not in blocked
+    ]
 
 
-def _failing_messages(judge):
-    store_history = judge.store_history
-    for component, key, name in store_history.find_rows("message"):
-        receiver, method, failures = store_history.read_message(store_history.rows[component, key]["message", name])
-        if failures:
-            yield component, receiver, method
+def _find_blocked_workflows(store_history):
+    """Yield the sending component and the receiving workflow of each message to a run that has failed."""
+    for sender, key, name in store_history.find_rows("message"):
+        receiver, method, failures = store_history.read_message(store_history.rows[sender, key]["message", name])
+        if failures and method != "add":
+            yield sender, receiver.partition("/")[0]
