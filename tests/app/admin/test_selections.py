@@ -189,7 +189,7 @@ def test_resume_takes_only_runs_that_still_have_the_error(shell, mail, monkeypat
     assert "a was not resumed: its error has changed" in shell.run(resume, code=1).stderr
 
 
-def test_cancel_of_waiting_tasks_spares_those_that_begin_or_arrive_after_the_count(shell, mail, monkeypatch):
+def test_cancel_of_waiting_tasks_takes_the_counted_ones_even_if_they_have_begun(shell, mail, monkeypatch):
     def go_on(question):
         mail.call(mail.queue.resume())
         until(lambda: ids(shell, "office --stage executing") == ["begun"])
@@ -200,8 +200,8 @@ def test_cancel_of_waiting_tasks_spares_those_that_begin_or_arrive_after_the_cou
     mail.call(mail.send_smtp.at("begun", timeout=60).start("begun"))
     until(lambda: ids(shell, "office --stage waiting") == ["begun"])
     monkeypatch.setattr("quorate.cli.commands.app.run_repair.confirm", go_on)
-    assert "it is executing now" in shell.run("runs cancel office --stage waiting", code=1).stderr
-    assert ids(shell, "office send_smtp --status open") == ["begun", "new"]
+    assert shell.json("runs cancel office --stage waiting")["canceled"] == 1
+    until(lambda: ids(shell, "office send_smtp --status open") == ["new"])
 
 
 @pytest.mark.parametrize("pause", [1e-6, 0.5])

@@ -149,11 +149,9 @@ class RunFilter:
     def describe_change(self, run: WorkflowStatus) -> str:
         """Say why an action has to spare a run that matched when it was counted, or return an empty string.
 
-        A task that goes on waiting or retrying is still the one that the operator meant, in whichever stage.
+        A run that has begun meanwhile is still the one that the operator meant, in whichever stage.
         """
-        was_pending = self.stage in ("delayed", "waiting") or self.status == "queued"
-        has_begun = run.status == "running" and run.stage in (None, "executing", "retrying")
-        if (was_pending and has_begun) or (self.status in RESUMABLE and run.status != self.status):
+        if self.status in RESUMABLE and run.status != self.status:
             return f"it is {run.stage or run.status} now, and no longer matches"
         if run.status not in RESUMABLE:
             return ""
