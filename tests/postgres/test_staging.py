@@ -5,6 +5,8 @@ import contextlib
 
 import pytest
 
+from backends.servers import ETCD, _ask
+from backends.setups import cluster_of
 from cli.running import invoke
 from console.test_pages import visit
 from postgres import copying
@@ -13,8 +15,9 @@ from quorate import aio
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.queues import read_queues
 from quorate.app.admin.readers import WorkerReader
+from quorate.app.admin.status import read_health
 from quorate.app.sync import SyncRunning
-from quorate.errors import ConfigError, Unreachable
+from quorate.errors import ConfigError, QuorateError, Unreachable
 from quorate.postgres.url import parse_url
 
 
@@ -293,3 +296,48 @@ def test_caller_reaches_the_worker_by_any_url_and_with_a_role_that_only_reads(po
             assert await read_balance(url) == 100
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("setting", "ttl"),
+    [
+        ("default_transaction_read_only = on", 60),
+        pytest.param("synchronous_standby_names = absent", 5, marks=pytest.mark.slow),
+        pytest.param("synchronous_standby_names = absent", 60, marks=pytest.mark.slow),
+    ],
+)
+def test_outage_is_reported_although_it_keeps_the_worker_from_writing_its_stamp(postgres, setting, ttl, monkeypatch):
+    (app, account), url = make_app(), postgres.store_url()
+    monkeypatch.setattr("quorate.app.health.monitor.PROBE_SECONDS", 0.5)
+
+    async def read_store_state():
+        async with aio.connect(url) as client, open_admin(client, "ledger") as admin:
+            return (await read_health(admin, 1.0))["store"]["state"]
+
+    async def main():
+        async with app.run(url, ttl=ttl, stop_seconds=0.1):
+            await account("anna").deposit(1)
+            postgres.sql(f"ALTER SYSTEM SET {setting}", "SELECT pg_reload_conf()")
+            try:
+                await eventually(read_store_state, "down")
+            finally:
+                postgres.sql(f"ALTER SYSTEM RESET {setting.split()[0]}", "SELECT pg_reload_conf()")
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_new_caller_reads_while_etcd_is_too_full_for_a_stamp():
+    (app, own_account), (caller, account) = make_app(), make_app()
+
+    async def main(etcd):
+        async with app.run(etcd.url, ttl=60, stop_seconds=0.1):
+            await own_account("anna").deposit(1)
+            _ask(etcd.members[0], "/v3/maintenance/alarm", b'{"action": "ACTIVATE", "alarm": "NOSPACE"}')
+            with pytest.raises(QuorateError, match="space"):
+                await own_account("ben").add(1)
+            async with caller.connect(etcd.url):
+                assert await account("anna").balance() == 1
+
+    with cluster_of(ETCD) as etcd:
+        asyncio.run(main(etcd))

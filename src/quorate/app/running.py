@@ -539,7 +539,7 @@ class Running:
         }
         await self.membership.offer(declarations, offers)
 
-    async def _write_stamp(self, stamp: bytes) -> str:
+    async def _write_stamp(self, stamp: bytes) -> str | None:
         if self.membership is None:  # the worker listens before it joins
             raise SessionLost("the worker has not joined yet")
         return await self.membership.write_stamp(stamp)

@@ -84,7 +84,7 @@ class Admin:
         self.table: Final = self.watcher.table
         self.timeout: Final[float] = cluster._core.timeout
         self._secret = secret
-        self._peers: dict[bool, Peers] = {}
+        self._peers: dict[tuple[bool, bool], Peers] = {}
         self._callers: dict[Peers, Caller] = {}
         self._store_name: tuple[StoreRecord, str] | None = None
         self._failed_at: dict[str, float] = {}
@@ -175,12 +175,14 @@ class Admin:
             await self.watcher.change(RETRY_SECONDS)
         raise refusal
 
-    async def ask(self, worker: Worker, request: Request, result: type[T], seconds: float) -> T:
-        """Send a request to one worker."""
+    async def ask(
+        self, worker: Worker, request: Request, result: type[T], seconds: float, *, checks_stamp: bool = True
+    ) -> T:
+        """Send a request to one worker. Without ``checks_stamp``, it may reach another copy of the app."""
         if worker.format < FORMAT:
             raise Unsupported(f"the worker {worker.name} runs Quorate 0.1, which cannot do this: upgrade or drain it")
         call = Call(0, ADMIN, b"", 0, 0, seconds, msgspec.msgpack.encode(request))
-        peer = await self._peers_for(worker.encrypted).connect(worker.name, worker.address, call.seconds)
+        peer = await self._peers_for(worker.encrypted, checks_stamp).connect(worker.name, worker.address, call.seconds)
         answer = await peer.ask(call, time.monotonic() + call.seconds)
         if isinstance(answer, Reply):
             return msgspec.msgpack.decode(answer.value, type=result)
@@ -193,13 +195,14 @@ class Admin:
         peer.forget(call.id)
         raise RequestTimeout(f"the worker {worker.name} did not answer in time; the request may have taken effect")
 
-    def _peers_for(self, is_encrypted: bool) -> Peers:
-        peers = self._peers.get(is_encrypted)
+    def _peers_for(self, is_encrypted: bool, checks_stamp: bool = True) -> Peers:
+        peers = self._peers.get((is_encrypted, checks_stamp))
         if peers is None:
             encryption = Encryption(self.table.certificates) if is_encrypted else None
             name, deadlines = f"operator {socket.gethostname()} {os.getpid()}", Deadlines(asyncio.get_running_loop())
-            stamps = ClusterStamps(self.client, self.table)
-            peers = self._peers[is_encrypted] = Peers(self.name, name, self._secret, deadlines, encryption, stamps)
+            stamps = ClusterStamps(self.client, self.table) if checks_stamp else None
+            peers = Peers(self.name, name, self._secret, deadlines, encryption, stamps)
+            self._peers[is_encrypted, checks_stamp] = peers
         elif peers.encryption is not None:
             peers.encryption.update(self.table.certificates)
         return peers

@@ -24,6 +24,7 @@ from quorate.app.stats.traffic import Tally, Traffic
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counting import count_enqueued
 from quorate.app.tasks.counts import CountQueues, load_of
+from quorate.app.transport.stamps import Unchecked
 from quorate.app.transport.waiting import wait_for
 from quorate.app.values.json import timestamp
 from quorate.errors import QuorateError, RequestTimeout, Unsupported
@@ -141,7 +142,7 @@ async def _examine(admin: Admin, seconds: float) -> dict[str, Report | str]:
 
     async def ask(worker: Worker, for_app: bool) -> Report | str:
         try:
-            return await admin.ask(worker, Examine(for_app), Report, seconds)
+            return await _ask_for_report(admin, worker, Examine(for_app), seconds)
         except Unsupported:
             return "this version of Quorate reports no health; upgrade it"
         except RequestTimeout:
@@ -160,6 +161,17 @@ async def _examine(admin: Admin, seconds: float) -> dict[str, Report | str]:
         for worker, answer in zip(workers, answers, strict=True)
         if worker.name in admin.table.workers
     }
+
+
+async def _ask_for_report(admin: Admin, worker: Worker, request: Examine, seconds: float) -> Report:
+    """An outage keeps a worker from writing its stamp. So the report of an outage counts without that check."""
+    try:
+        return await admin.ask(worker, request, Report, seconds)
+    except Unchecked:
+        report = await admin.ask(worker, request, Report, seconds, checks_stamp=False)
+        if report.is_connected and report.is_store_up is not False:
+            raise
+        return report
 
 
 def _state(table: Table, name: str) -> str:

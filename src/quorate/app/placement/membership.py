@@ -46,7 +46,7 @@ from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.transport.stamps import BLANK_STAMP
 from quorate.app.transport.waiting import wait_for
-from quorate.backends.service import KeyReserved
+from quorate.backends.service import KeyReserved, NoSpace
 from quorate.client.backend import ClientSession
 from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected, SessionLost, Unsupported
 
@@ -298,12 +298,17 @@ class Membership:
         operation = op.delete(key) if value is None else op.put(key, value, owned=True)
         await commit_with_reserve(self._client.transaction().then(operation), session=session)
 
-    async def write_stamp(self, stamp: bytes) -> str:
-        """Store a stamp, and return the name under which callers find it; see ``transport/stamps.py``."""
+    async def write_stamp(self, stamp: bytes) -> str | None:
+        """Store a stamp, and return the name under which callers find it, or None if the cluster is full."""
         if self._row_session is None:
             raise SessionLost("the worker has not joined yet")
         row = op.put(STAMPS + self.worker.name, stamp, owned=True)
-        await commit_with_reserve(self._client.transaction().then(row), session=self._row_session)
+        try:
+            await commit_with_reserve(self._client.transaction().then(row), session=self._row_session)
+        except (NoSpace, LimitExceeded) as error:
+            if isinstance(error, LimitExceeded) and not error._is_about_size:
+                raise
+            return None
         return self.worker.name
 
     async def _run(self) -> None:

@@ -34,7 +34,7 @@ from quorate.app.core.records.wire import (
 from quorate.app.transport.budget import Budget
 from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
-from quorate.app.transport.stamps import OtherCopy, StampChecker, StampSource
+from quorate.app.transport.stamps import OtherCopy, StampChecker, StampSource, Unchecked
 from quorate.app.transport.waiting import wait_for
 from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
 
@@ -187,6 +187,8 @@ class Peers:
         self._opening: dict[str, asyncio.Task[Peer]] = {}
         self._connections: dict[Connection, asyncio.Future[None]] = {}
         """All connections that have a socket, each with a future for its end."""
+        self._stamping: set[str] = set()
+        """The addresses of the workers whose stamps are being checked."""
         self._gone: set[str] = set()
         self._checking: list[asyncio.Task[None]] = []
         self._ticker = deadlines.loop.call_later(TICK_SECONDS, self._tick)
@@ -237,6 +239,8 @@ class Peers:
             task.add_done_callback(lambda done: self._opened(address, done))
         await asyncio.wait([task], timeout=timeout)  # continues for other callers if this one is cancelled
         if not task.done():
+            if address in self._stamping:
+                raise Unchecked(f"cannot check in time that the worker {name} at {address} uses this cluster")
             raise Unreachable(f"cannot reach the worker {name} at {address}: no answer in time")
         if task.cancelled():
             raise Unreachable(f"this process left the app before it reached the worker {name}")
@@ -320,13 +324,16 @@ class Peers:
     async def _check_stamp(self, checker: StampChecker, peer: Peer, stamp: bytes, was_asked: bool) -> None:
         """Raise Unreachable unless a worker uses the cluster of this process."""
         answer = peer.stamp_answer if was_asked else None
+        self._stamping.add(peer.address)
         try:
             has_passed = await wait_for(checker.passes(peer.name, stamp, answer), STAMP_SECONDS)
         except (QuorateError, asyncio.TimeoutError) as error:
             why = str(error) or f"no answer within {STAMP_SECONDS:g} s"
-            raise Unreachable(
+            raise Unchecked(
                 f"cannot check that the worker {peer.name} at {peer.address} uses this cluster: {why}"
             ) from None
+        finally:
+            self._stamping.discard(peer.address)
         if peer.has_ended:
             raise peer._ended()
         if not has_passed:

@@ -9,6 +9,9 @@ writes, so the caller needs no right but to read.
 
 A stamp is the random id of one ``app.run()``, followed by a number. A higher number also serves the callers that wait
 for a lower one, so a worker needs only one row, and concurrent callers share a write.
+
+A full cluster may have no room for a stamp, but callers must still be able to read and delete. The worker then counts
+as one of a release that writes no stamps, and is checked again at the next connection.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ import msgspec
 from quorate.app.core.records.wire import Failure, Message, Reply
 from quorate.errors import QuorateError, Unreachable
 
-__all__ = ["BLANK_STAMP", "OtherCopy", "StampChecker", "StampSource", "Stamper"]
+__all__ = ["BLANK_STAMP", "OtherCopy", "StampChecker", "StampSource", "Stamper", "Unchecked"]
 
 ID_BYTES: Final = 16
 NUMBER_BYTES: Final = 8
@@ -42,6 +45,10 @@ class OtherCopy(Unreachable):
     stamp = b""
 
 
+class Unchecked(Unreachable):
+    """A worker has answered, but its stamp could not be written or read."""
+
+
 class StampSource(Protocol):
     """The caller's own cluster; see ``placement/copies.py``."""
 
@@ -49,19 +56,20 @@ class StampSource(Protocol):
         """Return the current stamp of a worker, or empty bytes."""
 
     async def is_copied(self, worker: str) -> bool:
-        """Return whether a worker of Quorate 0.6 or earlier, which writes no stamps, is known to run elsewhere."""
+        """Return whether a worker that writes no stamp, such as one of Quorate 0.6, is known to run elsewhere."""
 
 
 @final
 class Stamper:
-    """The worker's side. ``write`` stores a stamp, and returns the name of the worker."""
+    """The worker's side. ``write`` stores a stamp, and returns the worker's name, or None in a full cluster."""
 
-    def __init__(self, write: Callable[[bytes], Awaitable[str]]) -> None:
+    def __init__(self, write: Callable[[bytes], Awaitable[str | None]]) -> None:
         self.id: Final = os.urandom(ID_BYTES)
         self._write = write
         self._writing = asyncio.Lock()
         self._number = 1
-        self._written, self._name = b"", ""
+        self._written = b""
+        self._name: str | None = None
 
     @property
     def next_stamp(self) -> bytes:
@@ -105,7 +113,9 @@ class StampChecker:
             reply = await answer
             if not isinstance(reply, Reply):
                 raise Unreachable(reply.message if isinstance(reply, Failure) else str(reply))
-            stored = await self._source.read(msgspec.msgpack.decode(reply.value, type=str))
+            if (writer := msgspec.msgpack.decode(reply.value, type=str | None)) is None:
+                return id not in self._refused_until and not await self._source.is_copied(name)
+            stored = await self._source.read(writer)
             has_passed = stored.startswith(id) and stored >= stamp
             self._refused_until[id] = None if has_passed else time.monotonic() + REFUSAL_SECONDS
             if len(self._refused_until) > WORKERS_MAX:
