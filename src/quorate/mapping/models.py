@@ -26,8 +26,8 @@ from quorate.engine.slot import Turn
 from quorate.errors import ConfigError
 
 __all__ = [
-    "Omit", "dump", "dump_bare", "exclusions", "has_two_dumps", "is_bare_secret", "is_excluded", "is_generated",
-    "is_model", "is_pydantic", "is_secret", "opaque_parts", "validate",
+    "InvalidModel", "Omit", "dump", "dump_bare", "exclusions", "has_two_dumps", "is_bare_secret", "is_excluded",
+    "is_generated", "is_model", "is_pydantic", "is_secret", "opaque_parts", "validate",
 ]  # fmt: skip
 
 VALIDATION_ERRORS_MAX: Final = 1000
@@ -360,6 +360,13 @@ def _field_values(model: Any) -> dict[str, Any]:
     return values
 
 
+class InvalidModel(ValueError):
+    """pydantic has refused a value. Unlike pydantic's own error, this one does not hold the value."""
+
+    position: tuple[int | str, ...] = ()
+    """The path to the first invalid field. It is empty if there are too many to list."""
+
+
 def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
     """Build a value from plain data, and run its validators. Raises ValueError, whose text does not show the data.
 
@@ -371,16 +378,16 @@ def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:
         return _adapter(annotation).validate_python(data, strict=False, by_name=True, by_alias=by_alias)
     except ValidationError as error:
         if error.error_count() > VALIDATION_ERRORS_MAX:
-            problems = [f"{error.title}: {error.error_count():,} parts are invalid or missing"]
+            invalid = InvalidModel(f"{error.title}: {error.error_count():,} parts are invalid or missing")
         else:
-            problems = [
-                f"{'.'.join(map(str, (error.title, *problem['loc'])))}: {problem['msg']}"
-                for problem in error.errors()[:5]
-            ]
+            problems = [(problem["loc"], problem["msg"]) for problem in error.errors()[:5]]
+            texts = [f"{'.'.join(map(str, (error.title, *position)))}: {text}" for position, text in problems]
+            invalid = InvalidModel("; ".join(texts))
+            invalid.position = problems[0][0]
     except Exception as error:  # pydantic lets most exceptions of a validator through
         raise ValueError(f"a validator raised {type(error).__name__}: {error}") from error
     # Raise outside of the handler, because pydantic's error shows the data, and would remain as the context.
-    raise ValueError("; ".join(problems)) from None
+    raise invalid from None
 
 
 def opaque_parts(annotation: Any) -> Iterator[str]:

@@ -562,9 +562,8 @@ def _rest_of_error_path(error: msgspec.DecodeError) -> str:
 
     msgspec's path stops at a pydantic model, and omits the name of a missing or unknown field.
     """
-    if hasattr(cause := error.__cause__ and error.__cause__.__context__, "errors"):
-        has_few_errors = cause.error_count() <= models.VALIDATION_ERRORS_MAX  # type: ignore[union-attr]
-        return _format_position(cause.errors()[0]["loc"]) if has_few_errors else ""  # type: ignore[union-attr]
+    if isinstance(error.__cause__, models.InvalidModel):
+        return _format_position(error.__cause__.position)
     field_match = re.match(r"Object (?:missing required|contains unknown) field `(.*?)`", str(error))
     return f".{field_match[1]}" if field_match else ""
 
