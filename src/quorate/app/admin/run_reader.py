@@ -21,6 +21,7 @@ from quorate.app.admin.readers import Reader, WorkerReader
 from quorate.app.admin.run_rows import DJANGO_PREFIX, RunFilter, RunRow, describe_call, make_row
 from quorate.app.core._core import slot_of
 from quorate.app.core.batches import in_batches, read_each
+from quorate.app.core.cached import cached_property
 from quorate.app.core.names import list_names
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.core.records.runs import INPUT, NEXT_OWNER, JournalEntry, RunRecord, is_for_next_owner
@@ -105,7 +106,7 @@ class AppRuns:
         """Whether this process reads the store itself."""
         return self._index_store is not None
 
-    @functools.cached_property
+    @cached_property
     def relays(self) -> list[str]:
         """The app's relays, including that of ``enqueue`` even if no worker has declared it yet."""
         table = self.admin.table

@@ -157,7 +157,7 @@ class Task(Generic[P, R]):
     def _decode_input(self) -> Callable[[bytes], Any]:
         return self._codec.decoder_for(self._input_type).decode
 
-    @functools.cached_property
+    @cached_property
     def _has_open_result(self) -> bool:
         """Whether decoding the result may turn a secret into plain data."""
         return needs_concealing(self._types.result)
