@@ -120,7 +120,7 @@ def is_paused_or_moving(judge, task, begin, end):
     return is_paused or judge.stage.had_change_of_workers(begin, end)
 
 
-def _is_calm(judge, wait, begin, end):
+def is_calm(judge, wait, begin, end):
     """Return whether nothing has disturbed the workers that have a part in handing out a waiting task."""
     faults = blame.faults_between(judge.stage, begin, end)
     is_disturbed = any(_may_delay(judge, fault, wait, begin, end) for fault in faults)
@@ -159,7 +159,7 @@ def _check_idle_workers(judge, wait, executions):
     for begin in (wait.since + number * seconds for number in range(SAMPLES_MAX)):
         if (end := begin + 2 * seconds) > wait.until:
             return
-        for worker in judge.stage.workers if _is_calm(judge, wait, begin, end) else ():
+        for worker in judge.stage.workers if is_calm(judge, wait, begin, end) else ():
             is_serving = worker.ready_at < begin and end < min(worker.stop_began, worker.died_at)
             if is_serving and has_room(judge, worker, wait.task, tasks_in(judge, worker.name, executions, begin, end)):
                 text = f"{wait.history.name} has waited for {end - wait.since:.2f} s, and {worker.name} has room"
@@ -175,7 +175,7 @@ def _check_order(judge, wait, executions):
     for other in sorted(executions, key=lambda stay: stay.since):
         begin, end = other.since - seconds, other.since + seconds
         is_rival = queue_of(judge, other.task) == queue_of(judge, wait.task) and not _has_limit(judge, other.task)
-        if not (is_rival and wait.since < begin and end < wait.until and _is_calm(judge, wait, begin, end)):
+        if not (is_rival and wait.since < begin and end < wait.until and is_calm(judge, wait, begin, end)):
             continue
         if other.task != wait.task and "concurrency" in judge.program.steps[wait.task]:
             continue
@@ -190,7 +190,7 @@ def _check_order(judge, wait, executions):
             yield Violation("order", "within a group, the task that was due first goes first", text)
     for turn in turns:
         later = [one for one in turns if one.record.group == turn.record.group and one.since > turn.since]
-        if len(later) >= 2 and _is_calm(judge, wait, turn.since, later[1].since):
+        if len(later) >= 2 and is_calm(judge, wait, turn.since, later[1].since):
             begin, end = turn.since - seconds, later[1].since + seconds
             # A task with a limit uses the turn of its group when it is offered, which may be long before it begins.
             if not any(

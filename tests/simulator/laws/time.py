@@ -95,7 +95,7 @@ def _check_pauses_of_tasks(judge):
         seconds = write.record.due - write.sent_at
         begin, end = stay.since - COMPARE_SECONDS, min(stay.until, stay.since + max(seconds, 0.0) + slack)
         is_disturbed = stage.had_slot_moves(begin, end) or any(begin <= at <= end + slack for at in stage.clocks_set_at)
-        if is_disturbed or not is_calm(judge, stay.task, begin, end):
+        if is_disturbed or not is_calm(judge, stay, begin, end):
             continue
         if stay.until > end:
             text = f"{stay.history.name} was {stay.stage} for {stay.until - stay.since:.1f} s, not {seconds:.1f} s"
