@@ -4,6 +4,8 @@ import traceback
 
 import pytest
 import sentry_sdk
+from django.views.debug import SafeExceptionReporterFilter
+from django.views.decorators.debug import sensitive_variables
 
 import quorate
 from quorate.client.reporting.frames import hide_own_locals
@@ -34,6 +36,23 @@ def test_function_that_has_not_ended_keeps_its_variables_and_its_line_in_the_tra
     hide_own_locals(error)  # an error may pass several exits
     assert describe() == (lines, [None, {"value": "'mine'"}])
     assert next(generator) == "swordfish"
+
+
+def test_django_still_masks_the_sensitive_variables_of_a_task():
+    class Filter(SafeExceptionReporterFilter):
+        def is_active(self, request):
+            return True
+
+    @sensitive_variables("password")
+    def log_in(password):
+        raise ValueError
+
+    exec(OWN_MODULE, module := {"__name__": "quorate.example"})
+    hide_own_locals(error := next(module["catch"](log_in, "swordfish")))
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    variables = [dict(Filter().get_traceback_frame_variables(None, frame)) for frame in frames]
+    assert variables[-1] == {"password": Filter.cleansed_substitute}
+    assert "'mine'" not in repr(variables)
 
 
 def test_sentry_gets_all_that_belongs_to_the_program():

@@ -24,6 +24,8 @@ _LIBRARIES: Final = sys.stdlib_module_names | {
     "ddtrace", "opentelemetry", "sentry_sdk", "wrapt",
 }  # fmt: skip
 """The packages to which Quorate passes values or passwords, and those that wrap their functions."""
+_MASKING_MODULE: Final = "django.views.decorators.debug"
+"""Django reads the frame of ``@sensitive_variables`` to learn which of the program's variables it has to mask."""
 _RESUMABLE: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
@@ -55,8 +57,9 @@ def _hide_in_traceback(error: BaseException, is_own: bool) -> bool:
     """Hide the variables in the traceback of one error, and return whether its last frame is Quorate's."""
     previous, entry = None, error.__traceback__
     while entry is not None:
-        is_own = is_own_frame(entry.tb_frame.f_globals.get("__name__"), is_own)
-        if is_own and not _clear(entry.tb_frame):
+        module = entry.tb_frame.f_globals.get("__name__")
+        is_own = is_own_frame(module, is_own)
+        if is_own and module != _MASKING_MODULE and not _clear(entry.tb_frame):
             entry = _copy_without_locals(entry)
             if previous is None:
                 error.with_traceback(entry)
