@@ -47,3 +47,12 @@ def test_worker_starts_and_stops(way):
             host.terminate()
             _, errors = host.communicate(timeout=PATIENCE)
             assert host.returncode == 0, errors
+
+
+@pytest.mark.parametrize("option", ["--workers=2", "--reload", "--queue=unknown"])
+def test_supervisor_and_failed_start_hide_the_password_in_the_command_line(option):
+    with new_project() as project:
+        project.configure(f"{TWO_SETTINGS}import atexit, sys; atexit.register(print, sys.argv)")
+        words = ["quorate_worker", option, "--http=invalid address", "--url=zk://anna:swordfish@127.0.0.1:1"]
+        with project.start("manage.py", *words, stdout=subprocess.PIPE, text=True) as host:
+            assert "--url=zk://***@" in host.communicate(timeout=PATIENCE)[0]

@@ -35,7 +35,8 @@ from quorate.errors import CallFailed, ConfigError
 from quorate.node.health import Health
 
 __all__ = [
-    "GC_THRESHOLDS", "WorkerSettings", "apply_options", "run_apps", "run_worker", "supervise", "worker_command",
+    "GC_THRESHOLDS", "WorkerSettings", "apply_options", "hide_passwords_in_argv", "run_apps", "run_worker", "supervise",
+    "worker_command",
 ]  # fmt: skip
 
 POLL_SECONDS: Final = 0.2
@@ -117,6 +118,7 @@ def run_worker(settings: WorkerSettings) -> None:
     """Import the app that the settings name, and run its worker."""
     gc.set_threshold(*GC_THRESHOLDS)  # before the import, so that the program may set others
     app = load(settings.target)
+    hide_passwords_in_argv()
     # After the import, so that this does nothing if the program configures logging itself.
     logging.basicConfig(level=logging.getLogger("quorate").level, handlers=logging.getLogger("quorate").handlers)
     try:
@@ -138,13 +140,12 @@ def run_apps(apps: Mapping[App, WorkerSettings], http: str | None, *, forces_exi
     if forces_exit:  # the process belongs to the worker
         # A large program has half a million objects. Each full collection would scan them while it holds the GIL.
         gc.freeze()
-        _hide_passwords_in_argv()
     with restoring_signals(STOP_SIGNALS if is_main_thread() and not forces_exit else ()):
         _run(_work(apps, http, forces_exit))
 
 
-def _hide_passwords_in_argv() -> None:
-    """Error trackers attach ``sys.argv`` to their events and traces."""
+def hide_passwords_in_argv() -> None:
+    """Mask the passwords of URLs in ``sys.argv``, which error trackers attach to their events and traces."""
     for position, word in enumerate(sys.argv):
         option, separator, value = word.partition("=")
         if position and sys.argv[position - 1] in _URL_OPTIONS:

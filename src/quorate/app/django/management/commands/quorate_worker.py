@@ -24,7 +24,14 @@ from quorate.app.django.connections import OPTION_VARIABLE, embedded_node, url
 from quorate.app.django.pools import THREADS, fit_to_pools, grow_pools
 from quorate.app.django.project import find_aliases, find_backends, find_configured_app
 from quorate.cli.commands.app.run import run
-from quorate.cli.commands.app.workers import GC_THRESHOLDS, WorkerSettings, apply_options, run_apps, supervise
+from quorate.cli.commands.app.workers import (
+    GC_THRESHOLDS,
+    WorkerSettings,
+    apply_options,
+    hide_passwords_in_argv,
+    run_apps,
+    supervise,
+)
 from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.console import console_process
 from quorate.engine.python import find_python
@@ -75,6 +82,9 @@ class Command(BaseCommand):  # type: ignore[misc]
             raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from error
 
     def _run(self, given: dict[str, Any], stack: contextlib.ExitStack) -> None:
+        program = self._find_program(given)  # it needs the unchanged command line
+        if self._called_from_command_line:
+            hide_passwords_in_argv()
         options = parse_options(given)
         reload, with_console = options.pop("reload"), options.pop("with_console")
         if given_url := options.pop("url"):
@@ -98,7 +108,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         if with_console:
             self.stderr.write(f"console: {stack.enter_context(console_process(url(aliases[0])))}", str)
         if is_supervisor:
-            settings = replace(settings, program=self._find_program(given))
+            settings = replace(settings, program=program)
             if exit_code := supervise(settings, options["workers"], reload=reload):
                 raise CommandError("a worker cannot start: see its error above", returncode=exit_code)
             return
