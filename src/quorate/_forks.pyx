@@ -8,7 +8,10 @@ A host such as uWSGI calls fork(2) and goes on running Python in the child, with
 * Python has announced the fork, or is about to exec a program. Nothing is left to do.
 * Python has no other thread, so the interpreter is intact. The child runs our hooks before its next line of Python.
 * Python has other threads, such as ours. If one of them held the GIL or waited for it, the child would hang. So the
-  handlers make the calls that Python requires around a fork, and the result is that of ``os.fork()``.
+  handlers make the calls that Python requires around a fork.
+
+The last case includes a C library that starts a helper program. So the child finalizes no object of the other threads,
+and resumes our work only if it goes on to run Python.
 
 This file imports nothing of Quorate.
 """
@@ -30,6 +33,8 @@ cdef extern from "Python.h":
     bint Py_IsInitialized()
     int Py_AddPendingCall(int (*function)(void *) noexcept, void *argument)
     PyObject *PyEval_GetGlobals()
+    bint PyGC_Disable()
+    bint PyGC_Enable()
     PyGILState_STATE PyGILState_Ensure()
     void PyGILState_Release(PyGILState_STATE state)
     PyThreadState *PyGILState_GetThisThreadState()
@@ -62,36 +67,59 @@ cdef extern from "<pthread.h>":
     PyGILState_STATE fork_gil
 
 
+cdef extern from *:
+    """
+    static void keep_variables_of(PyThreadState *thread) {
+        Py_XINCREF(thread->context);
+        Py_XINCREF(thread->dict);
+    #if PY_VERSION_HEX >= 0x030D0000
+        Py_XINCREF(thread->threading_local_sentinel);
+    #endif
+    }
+    """
+    void keep_variables_of(PyThreadState *thread)  # its context variables, and its part of each threading.local
+
+
 cdef enum:
     DO_NOTHING
     RUN_OWN_HOOKS
     TELL_PYTHON
 
 cdef tuple EXEC_MODULES = ("subprocess", "multiprocessing.util")  # they fork only to exec a program
-cdef tuple UWSGI_OPTIONS = ("py-call-osafterfork", "py-call-fork-hooks")  # they tell Python, but only in the child
+# With these, uWSGI tells Python, but only in the child.
+cdef tuple UWSGI_OPTIONS = ("py-call-osafterfork", "py-call-fork-hooks", "python-worker-override")
 
 own_pid = getpid()
 
-cdef list forgetting_hooks = [], resuming_hooks = []
+cdef list hooks = [], paused_work = []
 cdef int renewed_process = getpid()
 cdef int64_t own_interpreter = PyInterpreterState_GetID(PyInterpreterState_Get())
 cdef bint host_tells_child = any([name in getattr(sys.modules.get("uwsgi"), "opt", ()) for name in UWSGI_OPTIONS])
 
 
-def after_fork(hook, *, bint resumes_work=False):
-    """Call ``hook`` once in the child of every fork.
-
-    Hooks that resume work run last, when the others have forgotten the connections of the parent.
-    """
-    (resuming_hooks if resumes_work else forgetting_hooks).append(hook)
+def after_fork(hook):
+    """Call ``hook`` once in the child of every fork. It starts threads only through :func:`resume_in_child`."""
+    hooks.append(hook)
 
 
-cdef void run_hooks() noexcept:
+def resume_in_child(function):
+    """From a hook: call ``function`` when all hooks have run, unless the child never returns to Python."""
+    paused_work.append(function)
+
+
+cdef void forget_parent() noexcept:
     global renewed_process
     if renewed_process != getpid():
         renewed_process = getpid()
-        for hook in forgetting_hooks + resuming_hooks:
+        paused_work.clear()  # a daemon forks twice in a row
+        for hook in tuple(hooks):
             run_hook(hook)
+
+
+cdef void run_hooks() noexcept:
+    forget_parent()
+    while paused_work:
+        run_hook(paused_work.pop(0))
 
 
 cdef void run_hook(hook) noexcept:
@@ -109,7 +137,10 @@ def _announce():
 def _conclude():
     global fork_is_announced
     fork_is_announced = False
-    run_hooks()
+    if fork_plan == TELL_PYTHON:
+        forget_parent()
+    else:
+        run_hooks()
 
 
 # All forks. The C library calls these handlers with or without the GIL, so their lines cannot be traced.
@@ -140,10 +171,26 @@ cdef void after_fork_in_child() noexcept:
     global own_pid
     own_pid = getpid()
     if fork_plan == TELL_PYTHON:
-        PyOS_AfterFork_Child()
+        tell_python_in_child()
+        Py_AddPendingCall(run_hooks_in_own_interpreter, NULL)
+        with nogil:  # from Python 3.13 on, a thread that was not the main one sees the call only when it takes the GIL
+            pass
         PyGILState_Release(fork_gil)
     elif fork_plan == RUN_OWN_HOOKS:
         Py_AddPendingCall(run_hooks_in_own_interpreter, NULL)
+
+
+cdef void tell_python_in_child() noexcept:
+    """Python deletes the other threads. A finalizer could remove a file or end a connection that the parent uses."""
+    cdef bint was_collecting = PyGC_Disable()
+    cdef PyThreadState *thread = PyInterpreterState_ThreadHead(PyInterpreterState_Main())
+    while thread != NULL:
+        if thread != PyGILState_GetThisThreadState():
+            keep_variables_of(thread)
+        thread = PyThreadState_Next(thread)
+    PyOS_AfterFork_Child()
+    if was_collecting:
+        PyGC_Enable()
 
 
 cdef bint has_other_threads() noexcept:

@@ -7,7 +7,8 @@ import sys
 
 PROGRAM = """
 import ctypes, os, signal, sys, threading
-from quorate._forks import after_fork
+from concurrent.futures import ThreadPoolExecutor
+from quorate._forks import after_fork, resume_in_child
 
 def fork_in_each_way():
     for fork in 3 * [os.fork, ctypes.PyDLL(None).fork, ctypes.CDLL(None).fork]:
@@ -25,12 +26,13 @@ def spin():
 
 calls = []
 sys.unraisablehook = lambda report: calls.append(report.exc_type)
-after_fork(lambda: calls.append("resume"), resumes_work=True)
+after_fork(lambda: resume_in_child(lambda: calls.append("resume")))
 after_fork(lambda: 1 / 0)
 after_fork(lambda: calls.append("forget"))
 fork_in_each_way()
 threading.Thread(target=spin, daemon=True).start()
 fork_in_each_way()
+ThreadPoolExecutor().submit(fork_in_each_way).result()
 """
 
 

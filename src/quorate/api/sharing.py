@@ -16,7 +16,7 @@ import weakref
 from pathlib import Path
 from typing import Final, final
 
-from quorate._forks import after_fork
+from quorate._forks import after_fork, resume_in_child
 from quorate._system import SOCKET_PATH_BYTES_MAX
 from quorate.client.background import dispatcher_of
 from quorate.errors import ConfigError, QuorateError
@@ -159,7 +159,7 @@ class Sharing:
         self._awaited.clear()
         self._give_back()
         if self.wanted:
-            self._wait()
+            resume_in_child(self._wait)
 
 
 def _begin_in_child() -> None:
@@ -167,4 +167,4 @@ def _begin_in_child() -> None:
         sharing.begin_in_child()
 
 
-after_fork(_begin_in_child, resumes_work=True)
+after_fork(_begin_in_child)

@@ -15,7 +15,7 @@ import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, final
 
-from quorate._forks import after_fork
+from quorate._forks import after_fork, resume_in_child
 from quorate.client.flow import Flow
 from quorate.errors import InvalidArgument, QuorateError
 from quorate.recipes.context import TaskRunner, ThreadRunner, ThreadWatchRunner
@@ -83,10 +83,10 @@ _restartable: Final[weakref.WeakSet[_ThreadJob]] = weakref.WeakSet()
 
 def _restart_in_child() -> None:
     for job in list(_restartable):
-        job.start()
+        resume_in_child(job.start)
 
 
-after_fork(_restart_in_child, resumes_work=True)
+after_fork(_restart_in_child)
 
 
 @final

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, final
 
-from quorate._forks import after_fork
+from quorate._forks import after_fork, resume_in_child
 from quorate._old_names import keep_thread_classes
 from quorate.client.background import BackgroundTask
 from quorate.client.flow import Flow, Pause
@@ -204,10 +204,10 @@ _followers: Final[weakref.WeakSet[RingFollower]] = weakref.WeakSet()
 
 def _follow_in_child() -> None:
     for follower in list(_followers):
-        follower.follow_in_child()
+        resume_in_child(follower.follow_in_child)
 
 
-after_fork(_follow_in_child, resumes_work=True)
+after_fork(_follow_in_child)
 
 
 def _ring_member(member: GroupMember) -> Member | None:

@@ -6,6 +6,7 @@ with ``sys.exit()``, so it leaves its parent's ``with`` blocks and runs exit han
 
 import asyncio
 import contextlib
+import contextvars
 import ctypes
 import faulthandler
 import fcntl
@@ -16,13 +17,16 @@ import random
 import signal
 import subprocess
 import sys
+import tempfile
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import quorate
 import quorate.app as q
 from polling import until
+from quorate._forks import after_fork, resume_in_child
 from quorate.services import picking
 
 FORKS = {"python": os.fork, "libc": ctypes.PyDLL(None).fork, "libc without the GIL": ctypes.CDLL(None).fork}
@@ -59,6 +63,12 @@ def in_child(function, exit=sys.exit):
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     with open(reading, encoding="utf-8") as result:
         return result.read()
+
+
+def start_program_as_a_library():
+    """Fork and exec, as a C library does for a helper program."""
+    with mock.patch.object(subprocess, "__name__", "library"):
+        subprocess.run(["true"], check=True, user=os.getuid())
 
 
 def is_refused(function):
@@ -391,6 +401,36 @@ def hooks_of_the_host():
     threading.Thread(target=threading.Event().wait, daemon=True).start()
     subprocess.run(["true"], check=True, user=os.getuid())  # with a user, Python calls fork() instead of vfork()
     assert in_child(lambda: calls) == "['before', 'child']"
+
+
+@state
+def objects_of_other_threads():
+    """The fork of a library must not finalize what the parent still uses."""
+    local, variable = threading.local(), contextvars.ContextVar("folder")
+
+    def create():
+        local.folder = tempfile.TemporaryDirectory(dir="used")
+        variable.set(tempfile.TemporaryDirectory(dir="used"))
+
+    def remove():
+        local.folder.cleanup()
+        variable.get().cleanup()
+
+    os.mkdir("used")
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(create).result()
+        start_program_as_a_library()
+        assert len(os.listdir("used")) == 2
+        thread.submit(remove).result()
+
+
+@state
+def work_of_a_fork_that_runs_no_python():
+    after_fork(lambda: resume_in_child(lambda: os.makedirs("resumed", exist_ok=True)))
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+    start_program_as_a_library()
+    assert not os.path.exists("resumed")
+    assert in_child(lambda: os.path.exists("resumed")) == "True"
 
 
 if __name__ == "__main__":
