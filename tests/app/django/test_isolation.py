@@ -1,6 +1,7 @@
 """The tests of a Django project leave its real cluster alone, and get Quorate's tables without migrations."""
 
 import subprocess
+import sys
 
 import pytest
 
@@ -26,6 +27,22 @@ from shop.own import echo
 class Test(SimpleTestCase):
     def test_enqueue(self):
         self.assertRaisesMessage(ConfigError, "a test of Django", echo.enqueue, "leak")
+"""
+UNDER_QUORATE_UP = """
+import os
+from django.conf import settings
+from django.test import SimpleTestCase
+from quorate import ConfigError
+from shop.own import app, echo
+
+class Test(SimpleTestCase):
+    def test_enqueue(self):
+        echo.enqueue("chosen")
+        app.connect()
+        if "REAL_URL" in os.environ:
+            self.assertRaisesMessage(ConfigError, "a test of Django", app.connect, settings.QUORATE_URL)
+        else:
+            app.connect(settings.QUORATE_URL)
 """
 ROUTER = """
 class Router:
@@ -79,6 +96,17 @@ def test_project_without_the_installed_app_is_protected_too(project, url):
     project.environment["QUORATE_URL"] = url
     (project.folder / "plain.py").write_text(WITHOUT_THE_INSTALLED_APP)
     run(project, *MANAGE, "plain")
+
+
+@pytest.mark.parametrize("setting", ["with a namespace", slow("real")])
+def test_tests_may_use_the_cluster_that_quorate_up_starts_for_them(project, url, setting):
+    project.configure(f'{TWO_SETTINGS}QUORATE_APP = "shop.own:app"')
+    project.configure('import os; QUORATE_URL = os.environ.get("REAL_URL", os.environ["QUORATE_URL"] + "/shop")')
+    if setting == "real":
+        project.environment["REAL_URL"] = url
+    (project.folder / "plain.py").write_text(UNDER_QUORATE_UP)
+    run(project, "-m", "quorate", "up", "--nodes=1", "--", sys.executable, *MANAGE, "plain")
+    assert count_rows(url, b"chosen") == 0
 
 
 @pytest.mark.parametrize("way", ["MIGRATE", slow("MIGRATION_MODULES"), slow("--no-migrations")])

@@ -13,7 +13,7 @@ import sys
 import traceback
 from typing import Final
 
-from quorate.client.urls import VARIABLE
+from quorate.client.urls import COMMAND_VARIABLE, VARIABLE, parse_url
 from quorate.errors import ConfigError
 
 __all__ = [
@@ -38,7 +38,18 @@ def is_django_test() -> bool:
 
 def add_real_url(url: str) -> str:
     """Note a URL of the project's configuration, and return the string that stands for it."""
-    return url and _real_urls.setdefault(url, url)
+    return url if not url or _is_started_for_command(url) else _real_urls.setdefault(url, url)
+
+
+def _is_started_for_command(url: str) -> bool:
+    """Return whether a URL leads to the cluster of ``quorate up -- COMMAND``. It may add a namespace or options."""
+    if not (started := os.environ.get(COMMAND_VARIABLE)):
+        return False
+    try:
+        addresses = {address.replace("localhost:", "127.0.0.1:") for address in parse_url(url).addresses}
+        return not addresses.isdisjoint(parse_url(started).addresses)
+    except ConfigError:  # the URL is that of another service
+        return False
 
 
 @functools.cache
