@@ -5,11 +5,13 @@ Modules, their variables and the environment stay as they are, because tasks kee
 
 from __future__ import annotations
 
+import codecs
 import contextlib
+import io
 import os
 import signal
 import sys
-from typing import Final, final
+from typing import Any, Final, final
 
 __all__ = ["ChildState"]
 
@@ -26,8 +28,8 @@ class ChildState:
         self._unused_timers = [timer for timer in _TIMERS if not any(signal.getitimer(timer))]
         self._handlers = {number: signal.getsignal(number) for number in _SIGNALS}
         self._blocked_signals = signal.pthread_sigmask(signal.SIG_BLOCK, ())
-        self._directory = os.getcwd()
-        self._streams = sys.stdout, sys.stderr
+        self._directory = _current_directory()
+        self._streams = _Stream("stdout"), _Stream("stderr")
         self._umask = os.umask(0o077)  # there is no call that only reads it
         os.umask(self._umask)
 
@@ -45,10 +47,54 @@ class ChildState:
         os.umask(self._umask)
         with contextlib.suppress(Exception):  # the attempt may have put any object there
             sys.stdout.flush()  # a child that is killed later would lose buffered output
-        sys.stdout, sys.stderr = self._streams
+        return all(stream.restore() for stream in self._streams) and self._restore_directory()
+
+    def _restore_directory(self) -> bool:
         try:
             os.chdir(self._directory)
         except OSError:  # a deployment has removed it, which matters only if the attempt has left it
-            with contextlib.suppress(OSError):
-                return os.getcwd() == self._directory
-        return not any(getattr(stream, "closed", False) for stream in self._streams)
+            return _current_directory() in (self._directory, "")
+        return True
+
+
+def _current_directory() -> str:
+    """Return the working directory, or an empty string if it has been deleted."""
+    try:
+        return os.getcwd()
+    except OSError:
+        return ""
+
+
+@final
+class _Stream:
+    """A standard stream, by its name in :mod:`sys`."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._stream = getattr(sys, name)
+        self._descriptor = _descriptor_of(self._stream)
+
+    def restore(self) -> bool:
+        """Undo a redirection, and return whether the stream still works."""
+        if self._is_reopened():
+            self._stream = getattr(sys, self._name)  # dropping the new object would close the file
+        setattr(sys, self._name, self._stream)
+        if self._descriptor is None:
+            return not getattr(self._stream, "closed", False)
+        return _descriptor_of(self._stream) == self._descriptor
+
+    def _is_reopened(self) -> bool:
+        """Return whether an attempt has wrapped the same file again, as for another encoding."""
+        stream = getattr(sys, self._name)
+        is_new_file = stream is not self._stream and isinstance(stream, (io.TextIOWrapper, codecs.StreamWriter))
+        return is_new_file and self._descriptor is not None and _descriptor_of(stream) == self._descriptor
+
+
+def _descriptor_of(stream: Any) -> int | None:
+    """Return the descriptor of a stream, or None unless it has an open one."""
+    try:
+        descriptor: int = stream.fileno()
+        os.fstat(descriptor)
+    except Exception:  # the app may have put any object there
+        return None
+    return descriptor
