@@ -26,7 +26,8 @@ __all__ = [
 def reset_process() -> None:
     """Prepare a process that belongs to Quorate. Ignored signals other than SIGCHLD stay ignored, as with nohup."""
     if is_main_thread():
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the exit codes of children are lost
+        if not callable(signal.getsignal(signal.SIGCHLD)):  # a handler is not inherited, so the app has set it
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the exit codes of children are lost
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
     occupy_standard_descriptors()
     for name in ("stdout", "stderr"):
