@@ -21,7 +21,7 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from app.support.paths import APPS
 from quorate.app.health.status import judge
-from quorate.app.tasks import processes
+from quorate.app.tasks import process_groups, processes
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 SOURCE = (APPS / "changing_app.py").read_text()
@@ -260,6 +260,18 @@ async def test_programs_that_work_for_a_child_end_only_with_it(code):
         await until(lambda: not any(map(is_running, helpers)))
 
 
+@on_linux
+@in_event_loop
+async def test_worker_keeps_nothing_for_a_program_whose_exit_code_nobody_collects(code, monkeypatch):
+    monkeypatch.setattr(process_groups, "EMPTY_POLL_SECONDS", 0.01)
+    async with running(code) as worker:
+        program = int(await code.evaluate.execute("start_program()"))
+        groups = worker.queues._processes._left_groups
+        assert groups
+        os.kill(program, signal.SIGKILL)
+        await until(lambda: not groups)
+
+
 CHANGES = {
     "signal.alarm(600)": "signal.getitimer(signal.ITIMER_REAL)",
     "signal.setitimer(signal.ITIMER_PROF, 600)": "signal.getitimer(signal.ITIMER_PROF)",
@@ -281,3 +293,51 @@ async def test_settings_of_the_process_do_not_reach_the_next_task(code):
             before = await code.evaluate.execute(probe)
             await code.evaluate.execute(change)
             assert await code.evaluate.execute(probe) == before, change
+
+
+@pytest.mark.parametrize(
+    ("stream", "keeps_child"),
+    [
+        ("open(1, 'w', buffering=1)", True),
+        slow("io.TextIOWrapper(sys.stdout.buffer)", True),
+        slow("io.TextIOWrapper(sys.stdout.detach())", True),
+        slow("codecs.getwriter('utf-8')(sys.stdout.detach())", True),
+        slow("[sys.stdout.detach()]", False),
+        slow("[open(1, 'w')]", False),
+    ],
+)
+@in_event_loop
+async def test_task_may_reopen_its_standard_output(code, stream, keeps_child):
+    async with running(code):
+        deploy(code, "import codecs, io")
+        child = await code.evaluate.execute(f"setattr(sys, 'stdout', {stream}) or os.getpid()")
+        assert (await code.evaluate.execute("print(flush=True) or os.getpid()") == child) is keeps_child
+
+
+@pytest.mark.slow
+@in_event_loop
+async def test_child_starts_in_a_deleted_directory(code, tmp_path):
+    async with running(code):
+        deploy(code, f"os.mkdir(gone := {str(tmp_path / 'gone')!r}); os.chdir(gone); os.rmdir(gone)")
+        assert await code.evaluate.execute("os.getpid()") == await code.evaluate.execute("os.getpid()")
+        await code.evaluate.execute("os.chdir('/')")
+        assert await code.evaluate.execute("os.path.samefile('.', '/')") == "False"
+
+
+SCRIPT = """
+import asyncio, quorate.aio
+signal.signal(signal.SIGCHLD, collect := lambda *_: None)
+
+async def main():
+    async with quorate.aio.local() as client, app.run(client, ttl=30):
+        print(await (await evaluate.start("signal.getsignal(signal.SIGCHLD) is collect")).result())
+
+if __name__ == "__main__":
+    asyncio.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_child_keeps_the_handler_that_the_main_script_sets_at_its_import(code):
+    deploy(code, SCRIPT)
+    assert subprocess.check_output([sys.executable, code.__file__], timeout=PATIENCE) == b"True\n"

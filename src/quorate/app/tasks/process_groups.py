@@ -16,6 +16,8 @@ import signal
 import sys
 import termios
 import time
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Final, NamedTuple, final
 
 from quorate._system import ChildGuard
@@ -49,7 +51,7 @@ class OwnGroup:
         """Return whether the group has other members. False on a system without ``/proc``."""
         if sys.platform != "linux" or not (self._may_have_started_programs() and os.path.isdir("/proc")):
             return False
-        return any(map(_is_in_own_group, set(map(int, filter(str.isdecimal, os.listdir("/proc")))) - {os.getpid()}))
+        return any(member != os.getpid() for member in _members_of(os.getpgrp()))
 
     def _may_have_started_programs(self) -> bool:
         """Return whether this process has a child, or has had one since the last call. Most attempts start none."""
@@ -62,7 +64,8 @@ class OwnGroup:
 
     def leave(self) -> GroupChange:
         """Move to a new group."""
-        serves_child = any(_is_in_own_group(child.pid) for child in multiprocessing.active_children() if child.pid)
+        children = multiprocessing.active_children()
+        serves_child = any(_is_in_group(child.pid, os.getpgrp()) for child in children if child.pid)
         try:
             # A group gets the id of its first member, so only a new process can create another one.
             founder = os.posix_spawn(sys.executable, [sys.executable, "-ISc", ""], os.environ, setpgroup=0)
@@ -75,9 +78,21 @@ class OwnGroup:
         return GroupChange(founder, serves_child)
 
 
-def _is_in_own_group(process: int) -> bool:
+def _members_of(group: int) -> Iterator[int]:
+    return (process for process in map(int, filter(str.isdecimal, os.listdir("/proc"))) if _is_in_group(process, group))
+
+
+def _is_zombie(process: int) -> bool:
     try:
-        return os.getpgid(process) == os.getpgrp()
+        status = Path(f"/proc/{process}/status").read_bytes()
+    except OSError:
+        return False
+    return b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status  # other threads may outlive the main one
+
+
+def _is_in_group(process: int, group: int) -> bool:
+    try:
+        return os.getpgid(process) == group
     except OSError:  # it has just ended
         return False
 
@@ -89,6 +104,8 @@ class ProcessGroup:
     def __init__(self, id: int) -> None:
         self._id: int | None = id
         self._guard = ChildGuard(-id, always=True)
+        self._members: set[int] = set()
+        """The result of the last search in ``/proc``."""
 
     def send(self, number: int) -> bool:
         """Send a signal to the group, and return whether it has a member."""
@@ -105,12 +122,22 @@ class ProcessGroup:
         self._id = None
 
     async def watch(self) -> None:
-        """Wait until the group is empty, and then forget it. A cancel kills its members."""
+        """Wait until the members have ended, and then forget the group. A cancel kills them."""
         try:
-            while self.send(0):
+            while self.send(0) and not self._has_only_zombies():
                 await asyncio.sleep(EMPTY_POLL_SECONDS)
         finally:
             self.kill()
+
+    def _has_only_zombies(self) -> bool:
+        """Return whether all members have ended. In a container without an init process, they stay forever."""
+        if self._id is None or any(_is_in_group(one, self._id) and not _is_zombie(one) for one in self._members):
+            return False
+        try:
+            ended, self._members = self._members, set(_members_of(self._id))
+        except OSError:  # the worker has no free descriptor
+            return False
+        return bool(ended) and self._members == ended  # they had ended before the search, so it has missed no fork
 
     async def end(self, grace_seconds: float) -> None:
         """Send SIGTERM, and kill whatever is left after a grace period."""
