@@ -8,7 +8,7 @@ A host such as uWSGI calls fork(2) and goes on running Python in the child, with
 * Python has announced the fork, or is about to exec a program. Nothing is left to do.
 * Python has no other thread, so the interpreter is intact. The child runs our hooks before its next line of Python.
 * Python has other threads, such as ours. If one of them held the GIL or waited for it, the child would hang. So the
-  handlers make the calls that Python requires around a fork.
+  handlers make the calls that Python requires around a fork, under uWSGI or if the forking thread has the GIL.
 
 The last case includes a C library that starts a helper program. So the child finalizes no object of the other threads,
 and resumes our work only if it goes on to run Python.
@@ -35,6 +35,7 @@ cdef extern from "Python.h":
     PyObject *PyEval_GetGlobals()
     bint PyGC_Disable()
     bint PyGC_Enable()
+    bint PyGILState_Check()
     PyGILState_STATE PyGILState_Ensure()
     void PyGILState_Release(PyGILState_STATE state)
     PyThreadState *PyGILState_GetThisThreadState()
@@ -94,6 +95,7 @@ own_pid = getpid()
 cdef list hooks = [], paused_work = []
 cdef int renewed_process = getpid()
 cdef int64_t own_interpreter = PyInterpreterState_GetID(PyInterpreterState_Get())
+cdef bint is_uwsgi = "uwsgi" in sys.modules
 cdef bint host_tells_child = any([name in getattr(sys.modules.get("uwsgi"), "opt", ()) for name in UWSGI_OPTIONS])
 
 
@@ -149,6 +151,9 @@ cdef void before_fork() noexcept:
     global fork_plan, fork_gil
     if fork_is_announced or not Py_IsInitialized() or PyGILState_GetThisThreadState() == NULL:
         fork_plan = DO_NOTHING
+    elif not (is_uwsgi or PyGILState_Check()):
+        # Do not wait for the GIL. A library may fork while it holds a mutex for which the GIL's holder waits.
+        fork_plan = RUN_OWN_HOOKS
     elif not has_other_threads() or not may_tell_python():
         fork_plan = RUN_OWN_HOOKS
     else:

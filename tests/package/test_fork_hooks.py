@@ -6,8 +6,9 @@ import subprocess
 import sys
 
 PROGRAM = """
-import ctypes, os, signal, sys, threading
+import ctypes, os, signal, sys, threading, types
 from concurrent.futures import ThreadPoolExecutor
+sys.modules["uwsgi"] = types.ModuleType("uwsgi")  # only that host's forks may wait for the GIL
 from quorate._forks import after_fork, resume_in_child
 
 def fork_in_each_way():
@@ -39,3 +40,34 @@ ThreadPoolExecutor().submit(fork_in_each_way).result()
 def test_hooks_run_once_and_in_order_with_and_without_other_threads() -> None:
     result = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=100, check=False)
     assert result.returncode == 0, result.stderr
+
+
+LIBRARY = """
+#include <sys/wait.h>
+#include <unistd.h>
+
+static _Atomic int stage;
+
+void start_helper(void) {
+    for (stage = 1; stage != 2;) usleep(100);
+    if (fork() == 0) _exit(0);
+    wait(0);
+    stage = 3;
+}
+void await_entry(void) { while (stage != 1) usleep(100); }
+void await_helper(void) { for (stage = 2; stage != 3;) usleep(100); }
+"""
+LIBRARY_USER = """
+import ctypes, sys, threading
+import quorate._forks
+
+threading.Thread(target=ctypes.CDLL(sys.argv[1]).start_helper).start()
+ctypes.CDLL(sys.argv[1]).await_entry()
+ctypes.PyDLL(sys.argv[1]).await_helper()
+"""
+
+
+def test_library_can_fork_while_the_holder_of_the_gil_waits_for_it(tmp_path) -> None:
+    library = tmp_path / "library.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-x", "c", "-o", library, "-"], input=LIBRARY, text=True, check=True)
+    assert subprocess.run([sys.executable, "-c", LIBRARY_USER, library], timeout=60, check=False).returncode == 0

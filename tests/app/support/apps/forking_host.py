@@ -29,7 +29,7 @@ from polling import until
 from quorate._forks import after_fork, resume_in_child
 from quorate.services import picking
 
-FORKS = {"python": os.fork, "libc": ctypes.PyDLL(None).fork, "libc without the GIL": ctypes.CDLL(None).fork}
+FORKS = {"python": os.fork, "libc": ctypes.PyDLL(None).fork}  # test_uwsgi.py has forks without the GIL
 STATES = {}
 PATIENCE = 60
 
