@@ -54,6 +54,7 @@ class RunStatus(msgspec.Struct, frozen=True):
     group: str | None
     priority: int
     stage: Stage | None
+    enqueued: datetime
 
 
 class RunPage(msgspec.Struct, frozen=True):
