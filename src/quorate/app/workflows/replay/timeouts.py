@@ -33,7 +33,7 @@ class _TaskWithoutEarlierCancels:
         return max(int(self._task.uncancel()) - self._earlier_cancels, 0)
 
 
-def correct_timeouts(loop_class: type[asyncio.AbstractEventLoop]) -> None:
+def correct_timeouts(loop_class: type) -> None:
     """Correct the timeouts on event loops of this class, if this Python needs that."""
     if not (3, 11) <= sys.version_info < (3, 11, 3):
         return
