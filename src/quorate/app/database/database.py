@@ -18,7 +18,7 @@ from quorate.app.core.records.head import EMPTY
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database import rows, tables
 from quorate.app.database.drivers import SqlConnection, SqlPool, check_dialect, connection_of, pool_of
-from quorate.app.database.relay import define_relay, is_callable_from_outbox
+from quorate.app.database.relay import START_METHODS, define_relay, is_callable_from_outbox
 from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.functions import now
@@ -40,7 +40,6 @@ ARGUMENTS_BYTES_MAX: Final = 1_000_000
 The relay later stores the message as one value in the app's store. The sending process does not know how large a value
 that store accepts, so it applies this fixed limit.
 """
-_START_METHODS: Final = ("start", "start_with", "execute")
 _CALLER_OF_SENT_RUNS: Final = DetachedCaller(missing="wait")
 """The caller used by the run handles that ``send`` returns. It makes their ``result()`` wait until the run exists."""
 
@@ -143,7 +142,7 @@ class Database:
 
     def _handle_if_start(self, message: StoredMessage, method: Any) -> WorkflowHandle[Any, Any] | None:
         definition = self._definitions[message.component]
-        if not (definition.is_workflow and message.method in _START_METHODS):
+        if not (definition.is_workflow and message.method in START_METHODS):
             return None
         timeout = getattr(method.__self__, "timeout", CALL_TIMEOUT)
         return WorkflowHandle(

@@ -31,16 +31,17 @@ from quorate.app.delivery.work import Absent
 from quorate.app.health.status import Backlog, WorkCount
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.methods import read
-from quorate.app.placement.table import QUEUES_FORMAT, Table
+from quorate.app.placement.table import Table
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.attempts.transaction import StepMark
-from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.journal.send_time import with_send_time
 from quorate.errors import ConfigError, Unreachable
 
-__all__ = ["Databases", "define_relay", "is_callable_from_outbox"]
+__all__ = ["START_METHODS", "Databases", "define_relay", "is_callable_from_outbox"]
 
+START_METHODS: Final = ("start", "start_with", "execute")
 T = TypeVar("T")
 
 PREFIX: Final = "outbox:"
@@ -230,24 +231,9 @@ class Databases:
         if not definition.is_daemon and definition.encode_key(definition.decode_key(row.receiver)) != row.receiver:
             raise ValueError(f"{row.receiver!r} is not a key of {row.component}")
 
-    def with_send_time(self, message: StoredMessage, sent_at: float) -> StoredMessage:
-        """Add the time of its row to the start of a run, whose age counts from then. Other messages stay the same."""
-        definition = self._definitions[message.component]
-        is_start = definition.is_workflow and message.method in ("start", "start_with")
-        if not (is_start and isinstance(sent_at, float) and sent_at > 0) or self._table.format < QUEUES_FORMAT:
-            return message
-        try:
-            input, *rest = msgspec.msgpack.decode(message.arguments, type=list[msgspec.Raw])
-            options = StartOptions()
-            if message.method == "start_with":
-                options = msgspec.msgpack.decode(rest.pop(0), type=StartOptions)
-        except (ValueError, IndexError, msgspec.DecodeError):  # the receiver reports this
-            return message
-        arguments = msgspec.msgpack.encode([input, msgspec.structs.replace(options, since=sent_at), *rest])
-        signature = message.signature
-        if signature == definition.methods["start"].signature:  # this spares the search for dropped arguments
-            signature = definition.methods["start_with"].signature
-        return msgspec.structs.replace(message, method="start_with", arguments=arguments, signature=signature)
+    def starts_run(self, row: OutboxRow) -> bool:
+        """Return whether a row starts a run."""
+        return self._definitions[row.component].is_workflow and row.method in START_METHODS
 
 
 class OutboxRelay(Relay):
@@ -366,8 +352,9 @@ class OutboxRelay(Relay):
             arguments, headers, signature = decode_message(data)
         except (ValueError, msgspec.DecodeError) as error:
             return StoredMessage(*fields, data, now, None, 1, first_line(f"the row cannot be decoded: {error}"))
-        message = StoredMessage(*fields, arguments, now, headers, signature=signature)
-        return self.databases.with_send_time(message, row.sent_at)
+        if self.databases.starts_run(row):
+            headers = with_send_time(headers, row.component, receiver.key, row.sent_at)
+        return StoredMessage(*fields, arguments, now, headers, signature=signature)
 
 
 def define_relay(app: Declarer, database: str) -> Definition:

@@ -34,11 +34,13 @@ from quorate.app.workflows.journal.kept import KEPT
 from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.journal.records import (
     Parent,
+    RelayedOptions,
     StartOptions,
     WorkflowStatus,
     compute_step_id,
     split_subscription,
 )
+from quorate.app.workflows.journal.send_time import pop_send_time
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.machine.requests import (
@@ -196,16 +198,25 @@ class Runs(Component[str]):
                 stored.state.edit().advances_task = True
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
-            if options is not None and options.since is not None:
-                # The sender's clock is unknown, and most likely agrees with those of most workers.
-                if offset := engine.environment.clock_offsets.median:
-                    options = msgspec.structs.replace(options, since=options.since - offset)
-                options = options.counted_from(engine.clock.now())
+            if headers is not None or (options is not None and options.since is not None):
+                options = self._count_from_row(options, headers or {})
+                headers = headers or None
             permit = None if program.queued is None else self._admit_new_task(options)
             await driver.request(events.Start(data, digest, shape, headers, options, parent, bool(permit)), permit)
         except _REFUSALS as error:
             raise Refused(error) from None
         return True
+
+    def _count_from_row(self, options: StartOptions | None, headers: dict[str, str]) -> StartOptions | None:
+        """If the start has waited as a row, return options that count from the time of that row."""
+        sent_at = pop_send_time(headers, self.__quorate_program__.name, self._activation.key)
+        # The sender's clock is unknown, and most likely agrees with those of most workers.
+        offset = self.engine.environment.clock_offsets.median
+        if options is not None and options.since is not None:
+            return msgspec.structs.replace(options, since=options.since - offset).counted_from(self.engine.clock.now())
+        if sent_at is None:
+            return options
+        return RelayedOptions(**msgspec.structs.asdict(options or StartOptions()), enqueued=sent_at - offset)
 
     def _admit_new_task(self, options: StartOptions | None) -> AttemptPermit | None:
         """Return a permit if a new task can begin here at once, which saves its way through the backlog."""

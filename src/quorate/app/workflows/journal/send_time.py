@@ -1,0 +1,34 @@
+"""The header in which an outbox's relay passes the time of a row to the run that the row starts.
+
+The method and its arguments stay as they were sent, because middleware and operators see them. The run's owner removes
+the header. An owner of Quorate 0.6.0 passes it on to the run's own messages instead, so the header names its run.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Final
+
+import xxhash
+
+__all__ = ["pop_send_time", "with_send_time"]
+
+HEADER: Final = "quorate-enqueued"
+
+
+def with_send_time(headers: dict[str, str] | None, workflow: str, id: bytes, sent_at: float) -> dict[str, str]:
+    """Return the headers of a start with the time of its row."""
+    return {**(headers or {}), HEADER: f"{_identify(workflow, id)} {sent_at!r}"}
+
+
+def pop_send_time(headers: dict[str, str], workflow: str, id: bytes) -> float | None:
+    """Remove the header, and return its time if it is meant for this run."""
+    run, _, sent_at = headers.pop(HEADER, "").partition(" ")
+    if run and run == _identify(workflow, id):
+        with contextlib.suppress(ValueError):  # another program may have written the row
+            return float(sent_at) if float(sent_at) > 0 else None
+    return None
+
+
+def _identify(workflow: str, id: bytes) -> str:
+    return xxhash.xxh3_64_hexdigest(b"%b/%b" % (workflow.encode(), id))
