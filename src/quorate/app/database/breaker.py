@@ -37,6 +37,8 @@ class Breaker:
 
     def __init__(self, seconds: float, *, is_canceled_first: bool = False) -> None:
         self.has_cut = False
+        self.has_borrowed = False
+        """Whether the block has borrowed a connection, even one whose socket the driver has closed already."""
         self._task = asyncio.current_task() if is_canceled_first else None
         self._seconds = min(seconds, FOREVER_SECONDS)
         self._attached_at = math.inf
@@ -58,11 +60,6 @@ class Breaker:
             self._is_waiting = False
         if self._descriptor is not None:
             os.close(self._descriptor)
-
-    @property
-    def has_borrowed(self) -> bool:
-        """Whether the block has borrowed a connection that has a socket."""
-        return self._attached_at < math.inf
 
     def attach(self, descriptor: int) -> None:
         """Note the socket of a connection that the block has borrowed. Any thread may call this."""
@@ -94,6 +91,7 @@ class Breaker:
 def watch(connection: Any) -> Any:
     """Return a driver's connection, and attach its socket to the current :class:`Breaker` if there is one."""
     if (breaker := _current.get()) is not None:
+        breaker.has_borrowed = True
         transport = getattr(connection, "_transport", None)  # asyncpg has no public way to its socket
         if transport is not None and not transport.is_closing():
             breaker.attach(transport.get_extra_info("socket").fileno())

@@ -189,7 +189,11 @@ class DatabaseMarks:
                 return await self._run_once(transaction, begin_code, breaker)
             except Exception as error:
                 was_stale = breaker.has_borrowed and not (has_begun or breaker.has_cut) and may_be_disconnect(error)
-                if not was_stale or skipped == (self._pool.size or STALE_CONNECTIONS_MAX):
+                if (
+                    not was_stale
+                    or self._pool.dialect == "sqlite"
+                    or skipped == (self._pool.size or STALE_CONNECTIONS_MAX)
+                ):
                     raise
             skipped += 1
 
