@@ -36,6 +36,7 @@ __all__ = [
     "forget_cached",
     "keep_port",
     "lease_clock",
+    "may_have_children",
     "poll_child",
     "raise_descriptor_limit",
     "sync_file",
@@ -198,6 +199,16 @@ def _leave_guards_to_parent() -> None:
 
 _guards: weakref.WeakSet[ChildGuard] = weakref.WeakSet()
 after_fork(_leave_guards_to_parent)
+
+
+def may_have_children() -> bool:
+    """Return False if this process certainly has no child. Only Linux can tell that without collecting one."""
+    try:
+        if USES_LINUX:
+            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def poll_child(child: int) -> int | Literal["running", "stopped"]:

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple, final
 
-from quorate._system import ChildGuard
+from quorate._system import ChildGuard, may_have_children
 
 __all__ = ["EXIT_POLL_SECONDS", "GroupChange", "OwnGroup", "ProcessGroup"]
 
@@ -49,18 +49,16 @@ class OwnGroup:
 
     def has_programs(self) -> bool:
         """Return whether the group has other members. False on a system without ``/proc``."""
-        if sys.platform != "linux" or not (self._may_have_started_programs() and os.path.isdir("/proc")):
+        if not (self._may_have_started_programs() and os.path.isdir("/proc")):
             return False
         return any(member != os.getpid() for member in _members_of(os.getpgrp()))
 
     def _may_have_started_programs(self) -> bool:
         """Return whether this process has a child, or has had one since the last call. Most attempts start none."""
-        try:
-            os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-        except ChildProcessError:
-            before, self._usage = self._usage, resource.getrusage(resource.RUSAGE_CHILDREN)
-            return before != self._usage or signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN
-        return True
+        if may_have_children():
+            return True
+        before, self._usage = self._usage, resource.getrusage(resource.RUSAGE_CHILDREN)
+        return before != self._usage or signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN
 
     def leave(self) -> GroupChange:
         """Move to a new group."""
