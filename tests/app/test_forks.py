@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 from contextlib import suppress
 from pathlib import Path
 
@@ -46,8 +47,9 @@ def run_host(program, *arguments, url, folder):
         *(pytest.param("libc", [state], id=f"libc-{state}", marks=pytest.mark.slow) for state in STATES),
     ],
 )
-def test_child_has_its_own_state_and_leaves_that_of_its_parent(fork, states, url, tmp_path):
-    assert run_host("forking_host.py", fork, *states, url=url, folder=tmp_path) == (0, "")
+def test_child_has_its_own_state_and_leaves_that_of_its_parent(fork, states, url):
+    with tempfile.TemporaryDirectory() as folder:  # tmp_path may be too long for the socket of a shared node
+        assert run_host("forking_host.py", fork, *states, url=url, folder=folder) == (0, "")
 
 
 @pytest.mark.parametrize("pattern", UNSAFE)
