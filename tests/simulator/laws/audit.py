@@ -83,7 +83,7 @@ async def _compare_health(judge, caller):
     errors = [worker.clock_error for worker in judge.stage.live_workers()]
     if any(sum(abs(error - other) > 6 for other in errors) == len(errors) - 1 > 0 for error in errors):
         expected["clock_off"] = True
-    elif max(errors) - min(errors) > 4:
+    elif errors and max(errors) - min(errors) > 4:
         expected["clock_off"] = "clock_off" in reasons  # accept both: no single clock is clearly off
     if judge.store_history.find_rows("message"):
         expected["messages_waiting"] = "messages_waiting" in reasons  # accept both: it depends on the messages' age
