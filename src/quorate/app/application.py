@@ -17,6 +17,7 @@ from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.django_tests import inherited_url, note_environment, refuse_real_url
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.names import is_printable, list_names
+from quorate.app.core.records.processes import FROZEN_SECONDS
 from quorate.app.core.records.runs import Stage, Status
 from quorate.app.core.records.slots import Declaration
 from quorate.app.database.database import Database
@@ -692,6 +693,7 @@ class App:
         provide: Provided = (),
         ttl: Duration | None = None,
         stop_seconds: Duration = 30.0,
+        frozen_seconds: Duration = FROZEN_SECONDS,
         store: str | StateStore | None = None,
         threads: int | None = None,
         processes: int | None = None,
@@ -714,6 +716,8 @@ class App:
           or the shortest lease that the service behind the URL accepts.
         * ``stop_seconds``: how long the worker may take to stop, which includes the hand-over of all slots, and
           the wait for running steps of workflows. Steps that take longer are repeated elsewhere.
+        * ``frozen_seconds``: how long the others wait for this worker's tasks and steps if it has lost its session but
+          still shows signs of life. With 0, a lost session or a failed commit ends them, and they are repeated.
         * ``store``: where state lives, such as ``"postgresql://db/shop"``. By default QUORATE_APP_STORE or the cluster.
         * ``threads``: how many plain functions run at a time in the whole worker. By default 32 of each component.
         * ``processes``: how many child processes run the tasks with ``process=True``. By default one for each core.
@@ -737,8 +741,9 @@ class App:
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
         options = WorkerOptions(
-            worker, listen, advertise, provide, ttl, stop_seconds, store, threads, processes, child_tasks
-        )
+            worker, listen, advertise, provide, ttl, stop_seconds, store, threads, processes, child_tasks,
+            to_seconds(frozen_seconds, "frozen_seconds", may_be_infinite=True),
+        )  # fmt: skip
         refuse_real_url(inherited_url(target))
         return Running(self, target, options)
 

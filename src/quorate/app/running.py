@@ -157,6 +157,7 @@ class WorkerOptions(NamedTuple):
     threads: int | None
     processes: int | None
     child_tasks: int | None
+    frozen_seconds: float
 
 
 @final

@@ -22,6 +22,7 @@ from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.table import (
     ERASING_FORMAT,
     FORMAT,
+    HOSTING_FORMAT,
     QUEUES_FORMAT,
     RUNS_FORMAT,
     TASKS_FORMAT,
@@ -33,7 +34,7 @@ from quorate.limits import SLOTS_MAX
 
 __all__ = ["Archive", "Checksum", "write_archive"]
 
-VERSIONS: Final = {FORMAT: 1, ERASING_FORMAT: 2, RUNS_FORMAT: 3, TASKS_FORMAT: 4, QUEUES_FORMAT: 5}
+VERSIONS: Final = {FORMAT: 1, ERASING_FORMAT: 2, RUNS_FORMAT: 3, TASKS_FORMAT: 4, QUEUES_FORMAT: 5, HOSTING_FORMAT: 6}
 """The archive's file version for each storage format of an app. A release refuses a version that it does not know."""
 VERSION: Final = max(VERSIONS.values())
 _FORMATS: Final = {version: format for format, version in VERSIONS.items()}

@@ -3,6 +3,7 @@
 Pure: the table is fed with rows and events. All its rows share one prefix, so that one watch keeps it up to date::
 
     live/workers/<worker>               a worker: its address and what it offers; owned by its session
+    live/processes/<id>                 the process of a worker; it outlives the sessions; see absences.py
     live/components/<component>         the first declaration of the component, with which every worker has to agree
     live/plans/<component>              which worker should own which slot
     live/claims/<component>/<slot>      which worker owns the slot; owned by the worker's session
@@ -30,6 +31,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from quorate.api import op
+from quorate.app.core.records.processes import WorkerProcess
 from quorate.app.core.records.slots import CLAIMS, Claim, Declaration, Offer, Slot
 from quorate.errors import InvalidArgument
 from quorate.ring import SlotMap
@@ -49,9 +51,11 @@ TASKS_FORMAT: Final = 5
 """The format of Quorate 0.5. It adds transactional steps, and the current rules for clean-up and for children."""
 QUEUES_FORMAT: Final = 6
 """The format of Quorate 0.6. It adds the backlog of tasks, and the rules of ``RunRecord.format``."""
-NEWEST_FORMAT: Final = QUEUES_FORMAT
+HOSTING_FORMAT: Final = 7
+"""The format of Quorate 0.7. It adds attempts that outlast their worker's session."""
+NEWEST_FORMAT: Final = HOSTING_FORMAT
 """An app that an earlier release has finalized gets this format only when it is finalized again."""
-RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5", 6: "0.6"}
+RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5", 6: "0.6", 7: "0.7"}
 """The first release with each format."""
 MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items() if format > 1}
 """For each format, the text that is appended to the ``kind`` in a component's stored declaration.
@@ -73,6 +77,7 @@ STAMPS: Final = "stamps/"
 
 LIVE: Final = "live/"
 WORKERS: Final = "live/workers/"
+PROCESSES: Final = "live/processes/"
 COMPONENTS: Final = "live/components/"
 PLANS: Final = "live/plans/"
 _CLAIMS_PREFIX: Final = CLAIMS.encode()
@@ -83,7 +88,12 @@ PAUSES: Final = "live/pauses/"
 HAS_INCOMING: Final = "live/incoming"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
-FINALIZE: Final = {RUNS_FORMAT: "live/finalize", TASKS_FORMAT: "live/finalize-5", QUEUES_FORMAT: "live/finalize-6"}
+FINALIZE: Final = {
+    RUNS_FORMAT: "live/finalize",
+    TASKS_FORMAT: "live/finalize-5",
+    QUEUES_FORMAT: "live/finalize-6",
+    HOSTING_FORMAT: "live/finalize-7",
+}
 """For each format, the row that asks to finalize the app for it, that is, to shut out workers of lower formats.
 
 Each format has a row of its own, because commands of earlier releases overwrite the rows that they know.
@@ -141,6 +151,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """The queues whose tasks the worker executes, or None for all."""
     is_django: bool = False
     """Whether the worker is one of a Django project, which another command starts."""
+    process: str = ""
+    """The id of the worker's row under ``PROCESSES``. Empty if its attempts end with its session."""
 
     def restrict(self, offer: Offer, *, is_internal: bool) -> Offer:
         """Return the offer that this worker announces for a component.
@@ -252,6 +264,7 @@ class Table:
     def __init__(self) -> None:
         self.revision = 0
         self.workers: dict[str, Worker] = {}
+        self.processes: dict[str, WorkerProcess] = {}
         self.declarations: dict[str, Declaration] = {}
         self.declaration_revisions: dict[str, int] = {}
         self.marker_formats: dict[str, int] = {}
@@ -279,9 +292,9 @@ class Table:
         self.index_rows: dict[str, tuple[bytes, int]] = {}
         """The value and the revision of each component's row under ``INDEXES``."""
         self.placement_changes = 0
-        """Number of changes of anything but claims and indexes."""
+        """Number of changes of anything but claims, processes and indexes."""
         self.worker_changes = 0
-        """Number of changes of anything but claims, plans and indexes. Only these can concern all components."""
+        """Number of those changes that are not of plans. Only these can concern all components."""
         self.component_changes = 0
         """Number of changes of claims, plans and indexes; see :meth:`changed_since`."""
         self._last_changes = OrderedDict[str, int]()
@@ -390,6 +403,10 @@ class Table:
             self.index_rows[name[len(INDEXES) :]] = value, revision
             self._note_change(name[len(INDEXES) :])
             return
+        if name.startswith(PROCESSES):
+            process = msgspec.json.decode(value, type=WorkerProcess)
+            self.processes[name[len(PROCESSES) :]] = msgspec.structs.replace(process, revision=revision)
+            return
         self.placement_changes += 1
         self.worker_changes += not name.startswith(PLANS)
         if name.startswith(WORKERS):
@@ -446,6 +463,9 @@ class Table:
             self.index_rows.pop(name[len(INDEXES) :], None)
             self._note_change(name[len(INDEXES) :])
             return
+        if name.startswith(PROCESSES):
+            self.processes.pop(name[len(PROCESSES) :], None)
+            return
         self.placement_changes += 1
         self.worker_changes += 1
         if name.startswith(WORKERS):
@@ -492,6 +512,11 @@ class Table:
         """Return the claim of a slot, or None if the slot has no owner."""
         claims = self.claims.get(component)
         return None if claims is None else claims.get(slot)
+
+    def worker_of(self, process: WorkerProcess) -> Worker | None:
+        """Return the worker that a process is, or None while it has no session."""
+        worker = self.workers.get(process.worker)
+        return worker if worker is not None and worker.process == process.id else None
 
     def candidates(self, component: str) -> list[Worker]:
         """Return the workers that may own slots of a component, in the order in which they joined."""
