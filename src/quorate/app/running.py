@@ -27,6 +27,7 @@ from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import THREADS, Deadlines
 from quorate.app.core.django_tests import inherited_url
 from quorate.app.core.forks import resetting_signals_in_forks
+from quorate.app.core.records.processes import WorkerProcess, process_id
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
 from quorate.app.core.signals import wait_for_stop_signal
 from quorate.app.database.database import Database
@@ -57,11 +58,13 @@ from quorate.app.model.extensions import Extensions
 from quorate.app.model.resources import Lifespan, Provided, Resources
 from quorate.app.model.threads import ThreadPool
 from quorate.app.model.topics import Subscription, encode_broadcast
+from quorate.app.placement.absences import Absences
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.copies import ClusterStamps, StoreUser, check_store_users, listed_in_store
 from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
+from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.signals import DeclaredSignals
 from quorate.app.placement.table import (
     NEWEST_FORMAT,
@@ -84,7 +87,7 @@ from quorate.app.runtime.watchdog import Watchdog
 from quorate.app.schedules.client import Schedules
 from quorate.app.schedules.held_up import find_held_up
 from quorate.app.state.key import Storage
-from quorate.app.state.store import IndexStore, StateStore
+from quorate.app.state.store import Address, IndexStore, StateStore
 from quorate.app.stats.problems import PROBLEMS, Problems
 from quorate.app.stats.sentry import SentryScopes, uses_sentry
 from quorate.app.stores.binding import open_store
@@ -102,10 +105,12 @@ from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
 from quorate.app.tasks.undeclared import add_undeclared_runs
 from quorate.app.tasks.worker_counts import WorkerCounts
 from quorate.app.transport.addresses import advertised_address, choose_addresses
+from quorate.app.transport.life_signs import LifeSigns
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
 from quorate.app.transport.stamps import Stamper
 from quorate.app.workflows.attempts.engine import Engine, programs_of
+from quorate.app.workflows.attempts.inquiries import Inquiries
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
@@ -361,7 +366,10 @@ class Running:
         self.resources.add({LimitClients: clients})
         if self.app._schedules:
             self.resources.add({Table: table})
+        stamper, signs = Stamper(self._write_stamp), LifeSigns()
         if programs := programs_of(definitions):
+            own_id = process_id(stamper.id) if options.frozen_seconds else ""
+            read_store = functools.partial(self.store.load, Address(programs[0].name, 0, b"any"))
             self.engine = Engine(
                 host,
                 dispatcher,
@@ -372,6 +380,8 @@ class Running:
                 lambda: self.name,
                 self.limit_clients,
                 {} if self.databases is None else self.databases.marks,
+                Absences(self.client, self.watcher, own_id, signs, read_store),
+                own_id,
             )
             for program in process_programs:
                 self.engine.step_pools[program] = TaskChildren(processes, program.name, self.engine)
@@ -418,7 +428,6 @@ class Running:
         watchdog = stack.enter_context(closing(Watchdog(_user_functions(self.app), poison.note_blocker)))
         recipients = Recipients(host, topics, handler.receive, self._take_over)
         accept = functools.partial(RemoteEndpoint, recipients, watchdog)
-        stamper = Stamper(self._write_stamp)
         self.server = server = Server(self.app.name, secret, accept, peers.encryption, stamper)
         listen, advertise = await choose_addresses(self._target, options.listen, options.advertise)
         address = await server.start(listen)
@@ -437,14 +446,22 @@ class Running:
         worker = msgspec.structs.replace(
             options.worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
             encrypted=peers.encryption is not None, takes_over=True, format=NEWEST_FORMAT, orders_messages=True,
+            process="" if self.engine is None else self.engine.process,
         )  # fmt: skip
         user = StoreUser(stamper.id, worker.address, worker.encrypted)
         await stack.enter_async_context(listed_in_store(binding, user))
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if options.ttl is None else options.ttl
+        own_process = None
+        if self.engine is not None and worker.process:
+            process = WorkerProcess(
+                worker.process, "", worker.address, ttl, options.frozen_seconds, worker.encrypted, signs.machine
+            )
+            own_process = OwnProcess(self.client, process, self.engine.detached.forget_all)
+            stack.push_async_callback(own_process.delete)  # for a start that fails, or a stop that is canceled
 
         def on_lost(worker: Worker) -> Worker:
             if self.engine is not None:
-                self.engine.detached.forget_all()
+                self.engine.detached.lose_session()
             return poison.testify(worker, was_blocked=watchdog.was_blocked())
 
         self.membership = Membership(
@@ -458,7 +475,8 @@ class Running:
             excludes_older=is_external,
             check=indexes.join,
             on_lost=on_lost,
-            finish=None if self.engine is None else self.engine.finish,
+            work=self.engine,
+            process=own_process,
         )
         _thread_pools.add(self.runtime.threads)
         stack.callback(_thread_pools.discard, self.runtime.threads)
@@ -466,6 +484,9 @@ class Running:
         # Busy threads can keep the GIL from the event loop. Do not let the session expire because of that.
         watchdog.on_starved = lambda: prolong() if any(pool.is_busy for pool in list(_thread_pools)) else None
         binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
+        if self.engine is not None:
+            stack.push_async_callback(self.engine.absences.close)
+            await self.engine.absences.start(self.membership.measure_contact)
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)
         here.channel = endpoint = Endpoint(recipients, here.receive)
@@ -482,6 +503,8 @@ class Running:
         if self.engine is not None:
             # A thread may outlive the worker. Unless its attempt is stopped, it would try forever to store its outputs.
             stack.callback(self.engine.detached.forget_all)
+            ask_owners, wake = Inquiries(self.engine).ask_owners, self.engine.detached.has_new_doubts
+            stack.callback(tasks.repeat(ask_owners, after=math.inf, wake=wake).cancel)
         stack.push_async_callback(self.membership.stop, options.stop_seconds)
         if self.queues is not None:
             self.queues.start()

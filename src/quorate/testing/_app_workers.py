@@ -7,7 +7,7 @@ import contextlib
 import secrets
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import Final
+from typing import Any, Final
 
 from quorate.app import Running
 from quorate.app.core.records.wire import PING, Call
@@ -174,6 +174,11 @@ def _is_component_placed(definition: Definition, workers: Sequence[Running], tab
 
 async def crash_instance(host: Host, activation: Activation) -> None:
     """Discard an instance without calling its ``on_deactivate``, and interrupt its calls."""
+    if activation.owned.definition.is_workflow:  # a crash keeps no attempt
+        component: Any = activation.component
+        for run in list(component.engine.detached.holding_runs.values()):
+            if run.activation is activation:
+                run.use_holder(None)
     host._deactivate(activation, "lost")
     activation._needs_hook, activation.state.refusal = False, activation.moved()
     activation.interrupt(activation.moved())
@@ -208,6 +213,8 @@ async def kill_worker(worker: Running) -> None:
     if worker.engine is not None:
         worker.engine.detached.forget_all()
     try:
+        if membership._process is not None:
+            await membership._process.delete()  # as the others do, but the port of this process is still open
         if session is not None:
             await session.close()  # as the cluster does when a process on its machine dies
     finally:

@@ -41,6 +41,10 @@ class Story:
         self.ids += 1
         return f"{self.ids:0{2 * size}x}"
 
+    def new_holder(self):
+        self.ids += 1
+        return ("process", self.ids) if self.format >= 7 else None
+
     def new_replay(self, program, id, record):
         return Replay(program, id, record, offline_runtime(program.extensions), {})
 

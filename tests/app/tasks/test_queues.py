@@ -19,9 +19,9 @@ from quorate.app.core.records.slots import Offer, TaskOffer
 from quorate.app.model.context import current
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.table import WORKERS, Worker
-from quorate.app.tasks import execution, headroom, link, messenger, queues
+from quorate.app.tasks import execution, headroom, link, messenger
 from quorate.app.tasks.roster import Roster
-from quorate.app.workflows.attempts import handover
+from quorate.app.workflows.attempts import handover, inquiries
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 from quorate.testing import run_app
 
@@ -105,15 +105,15 @@ async def test_stop_waits_only_for_outcomes_that_are_not_stored(monkeypatch):
         return await ask_worker(engine, worker, request)
 
     monkeypatch.setattr(handover, "_ask_worker", fetch_late_and_never_forget)
-    monkeypatch.setattr(queues, "CONFIRM_SECONDS", 0.01)
+    monkeypatch.setattr(inquiries, "PAUSE_SECONDS", 0.01)
     async with quorate.aio.local() as client, shop.app.run(client, queues=["default"]):
         executor = await shop.app.run(client, queues=["jobs"], stop_seconds=10 * PATIENCE).__aenter__()
         await until(lambda: sum(slot_id[0] == "work" for slot_id in executor.host.owned), 2)
         runs = (shop.work.at(str(number)).run for number in range(99))
         (run,) = await shop.start(next(run.id for run in runs if ("work", run.slot) not in executor.host.owned))
         await until(lambda: [one.has_result for one in executor.engine.detached.attempts.values()], [True])
-        (attempt,) = executor.engine.detached.attempts.values()
-        await attempt.forget_if_stored()
+        executor.engine.detached.doubt(*executor.engine.detached.attempts)
+        await until(executor.engine.detached.list_doubts, [])
         assert executor.engine.detached.attempts
         may_fetch.set()
         await asyncio.wait_for(executor.__aexit__(None, None, None), PATIENCE)

@@ -197,7 +197,7 @@ def test_nothing_follows_from_a_commit_in_doubt():
     story.send(events.Abort(Indeterminate("no answer")))
     story.assert_reads("""
         AttemptsEnded: running; commit reserve#1
-        Abort: asleep; DropAttempts; DeliverReminder; Unload
+        Abort: asleep; KeepAttempts; DropAttempts; DeliverReminder; Unload
     """)
     assert (story.holds.is_active, list(story.holds.permits)) == (False, [])
 

@@ -175,6 +175,7 @@ async def test_step_is_repeated_without_a_counted_attempt_if_its_worker_dies_aft
     run = await world.start(lambda self, input: self.evaluate("step"))
     await world.gates["gate"].reached()
     worker, stopping = await begin_stop(world, run)
+    await worker.membership._process.delete()
     await worker.membership._session.close()
     await until(lambda: (world.gates["gate"].arrivals, world.gates["gate"].cancellations), (2, 1))
     world.gates["gate"].open()
@@ -183,11 +184,10 @@ async def test_step_is_repeated_without_a_counted_attempt_if_its_worker_dies_aft
 
 
 @in_world(workers=2)
-async def test_stopping_worker_that_loses_its_session_does_not_come_back(world):
-    run = await world.start(lambda self, input: self.do("gate"))
-    await world.gates["gate"].reached()
+async def test_stopping_worker_without_attempts_does_not_come_back_after_a_lost_session(world):
+    run = await world.run(lambda self, input: self.go.wait())
     membership, exiting = world.rig.worker_of(run).membership, Gate()
-    membership._finish_work = lambda deadline: exiting.wait()
+    membership._work.finish = lambda deadline: exiting.wait()
     _, stopping = await begin_stop(world, run)
     await exiting.reached()
     await (lost := membership._session).close()
@@ -195,8 +195,8 @@ async def test_stopping_worker_that_loses_its_session_does_not_come_back(world):
     exiting.open()
     await stopping
     assert membership._session is lost
-    world.gates["gate"].open()
-    assert await run.result(timeout=PATIENCE) == "GATE"
+    await run.signal(world.Flow.go, "on")
+    assert await run.result(timeout=PATIENCE) == "on"
 
 
 @in_world(workers=2)
@@ -234,12 +234,12 @@ async def test_operator_interrupts_an_attempt_in_the_former_owner(world, action)
 @in_world(workers=2)
 async def test_step_is_repeated_beside_a_worker_that_would_not_wait_for_it(world, monkeypatch):
     monkeypatch.setattr("quorate.app.workflows.operations.driver.FINISH_SECONDS", 0.0)
-    run = await world.start(lambda self, input: self.do("gate"))
-    await world.gates["gate"].reached()
-    owner = world.rig.worker_of(run)
+    owner = world.rig.worker_of(world.Flow.at("run"))
     (other,) = (worker for worker in world.rig.workers if worker is not owner)
     await other.membership._announce(other.membership._session, format=3)
     await until(lambda: owner.watcher.table.workers[other.name].format, 3)
+    run = await world.start(lambda self, input: self.do("gate"))
+    await world.gates["gate"].reached()
     await (await begin_stop(world, run))[1]
     await until(lambda: (world.gates["gate"].arrivals, world.gates["gate"].cancellations), (2, 1))
     world.gates["gate"].open()

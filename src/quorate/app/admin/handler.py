@@ -43,7 +43,7 @@ from quorate.app.tasks.queues import WorkerQueues
 from quorate.app.tasks.records import Nudge, Poll
 from quorate.app.tasks.worker_counts import WorkerCounts
 from quorate.app.transport.waiting import gather_all
-from quorate.app.workflows.attempts.detached import Collect, DetachedAttempts, Forget
+from quorate.app.workflows.attempts.detached import Collect, DetachedAttempts, Forget, ListKept
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
 
@@ -129,6 +129,8 @@ class RequestHandler:
                 return None
             case Collect():
                 return await self._detached.collect(request, start_by)
+            case ListKept(holder):
+                return self._detached.list_kept(holder)
             case Forget():
                 for token in (request.token, *request.others):
                     self._detached.forget(token)

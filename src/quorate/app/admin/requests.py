@@ -15,7 +15,7 @@ from quorate.app.indexes.requests import IndexRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
 from quorate.app.tasks.counts import CountQueues, ReportActivity
 from quorate.app.tasks.records import QueueRequest
-from quorate.app.workflows.attempts.detached import Collect, Forget
+from quorate.app.workflows.attempts.detached import Collect, Forget, ListKept
 
 __all__ = [
     "Change", "Entries", "Erase", "Examine", "Keys", "Load", "Measure", "ParseKey", "ParseSignal", "Read",
@@ -143,5 +143,5 @@ Change: TypeAlias = Write | WriteIf | Settle | Erase | Release
 TaskRequest: TypeAlias = QueueRequest | CountQueues | ReportActivity
 HealthRequest: TypeAlias = Measure | Examine | ReadClock
 Request: TypeAlias = (
-    Read | Change | ParseKey | ParseSignal | HealthRequest | IndexRequest | Collect | Forget | TaskRequest
+    Read | Change | ParseKey | ParseSignal | HealthRequest | IndexRequest | Collect | Forget | ListKept | TaskRequest
 )

@@ -1,7 +1,7 @@
 """This process as a worker of the app: joins, claims and hands over slots as the placement decides, and leaves.
 
 All claims of a worker belong to its one session. When the session is lost, the worker gives up all slots and joins
-again with a new session.
+again with a new session. Its attempts at tasks and steps go on meanwhile; see ``own_process.py``.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.core.repeats import Repeats
 from quorate.app.placement.capacity import SessionCapacity
 from quorate.app.placement.claims import create_claims, delete_claims, read_claims
+from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
     ERASING_FORMAT,
@@ -75,6 +76,8 @@ PLAN_BYTES_MAX: Final = 128 << 10
 """The size up to which plans share a transaction."""
 NAMES_MAX: Final = 1000
 """The most workers on one node whose names are told apart by a number."""
+DOUBTFUL_LEASE_SHARE: Final = 1 / 3
+"""If less of its lease is left, a worker suspects an outage that may have ended the sessions of others."""
 NEW_APP_FORMAT: Final = NEWEST_FORMAT
 """The storage format that a new app may use from its start. Tests lower it to imitate an earlier release."""
 
@@ -109,6 +112,21 @@ class SlotHost(Protocol):
     def drop_all(self) -> None: ...
 
 
+class UnfinishedWork(Protocol):
+    """The attempts for which a stopping worker waits; see workflows/attempts/engine.py."""
+
+    @property
+    def keeps_attempts(self) -> bool:
+        """Whether there are attempts or results for which it is worth joining again."""
+
+    @property
+    def lacks_owners(self) -> bool:
+        """Whether the run of such an attempt has no owner."""
+
+    async def finish(self, deadline: float) -> None:
+        """Wait until all results are stored, or the session is lost."""
+
+
 @final
 class Membership:
     """This process as a worker of the app."""
@@ -126,7 +144,8 @@ class Membership:
         excludes_older: bool = False,
         check: Callable[[], Awaitable[None]] | None = None,
         on_lost: Callable[[Worker], Worker] = lambda worker: worker,
-        finish: Callable[[float], Awaitable[None]] | None = None,
+        work: UnfinishedWork | None = None,
+        process: OwnProcess | None = None,
     ) -> None:
         self.worker = worker
         """The row that other workers see. It has no name until the worker has joined for the first time."""
@@ -138,8 +157,9 @@ class Membership:
         self._check_before_joining = check
         self._on_lost = on_lost
         """Called after a lost session. Returns the ``Worker`` record with which this worker joins again."""
-        self._finish_work = finish
-        """Called with a deadline when the worker leaves. Waits for the remaining work that needs the session."""
+        self._work = work
+        self._process = process
+        self._in_contact_since = 0.0
         self._excludes_older_workers = excludes_older
         self._ask_to_take_over = hand_over
         self._placer: Placer | None = None
@@ -189,6 +209,8 @@ class Membership:
 
     async def _join(self) -> Session:
         """Open a session and register the worker with it."""
+        if self._process is not None:
+            await self._process.check()  # also if the worker can never join again
         await self._check_app()
         session = await self._client.session(self._ttl, label=f"worker {self.worker.name or self.worker.node}")
         try:
@@ -198,14 +220,16 @@ class Membership:
             await session.close()
             raise
         session.on_lost(self._changed.set)
+        self._in_contact_since = time.monotonic()
         return session
 
     async def _register_name(self, session: Session) -> None:
         """Register the given name, or the node's name with the first free number."""
         if not self.worker.name:
+            returning = {process.worker for process in self._watcher.table.processes.values()}
             for number in range(1, NAMES_MAX + 1):
                 name = f"{self.worker.node}-{number}"
-                if name in self._watcher.table.workers:
+                if name in self._watcher.table.workers or name in returning:
                     continue
                 if await self._register(session, msgspec.structs.replace(self.worker, name=name)):
                     return
@@ -228,7 +252,7 @@ class Membership:
         not declared. If this worker dies before that, the next one stores the rest.
         """
         key, table = WORKERS + worker.name, self._watcher.table
-        other_rows = 3 + len(FINALIZE)  # the worker's, and those of a new app
+        other_rows = 4 + len(FINALIZE)  # the worker's, and those of a new app
         room = min(DECLARATIONS_MAX, self._client.capabilities.transaction_operations - other_rows)
         while True:
             self._check_declarations()
@@ -237,20 +261,27 @@ class Membership:
             own_rows = {key: msgspec.json.encode(worker), STAMPS + worker.name: BLANK_STAMP} if is_last else {}
             writes = [op.put(row, value, owned=True) for row, value in own_rows.items()]
             writes += self._put_declarations(batch)
-            if_free = self._client.transaction().when(*map(op.missing, [key, *map(component_key, batch)]))
+            conditions = list(map(op.missing, [key, *map(component_key, batch)]))
+            if self._process is not None and is_last:
+                conditions += self._process.conditions()
+                writes.append(self._process.write(worker.name))
+            if_free = self._client.transaction().when(*conditions)
             try:
                 committed = await commit_with_reserve(if_free.then(*writes).otherwise(op.get(key)), session=session)
             except KeyReserved:
                 return False
             if committed and is_last:
                 break
+            was_given_away = not committed and self._process is not None and await self._process.check()
             if not committed and committed.results[0] is not None:
                 return False
             # If another worker was faster, it may have declared only some of them.
-            while batch and table.declarations.keys().isdisjoint(batch):
+            while batch and not was_given_away and table.declarations.keys().isdisjoint(batch):
                 await self._wait_while_joining(session)
         self.worker, self._row_session = worker, session
-        while worker.name not in table.workers:
+        if self._process is not None:
+            self._process.is_stored = True
+        while worker.name not in table.workers or table.workers[worker.name].session != session.id:
             await self._wait_while_joining(session)
         return True
 
@@ -323,7 +354,7 @@ class Membership:
                 limiter.cancel()
             self._host.drop_all()
             self.worker = self._on_lost(self.worker)
-            if self._is_stopping:  # others would give slots to a new session, which nothing ends
+            if self._is_stopping and not self._keeps_attempts():
                 _log.warning("the worker %s lost its session while it was stopping", self.worker.name)
                 return
             _log.warning("the worker %s lost its session and joins again", self.worker.name)
@@ -341,9 +372,18 @@ class Membership:
     async def _limit_session(self, session: Session) -> None:
         """Let the session expire if this event loop stops running: native threads would renew it otherwise."""
         while session.alive:
+            self.measure_contact()
             session.limit(self._ttl)
             await asyncio.sleep(self._ttl / 10)
         self._changed.set()
+
+    def measure_contact(self) -> float:
+        """Return for how many seconds this worker has had a session whose renewals were on time."""
+        session, now = self._session, time.monotonic()
+        lease_left = session._client_session.deadline - now if session is not None and session.alive else 0.0
+        if session is None or lease_left < min(self._ttl, session._client_session.ttl) * DOUBTFUL_LEASE_SHARE:
+            self._in_contact_since = now
+        return now - self._in_contact_since
 
     async def _apply_decisions(self, session: Session) -> None:
         """Carry out the decisions of the placement until the session is lost."""
@@ -600,13 +640,29 @@ class Membership:
                     await self._session.close(timeout=1.0)
             raise
 
+    def _keeps_attempts(self) -> bool:
+        return self._process is not None and self._work is not None and self._work.keeps_attempts
+
+    async def _wait_until_ready_to_leave(self, deadline: float) -> Session | None:
+        """Return the live session, if any. A worker with attempts first waits until it has joined again.
+
+        It also waits until their runs have owners, because it may be the only worker, and a leaving one claims no slot.
+        """
+        while True:
+            session = self._session if self._session is not None and self._session.alive else None
+            is_ready = session is not None and not (self._work is not None and self._work.lacks_owners)
+            if is_ready or not self._keeps_attempts() or time.monotonic() >= deadline:
+                return session
+            await self._watcher.change(RETRY_SECONDS)
+
     async def _hand_over_and_leave(self, deadline: float) -> None:
-        session = self._session
-        if session is not None and session.alive:
+        while (session := await self._wait_until_ready_to_leave(deadline)) is not None:
             with contextlib.suppress(QuorateError):
                 await self._leave(session, deadline)
-            if self._finish_work is not None:
-                await self._finish_work(deadline)
+            if self._work is not None:
+                await self._work.finish(deadline)
+            if session.alive:
+                break
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -616,9 +672,11 @@ class Membership:
         left = max(deadline - time.monotonic(), 1.0)
         closing = (self._host.close(owned, "stopped", left) for owned in self._host.owned.values())
         await asyncio.gather(*(future for future in closing if not future.done()))
-        if session is not None:
+        if self._process is not None:
+            await self._process.delete()
+        if self._session is not None:
             with contextlib.suppress(QuorateError):
-                await session.close()
+                await self._session.close()
 
     async def _leave(self, session: Session, deadline: float) -> None:
         """Wait until other workers have taken all slots over, or cannot take more."""

@@ -24,7 +24,7 @@ from typing import Final, Literal, NamedTuple, final
 
 import msgspec
 
-from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry
+from quorate.app.core.records.runs import INPUT, JournalEntry
 from quorate.app.core.records.setbacks import AnySetback, PreventedAttempt
 from quorate.app.core.transient import is_transient
 from quorate.app.limits.client import PermitClient, Ticket
@@ -34,6 +34,7 @@ from quorate.app.tasks.messenger import Messenger
 from quorate.app.tasks.records import TaskRow
 from quorate.app.workflows.attempts.admission import Lease
 from quorate.app.workflows.attempts.attempt import Attempt
+from quorate.app.workflows.attempts.detached import Origin
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.running import LeasedRun
 from quorate.app.workflows.journal.backlog import lane_of, split_lane, time_of
@@ -115,7 +116,7 @@ class Execution:
         self._permit: TaskPermit | None = permit
         self._on_answer = on_answer
         self._attempt: Attempt | None = None
-        self._token = ""
+        self._runner = parts.engine.new_token()
         self._is_wanted = True
         self._changed = asyncio.Event()
         self.task = parts.engine.tasks.start(self._run(expects_grant))
@@ -130,6 +131,11 @@ class Execution:
         """See :attr:`Attempt.warning`."""
         return "" if self._attempt is None else self._attempt.warning
 
+    @property
+    def can_outlast_session(self) -> bool:
+        """See :attr:`Attempt.can_outlast_session`."""
+        return self.state == "ended" or (self._attempt is not None and self._attempt.can_outlast_session)
+
     def abandon(self) -> None:
         """Interrupt the attempt because of a cancel, or keep it from beginning."""
         self._is_wanted = False
@@ -143,12 +149,6 @@ class Execution:
         self._changed.set()
         if self._attempt is not None:
             self._attempt.stop()
-
-    async def forget_if_stored(self) -> None:
-        """Drop the result of an attempt that has ended, if the run's owner confirms that it does not need it."""
-        with contextlib.suppress(QuorateError):
-            if self.state == "ended" and not await self._parts.messenger.awaits_attempt(self._row, self._runner):
-                self._engine.detached.forget(self._token)
 
     def give_permit(self) -> TaskPermit | None:
         """Pass the permit on to the run, which this worker owns."""
@@ -169,13 +169,9 @@ class Execution:
             self.state, self._attempt = "ended", None
             self._release_permit()
             if self.entry is None and self.fault is None:
-                self._engine.detached.forget(self._token)
+                self._engine.detached.forget(self._runner.token)
 
     # Taking the task
-
-    @property
-    def _runner(self) -> AttemptToken:
-        return AttemptToken(self._worker.name, self._worker.session, self._token)
 
     async def _take(self, expects_grant: bool) -> Lease | None:
         lease, is_gone = None, False
@@ -183,13 +179,14 @@ class Execution:
             if (client := self._parts.limits.get(self._row.task)) is not None:
                 await self._wait_for_limit(client, expects_grant)
             if self._is_wanted and self._permit is not None and self._permit.is_valid:
-                self._token = self._engine.detached.add(self)
+                step = self._parts.programs[self._row.task].task_key
+                self._engine.detached.add(self, Origin(self._row.task, self._row.key, step, self._runner))
                 lease, is_gone = await self._parts.messenger.take(self._row, self._runner), True
         except QuorateError as error:
             if not (is_transient(error) or type(error) is Rejected):
                 definition = self._engine.definitions[self._row.task]
                 definition.warn_once(f"cannot take a waiting task, and will try again: {error}", about="take")
-            self._engine.detached.forget(self._token)
+            self._engine.detached.forget(self._runner.token)
             if (silence := self._parts.messenger.find_silence(self._row)) is not None:
                 self.state = "stalled"
             self._release_permit()

@@ -99,10 +99,6 @@ class Messenger:
         """See :meth:`TaskRuns.store_entry`."""
         await self._call_owner(row, "store_entry", msgspec.structs.replace(entry, runner=runner))
 
-    async def awaits_attempt(self, row: TaskRow, runner: AttemptToken) -> bool:
-        """See :meth:`TaskRuns.awaits_attempt`."""
-        return bool(await self._call_owner(row, "awaits_attempt", runner))
-
     async def _call_owner(self, row: TaskRow, method: str, *arguments: object) -> Any:
         caller, declaration = self._engine.caller, self._engine.table.declarations.get(row.task)
         if declaration is None:

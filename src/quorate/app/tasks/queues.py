@@ -34,8 +34,6 @@ from quorate.errors import Moved, QuorateError
 
 __all__ = ["WorkerQueues"]
 
-CONFIRM_SECONDS: Final = 1.0
-"""How often a stopping worker asks whether the results that it keeps are stored."""
 MANY_ATTEMPTS: Final = 5000
 """A worker with this many attempts advises to declare the queue ``default``."""
 FENCE_RETRY_SECONDS: Final = 1.0
@@ -72,7 +70,6 @@ class WorkerQueues:
         self._links: dict[str, QueueLink] = {}
         self._dispatchers: dict[str, QueueDispatcher] = {}
         self._shared_room = asyncio.Lock()
-        self._confirming: asyncio.Task[None] | None = None
         self._seen_changes = -1
         self._may_advise = any(program.task_step.queue.concurrency is None for program in tasks)
         engine.queues, clients.count_waiting_tasks = self, self._count_at_limit
@@ -116,18 +113,9 @@ class WorkerQueues:
     def stop(self) -> None:
         """Take no more tasks, because the engine is stopping."""
         self._reconsider_tasks()
-        self._confirming = self._engine.tasks.repeat(self._forget_stored_results, after=CONFIRM_SECONDS)
-
-    async def _forget_stored_results(self) -> float:
-        """The stop waits for each result that is kept here. An owner that has died may have stored it silently."""
-        attempts = self._engine.detached.attempts.values()
-        await asyncio.gather(*(attempt.forget_if_stored() for attempt in attempts if isinstance(attempt, Execution)))
-        return CONFIRM_SECONDS
 
     def close(self) -> None:
         """Stop polling and dispatching."""
-        if self._confirming is not None:
-            self._confirming.cancel()
         self._engine.queues = None
         self._admission.allow(())
         self._keep_only((), ())

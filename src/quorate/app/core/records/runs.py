@@ -12,8 +12,8 @@ import msgspec
 
 __all__ = [
     "BACKLOG", "BLOCKED", "END", "ERASURE", "INPUT", "JOURNAL", "NEXT_OWNER", "RUNNING", "SCHEMA", "TIMER", "VERSION",
-    "AttemptFailure", "AttemptToken", "Error", "FirstAttempt", "JournalEntry", "Kind", "PatchAnchor", "Repair",
-    "RunHead", "RunRecord", "Stage", "Status", "erasure_name", "is_erasure", "is_for_next_owner",
+    "AttemptFailure", "AttemptToken", "Error", "FirstAttempt", "Holder", "JournalEntry", "Kind", "PatchAnchor",
+    "Repair", "RunHead", "RunRecord", "Stage", "Status", "erasure_name", "is_erasure", "is_for_next_owner",
 ]  # fmt: skip
 
 SCHEMA: Final = 1
@@ -52,6 +52,11 @@ The run's status shows such a text next to the name of the step.
 Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed", "canceled"]
 Stage: TypeAlias = Literal["delayed", "waiting", "executing", "retrying"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
+Holder: TypeAlias = tuple[str, int]
+"""Stands for the attempts that a run's owner begins without a token: the id of its process, and a number.
+
+The number is new each time the run begins to execute, so attempts that were kept from an earlier time never count.
+"""
 
 
 class Error(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -76,12 +81,14 @@ class AttemptFailure(msgspec.Struct, frozen=True, array_like=True):
     """The worker that made the attempt. Quorate 0.5 ignores this item."""
 
 
-class AttemptToken(msgspec.Struct, frozen=True, array_like=True):
+class AttemptToken(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The worker that runs an attempt, its session, and the token under which it keeps the outcome."""
 
     worker: str
     session: int
     token: str
+    process: str = ""
+    """From format 7 on, the id of the worker's process. If it is empty, the attempt ends with the session."""
 
 
 class FirstAttempt(msgspec.Struct, frozen=True, array_like=True):
@@ -300,6 +307,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     """From format 6 on, the first of the ``parents``: its workflow, id, incarnation and subscription."""
     enqueued: float | None = None
     """When ``enqueue`` or an outbox stored the start. Quorate 0.6.0 ignores this field, and drops it in a write."""
+    holder: Holder | None = None
+    """From format 7 on, set while attempts may have begun that the journal does not show."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

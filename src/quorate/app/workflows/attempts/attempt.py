@@ -163,6 +163,20 @@ class Attempt(AttemptResult):
         return self.is_executing and not self.is_stopped
 
     @property
+    def is_worth_keeping(self) -> bool:
+        """Whether the step's code is running, or has raised an error that this attempt is confirming."""
+        has_begun = self.is_executing or (self.step.kind == "step" and self.entry.error is not None)
+        return has_begun and not self.is_stopped
+
+    @property
+    def can_outlast_session(self) -> bool:
+        """Whether the attempt can go on without a session. A limit gives the permits of a lost session to others."""
+        if not self.is_executing:
+            return self.has_result or self.fault is not None or self.is_worth_keeping
+        limit = self.step.policy.limit
+        return limit is None or not (limit.bounds.concurrency or limit.bounds.per_group)
+
+    @property
     def is_interrupted(self) -> bool:
         """Whether the attempt has been stopped or abandoned, or has timed out."""
         return self.is_stopped or self._is_abandoned or self._has_timed_out

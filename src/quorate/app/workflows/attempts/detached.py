@@ -1,27 +1,37 @@
-"""The attempts in this worker whose runs other workers own: the runs have moved, or are tasks from a queue.
+"""The attempts in this worker that no loaded run of this worker has started.
 
-``handover.py`` has the code with which a run's owner fetches the result of such an attempt.
+They are tasks from a queue, or their runs have moved, or they were *kept* when a failed commit or a lost session
+unloaded their runs. ``handover.py`` has the code with which a run's owner finds such an attempt and fetches its result.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
-from typing import Final, Protocol, final
+from typing import Final, Literal, NamedTuple, Protocol, TypeAlias, final
 
 import msgspec
 
 from quorate.app.core._core import Deadlines
-from quorate.app.core.entropy import random_id
-from quorate.app.core.records.runs import JournalEntry
+from quorate.app.core.records.runs import AttemptToken, Holder, JournalEntry
 from quorate.app.core.records.setbacks import AnySetback
+from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.machine.steps import decide_setback
 from quorate.app.workflows.replay.replay import Fault
 
-__all__ = ["Collect", "Collected", "DetachedAttempts", "Forget"]
+__all__ = ["Collect", "Collected", "DetachedAttempts", "Forget", "Interest", "KeptResult", "ListKept", "Origin"]
 
 RESULT_RETENTION_SECONDS: Final = 3600.0
-"""How long an attempt's result is kept for the run's new owner. If it is not fetched in time, the step is repeated."""
+"""How long an attempt's result is kept for the run's owner. It stays longer only while that owner still wants it."""
+
+Interest: TypeAlias = Literal["awaited", "undecided", "unwanted"]
+"""What a run says of an attempt: its token is in the journal, may still get there, or never will."""
+
+
+class ListKept(msgspec.Struct, tag=True):
+    """Asks a worker what it has kept of a run. The reply is that of :meth:`DetachedAttempts.list_kept`."""
+
+    holder: Holder
 
 
 class Collect(msgspec.Struct, tag=True):
@@ -59,8 +69,10 @@ class Collected(msgspec.Struct):
 class LocalAttempt(Protocol):
     """The parts of :class:`Attempt` that this worker still uses after the attempt's run has moved away."""
 
-    task: asyncio.Task[None]
-
+    @property
+    def task(self) -> asyncio.Future[None]: ...
+    @property
+    def can_outlast_session(self) -> bool: ...
     @property
     def entry(self) -> JournalEntry | None: ...
     @property
@@ -75,28 +87,84 @@ class LocalAttempt(Protocol):
     def stop(self) -> None: ...
 
 
+class HoldingRun(Protocol):
+    """The attempts of a run that is loaded in this worker; see :class:`RunningAttempts`."""
+
+    def lose_session(self) -> None: ...
+
+
+class Origin(NamedTuple):
+    """Where a detached attempt belongs. ``holder`` is set if it has begun without a token."""
+
+    workflow: str
+    key: bytes
+    step: str
+    runner: AttemptToken
+    holder: Holder | None = None
+
+
+@final
+class KeptResult:
+    """The result of an attempt that had ended before it was detached. It implements :class:`LocalAttempt`."""
+
+    can_outlast_session: Final = True
+    warning: Final = ""
+
+    def __init__(self, result: AttemptResult, done: asyncio.Future[None]) -> None:
+        self.entry, self.has_result = result.entry, result.has_result
+        self.fault, self.setback = result.fault, result.setback
+        self.task = done
+
+    def abandon(self) -> None:
+        """Do nothing: the attempt has ended."""
+
+    def stop(self) -> None:
+        """Do nothing: the attempt has ended."""
+
+
 @final
 class DetachedAttempts:
-    """The attempts in this worker whose runs are elsewhere. Each is found by a random token.
+    """The detached attempts of one worker. Each is found by a random token.
 
-    An attempt is kept until the new owner has stored its result, so the result is not lost if the run moves again.
+    An attempt stays until the run's owner has stored its result, so the result is not lost if the run moves again.
     """
 
     def __init__(self, deadlines: Deadlines) -> None:
         self.attempts: Final[dict[str, LocalAttempt]] = {}
+        self.origins: Final[dict[str, Origin]] = {}
+        self.holding_runs: Final[dict[Holder, HoldingRun]] = {}
+        """The loaded runs that have begun attempts here, and so may still leave some to be kept."""
+        self.lost_sessions = 0
+        self.has_new_doubts: Final = asyncio.Event()
         self._deadlines = deadlines
+        self._kept: dict[Holder, dict[str, JournalEntry]] = {}
+        self._doubts: dict[tuple[str, bytes], dict[str, Origin]] = {}
+        """By run and token, the attempts that their runs may not want any more; see ``inquiries.py``."""
 
-    def add(self, attempt: LocalAttempt) -> str:
-        """Keep an attempt, and return a new random token with which other workers can ask for its result."""
-        token = random_id(12)
-        self.attempts[token] = attempt
+    def add(self, attempt: LocalAttempt, origin: Origin, entry: JournalEntry | None = None) -> None:
+        """Let owners ask for the result of an attempt. If it has a holder, they can also ask for its ``entry``."""
+        token = origin.runner.token
+        self.attempts[token], self.origins[token] = attempt, origin
+        if origin.holder is not None and entry is not None:
+            self._kept.setdefault(origin.holder, {})[origin.step] = entry
+        attempt.task.add_done_callback(lambda _: self._expire_later(token))
 
-        def expire_later(_: object) -> None:
-            if token in self.attempts:
-                self._deadlines.add(time.monotonic() + RESULT_RETENTION_SECONDS, self.forget, token)
+    def _expire_later(self, token: str) -> None:
+        if token in self.attempts:
+            self._deadlines.add(time.monotonic() + RESULT_RETENTION_SECONDS, self._expire, token)
 
-        attempt.task.add_done_callback(expire_later)
-        return token
+    def _expire(self, token: str) -> None:
+        if self.origins[token].runner.process:  # an outage may last longer
+            self.doubt(token)
+            self._expire_later(token)
+        else:
+            self.forget(token)
+
+    # Requests of owners
+
+    def list_kept(self, holder: Holder) -> dict[str, JournalEntry] | None:
+        """Return a journal entry with a token for each attempt of a holder, or None if its run is still loaded here."""
+        return None if holder in self.holding_runs else dict(self._kept.get(holder, {}))
 
     async def collect(self, request: Collect, until: float) -> Collected:
         """Wait for an attempt, and return its result. If it has not ended by ``until``, report that it is running."""
@@ -117,11 +185,55 @@ class DetachedAttempts:
 
     def forget(self, token: str) -> None:
         """Remove an attempt, and interrupt it if it is running."""
-        if (attempt := self.attempts.pop(token, None)) is not None:
-            self._deadlines.remove(token)
-            attempt.stop()
+        if (attempt := self.attempts.pop(token, None)) is None:
+            return
+        self.confirm(token)
+        self._deadlines.remove(token)
+        origin = self.origins.pop(token)
+        if origin.holder is not None:
+            del self._kept[origin.holder][origin.step]
+            if not self._kept[origin.holder]:
+                del self._kept[origin.holder]
+        attempt.stop()
+
+    # The worker's session and process
+
+    def lose_session(self) -> None:
+        """Interrupt the attempts that need the session. The others go on, but may be given away or canceled."""
+        self.lost_sessions += 1
+        for run in self.holding_runs.values():
+            run.lose_session()
+        for token, attempt in list(self.attempts.items()):
+            if self.origins[token].runner.process and attempt.can_outlast_session:
+                self.doubt(token)
+            else:
+                self.forget(token)
 
     def forget_all(self) -> None:
-        """Interrupt and drop all attempts. Once this worker's session has ended, no run waits for their results."""
+        """Interrupt and drop all attempts, and keep none of those that loaded runs still have. No run awaits them."""
+        self.holding_runs.clear()
         for token in list(self.attempts):
             self.forget(token)
+
+    # Doubts
+
+    def doubt(self, token: str) -> None:
+        """Have the run's owner asked whether it wants an attempt."""
+        origin = self.origins[token]
+        self._doubts.setdefault((origin.workflow, origin.key), {})[token] = origin
+        self.has_new_doubts.set()
+
+    def confirm(self, token: str) -> None:
+        """End the doubt about an attempt, if there is one."""
+        if self._doubts and (origin := self.origins.get(token)) is not None:
+            run = origin.workflow, origin.key
+            if self._doubts.get(run, {}).pop(token, None) and not self._doubts[run]:
+                del self._doubts[run]
+
+    def is_in_doubt(self, workflow: str, key: bytes) -> bool:
+        """Return whether an attempt of a run is in doubt."""
+        return (workflow, key) in self._doubts
+
+    def list_doubts(self) -> list[Origin]:
+        """Return the attempts that are in doubt."""
+        return [origin for origins in self._doubts.values() for origin in origins.values()]

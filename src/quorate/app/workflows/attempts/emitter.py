@@ -105,7 +105,11 @@ class Emitter:
             self._sending_task = self._engine.environment.tasks.start(self._send_all())
 
     async def _send_all(self) -> None:
+        workflow = self._context.program.name
         while self._pending and not self._is_stopped() and (self._stored is None or self._stored.record.ended is None):
+            if not self._engine.is_alive() or self._engine.detached.is_in_doubt(workflow, self._run_key):
+                await asyncio.sleep(RETRY_SECONDS)  # another attempt may have replaced this one
+                continue
             items = take_batch(self._pending)
             try:
                 has_room = await self._send(items)

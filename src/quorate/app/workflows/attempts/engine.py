@@ -10,8 +10,9 @@ from typing import Any, Final, Protocol
 
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import new_message_id, start_eagerly
+from quorate.app.core.entropy import random_id
 from quorate.app.core.records.failures import RecentCalls
-from quorate.app.core.records.runs import AttemptToken, RunRecord
+from quorate.app.core.records.runs import AttemptToken, Holder, RunRecord
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
@@ -20,11 +21,13 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.model.threads import StepThreads
-from quorate.app.placement.table import QUEUES_FORMAT, RUNS_FORMAT
+from quorate.app.placement.absences import Absences
+from quorate.app.placement.clock_offsets import owner_of
+from quorate.app.placement.table import HOSTING_FORMAT, QUEUES_FORMAT, RUNS_FORMAT
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
 from quorate.app.workflows.attempts.admission import PermitSource
-from quorate.app.workflows.attempts.detached import DetachedAttempts, LocalAttempt
+from quorate.app.workflows.attempts.detached import DetachedAttempts, Origin
 from quorate.app.workflows.attempts.failing import Failures
 from quorate.app.workflows.attempts.permits import Parking
 from quorate.app.workflows.attempts.transaction import Marks, Obstacle
@@ -77,7 +80,7 @@ class Engine:
     def __init__(
         self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
         resources: Resources, worker_name: Callable[[], str], limit_clients: LimitClients | None,
-        mark_tables_by_database: Mapping[str, Marks],
+        mark_tables_by_database: Mapping[str, Marks], absences: Absences, process: str,
     ) -> None:  # fmt: skip
         self.environment: Final = host.environment
         self.clock: Final = host.environment.runtime.clock
@@ -112,6 +115,10 @@ class Engine:
         self.retention: Final = Retention(host)
         self.app_version = ""
         self.detached: Final = DetachedAttempts(host.environment.deadlines)
+        self.absences: Final = absences
+        self.process: Final = process
+        """The id of this worker's process, or empty if its attempts end with its session."""
+        self._last_holder_number = 0
         self.tokens_to_forget: Final[dict[str, list[str]]] = {}
         """For each worker that is being told to forget attempts, the tokens to send next; see ``forget_attempt()``."""
         self.waits_for_attempts = True
@@ -157,6 +164,13 @@ class Engine:
         """Return a rising number. It follows the system's clock, so it orders tasks while a test's clock stands."""
         self._last_ticket = max(self._last_ticket + 1, int(time.time() * 1e6))
         return self._last_ticket
+
+    def new_holder(self) -> Holder | None:
+        """See :class:`Surroundings`."""
+        if not self.process or self.formats.format < HOSTING_FORMAT:
+            return None
+        self._last_holder_number += 1
+        return self.process, self._last_holder_number
 
     def now(self) -> float:
         """Return the time of ``clock``. Every event needs it, so the system clock is read directly, which is faster."""
@@ -206,14 +220,30 @@ class Engine:
         workers = self.table.workers
         return self.worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
 
-    def detach(self, attempt: LocalAttempt) -> AttemptToken:
-        """Let an attempt continue here while its run moves. Return the token with which the next owner finds it."""
-        worker = self.table.workers[self.worker_name()]
-        return AttemptToken(worker.name, worker.session, self.detached.add(attempt))
+    def new_token(self, holder: Holder | None = None) -> AttemptToken:
+        """Return a token for an attempt in this worker, which has begun under ``holder`` if that is given."""
+        name, outlasts_session = self.worker_name(), holder is not None or self.formats.format >= HOSTING_FORMAT
+        session = self.table.workers[name].session if name in self.table.workers else 0
+        return AttemptToken(name, session, random_id(12), self.process if outlasts_session else "")
+
+    def has_owner(self, origin: Origin) -> bool:
+        """Return whether any worker owns the run of a detached attempt."""
+        return bool(owner_of(self.table, origin.workflow, origin.key))
 
     def stop(self) -> None:
         """Start no more attempts, because the worker is stopping."""
         self.is_stopping = True
+        self.detached.has_new_doubts.set()
+
+    @property
+    def keeps_attempts(self) -> bool:
+        """See :class:`UnfinishedWork`."""
+        return self.waits_for_attempts and bool(self.detached.attempts or self.detached.holding_runs)
+
+    @property
+    def lacks_owners(self) -> bool:
+        """See :class:`UnfinishedWork`."""
+        return not all(map(self.has_owner, self.detached.list_doubts()))
 
     async def await_stop_notice(self) -> None:
         """Wait about a second for :meth:`stop`. A signal for all processes may end an attempt's program first."""
@@ -240,10 +270,12 @@ class Engine:
             if has_peers:
                 had_peers_at = time.monotonic()
             # A detached attempt is one whose run is elsewhere. If there are other workers, or one may be rejoining,
-            # wait until the run's owner has fetched the result. Otherwise wait only while the attempt runs, because a
-            # worker may join meanwhile and fetch the result.
+            # wait until the run's owner has fetched the result. Do so too if this worker owns the run, but cannot
+            # load it yet. Otherwise wait only while the attempt runs, because a worker may join and fetch the result.
             expects_peer = time.monotonic() < had_peers_at + REJOIN_SECONDS
-            must_wait = any(expects_peer or not attempt.task.done() for attempt in detached)
+            must_wait = any(expects_peer or not attempt.task.done() for attempt in detached) or any(
+                origin.runner.process and self.has_owner(origin) for origin in self.detached.origins.values()
+            )
             # A run that has just moved here may have an attempt in another worker that is stopping too. That worker
             # waits for its result to be fetched, so wait until the run is loaded here and has asked for it.
             may_collect = has_peers and self._is_loading_runs()

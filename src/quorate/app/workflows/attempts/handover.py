@@ -1,10 +1,15 @@
 """Lets a run's owner get the result of an attempt that runs in another worker, the *runner*.
 
-The runner is a former owner of the run, or a worker that has taken a task from its queue. Its name, its session and a
+The runner is a former owner of the run, or a worker that has taken a task from its queue. Its name, its process and a
 token are stored in the step's journal entry. The owner sends the token to the runner to ask for the result, replaces
 the journal entry with the result, and then tells the runner to forget the attempt. The token identifies one attempt,
-and is no longer in the journal afterward. So only that attempt's result is accepted, and only once. If the runner's
-session has ended, or if it does not know the token, the step is repeated.
+and is no longer in the journal afterward. So only that attempt's result is accepted, and only once.
+
+An owner that loses a run unexpectedly cannot store tokens. The run's record names it as the *holder*, so the next owner
+asks it for the tokens of the attempts that it has kept, and stores them. That owner may be the same worker.
+
+While a runner or holder has no session, the owner waits as ``placement/patience.py`` says. If it does not come back, or
+does not know the token, the step is repeated.
 """
 
 from __future__ import annotations
@@ -19,13 +24,14 @@ import msgspec
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.placement.table import QUEUES_FORMAT
-from quorate.app.workflows.attempts.detached import Collect, Collected, Forget
+from quorate.app.workflows.attempts.detached import Collect, Collected, Forget, ListKept
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.machine.decision import CollectAttempt, FindKeptAttempts
 from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.replay import Fault
 from quorate.errors import QuorateError
 
-__all__ = ["RemoteAttempt", "forget_attempt"]
+__all__ = ["RemoteAttempt", "find_kept_attempts", "forget_attempt"]
 
 POLL_SECONDS: Final = 5.0
 """The timeout of one request to the worker that runs the attempt."""
@@ -42,24 +48,17 @@ class RemoteAttempt(AttemptResult):
     is_executing: Final = True
 
     def __init__(
-        self,
-        engine: Engine,
-        key: str,
-        entry: JournalEntry,
-        on_end: Callable[[RemoteAttempt], None],
-        epoch: int,
-        *,
-        is_abandoned: bool,
+        self, engine: Engine, action: CollectAttempt, on_end: Callable[[RemoteAttempt], None], epoch: int
     ) -> None:
-        assert entry.runner is not None, "a token is stored"
-        super().__init__(key, entry, has_result=False)
+        assert action.entry.runner is not None, "it has a token"
+        super().__init__(action.key, action.entry, has_result=False)
         self.is_stopped = False
         self.warning = ""
         self._engine = engine
         self._on_end = on_end
         self._epoch = epoch
-        self._attempt_token = entry.runner
-        self._is_abandoned = is_abandoned
+        self._attempt_token = action.entry.runner
+        self._is_abandoned, self._time_limit = action.is_abandoned, action.time_limit
         self._request_task: asyncio.Task[bytes] | None = None
 
     def abandon(self) -> None:
@@ -78,21 +77,25 @@ class RemoteAttempt(AttemptResult):
             self._request_task.cancel()
 
     async def run(self) -> None:
-        """Wait until the attempt ends, or until its worker loses its session."""
+        """Wait until the attempt ends, or is given away."""
         try:
             await self._wait()
         finally:
             self._on_end(self)
 
     async def _wait(self) -> None:
+        engine, runner = self._engine, self._attempt_token
         while not self.is_stopped:
-            worker = self._engine.table.workers.get(self._attempt_token.worker)
-            self.is_inherited = worker is None or worker.session != self._attempt_token.session
-            if self.is_inherited and self._engine.table.revision < self._epoch:
-                # This worker's table is older than its claim, so it may lack a runner that has just joined.
-                await self._engine.watcher.change(RETRY_SECONDS)
+            worker = engine.table.workers.get(runner.worker)
+            self.is_inherited = worker is None or worker.session != runner.session
+            is_back = worker is not None and worker.process == runner.process != ""
+            is_absent = self.is_inherited and not is_back
+            # If this worker's table is older than its claim, it may lack a runner that has just joined.
+            is_table_behind = engine.table.revision < self._epoch
+            if is_absent and (is_table_behind or engine.absences.is_awaited(runner.process, self._time_limit)):
+                await engine.watcher.change(RETRY_SECONDS)
                 continue
-            answer = Collected() if self.is_inherited else await self._request_result()
+            answer = Collected() if is_absent else await self._request_result()
             self.warning = answer.warning
             if not answer.is_running:
                 self.entry = answer.entry or msgspec.structs.replace(self.entry, runner=None)
@@ -101,7 +104,7 @@ class RemoteAttempt(AttemptResult):
                 offset = self._engine.environment.clock_offsets.of(self._attempt_token.worker)
                 if offset and self.has_result:
                     self._convert_times(offset)
-                if not (self.has_result or self.is_inherited):
+                if not (self.has_result or is_absent):
                     forget_attempt(self._engine, self._attempt_token)
                 return
 
@@ -130,7 +133,30 @@ class RemoteAttempt(AttemptResult):
         return Collected(is_running=True)
 
 
-async def _ask_worker(engine: Engine, worker: str, request: Collect | Forget) -> bytes:
+async def find_kept_attempts(
+    engine: Engine, action: FindKeptAttempts, epoch: int, is_wanted: Callable[[], bool]
+) -> dict[str, JournalEntry]:
+    """Wait until a run's holder lists the attempts that it has kept. Return none if they are given away."""
+    table, (process, _) = engine.table, action.holder
+    while is_wanted():
+        kept, worker = None, next((worker for worker in table.workers.values() if worker.process == process), None)
+        if process == engine.process:
+            kept = engine.detached.list_kept(action.holder)
+        elif table.revision < epoch:
+            pass  # the table may still show a session of the holder in which it begins attempts
+        elif worker is not None:
+            with contextlib.suppress(QuorateError):
+                reply = await _ask_worker(engine, worker.name, ListKept(action.holder))
+                kept = msgspec.msgpack.decode(reply, type=dict[str, JournalEntry] | None)
+        elif not engine.absences.is_awaited(process, action.time_limit):
+            break
+        if kept is not None:
+            return kept
+        await engine.watcher.change(RETRY_SECONDS)
+    return {}
+
+
+async def _ask_worker(engine: Engine, worker: str, request: Collect | Forget | ListKept) -> bytes:
     call = Call(0, ADMIN, b"", 0, 0, POLL_SECONDS, msgspec.msgpack.encode(request))
     answer = await engine.caller.ask(worker, call, POLL_SECONDS)
     assert isinstance(answer, Reply), "a request has one answer"

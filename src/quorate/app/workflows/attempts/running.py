@@ -8,16 +8,18 @@ from typing import Protocol, TypeAlias
 import msgspec
 
 from quorate.app.core._core import Step
-from quorate.app.core.records.runs import JournalEntry
+from quorate.app.core.records.runs import Holder, JournalEntry
 from quorate.app.delivery.poison import Trial, TrialNote
 from quorate.app.limits.client import Ticket
 from quorate.app.runtime.activation import Activation
 from quorate.app.workflows.attempts.admission import AttemptPermit, Lease
 from quorate.app.workflows.attempts.attempt import Attempt, Site
+from quorate.app.workflows.attempts.detached import KeptResult, LocalAttempt, Origin
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
 from quorate.app.workflows.attempts.permits import RunPermits
 from quorate.app.workflows.journal.stored import StoredRun
+from quorate.app.workflows.machine.decision import CollectAttempt
 from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import QuorateError
@@ -67,8 +69,8 @@ class RunningAttempts(Site):
     """The attempts of one run. ``notify`` is called when ``ended``, ``queued``, ``granted`` or ``error`` changes."""
 
     __slots__ = (
-        "_driver", "_dropped", "by_key", "ended", "error", "granted", "have_permits_changed", "notify", "permits",
-        "queued",
+        "_driver", "_dropped", "by_key", "ended", "error", "granted", "have_permits_changed", "holder", "notify",
+        "permits", "queued",
     )  # fmt: skip
 
     def __init__(
@@ -93,8 +95,19 @@ class RunningAttempts(Site):
         """The keys of the waiting steps that have received their permits since the state machine was last told."""
         self._dropped: list[AnyAttempt] = []
         """The attempts that are still executing, although the run no longer waits for them."""
+        self.holder: Holder | None = None
+        """The holder that was durable when the attempts began. The record's may have changed in a failed commit."""
 
     # Starting
+
+    def use_holder(self, holder: Holder | None) -> None:
+        """Begin the next attempts under this holder. Nothing more is kept under the former one."""
+        holding_runs = self.engine.detached.holding_runs
+        if self.holder is not None:
+            holding_runs.pop(self.holder, None)
+        if holder is not None:
+            holding_runs[holder] = self
+        self.holder = holder
 
     def start(
         self, step: Step, instance: object, entry: JournalEntry | None, is_inherited: bool, permit: AttemptPermit | None
@@ -126,11 +139,9 @@ class RunningAttempts(Site):
         self.by_key[step.key] = attempt
         attempt.task = self.engine.start_eagerly(attempt.run())
 
-    def await_remote_attempt(self, key: str, entry: JournalEntry, is_abandoned: bool) -> None:
-        """Start to wait, in the background, for the result of an attempt that continues in another worker."""
-        attempt = self.by_key[key] = RemoteAttempt(
-            self.engine, key, entry, self.on_end, self.activation.owned.epoch, is_abandoned=is_abandoned
-        )
+    def await_remote_attempt(self, action: CollectAttempt) -> None:
+        """Start to wait, in the background, for the result of a detached attempt."""
+        attempt = self.by_key[action.key] = RemoteAttempt(self.engine, action, self.on_end, self.activation.owned.epoch)
         attempt.task = self.engine.environment.tasks.start(attempt.run())
 
     def prepare_trial(self, step_id: str, note: TrialNote) -> Trial:
@@ -173,17 +184,53 @@ class RunningAttempts(Site):
 
         Return their journal entries by step key. Each has a token with which the next owner can ask for the result.
         """
-        entries = {}
-        for key in self.executing_keys():
-            attempt = self.by_key.pop(key)
-            assert isinstance(attempt, Attempt), "it is executing here"
+        return {key: self._detach_running(key) for key in self.executing_keys()}
+
+    def keep(self, results: Sequence[AttemptResult]) -> None:
+        """Detach the attempts that have begun, and the ``results`` that may not be stored, for the run's next load."""
+        holder, detached = self.holder, self.engine.detached
+        if holder is None or holder not in detached.holding_runs:
+            return
+        for key, attempt in list(self.by_key.items()):
+            if isinstance(attempt, Attempt) and attempt.is_worth_keeping:
+                self._detach_running(key)
+        unread = [attempt for attempt in self.ended if isinstance(attempt, Attempt) and attempt.step.kind == "step"]
+        for attempt in unread:
             attempt.add_digest()
-            # A trial note stays in the stored entry, because the step may still kill this worker. But from now on,
-            # other suspects may run beside it.
-            entries[key] = msgspec.structs.replace(attempt.entry, is_alone=False, runner=self.engine.detach(attempt))
-            attempt.end_crash_trial()
-            self._dropped.append(attempt)
-        return entries
+        for result in (*results, *unread):
+            if result.has_result or result.fault is not None:
+                self._detach(result.key, KeptResult(result, self.engine.tasks.done), result.entry)
+        self.use_holder(None)
+        for entry in (detached.list_kept(holder) or {}).values():
+            assert entry.runner is not None, "it was detached"
+            detached.doubt(entry.runner.token)
+
+    def lose_session(self) -> None:
+        """Stop the attempts that cannot go on without a session, before the others are kept."""
+        for attempt in self.by_key.values():
+            if isinstance(attempt, Attempt) and not attempt.can_outlast_session:
+                attempt.stop()
+
+    def _detach_running(self, key: str) -> JournalEntry:
+        attempt = self.by_key.pop(key)
+        assert isinstance(attempt, Attempt), "it is executing here"
+        attempt.add_digest()
+        entry = self._detach(key, attempt, attempt.entry)
+        attempt.end_crash_trial()
+        self._dropped.append(attempt)
+        return entry
+
+    def _detach(self, key: str, attempt: LocalAttempt, entry: JournalEntry) -> JournalEntry:
+        """Give an attempt a token, and return the journal entry that stands for it until its result is collected."""
+        runner = self.engine.new_token(self.holder)
+        # A trial note stays in the stored entry, because the step may still kill this worker. But from now on, other
+        # suspects may run beside it.
+        entry = msgspec.structs.replace(
+            entry, is_alone=False, runner=runner, ended=None, value=b"", error=None, until=None
+        )
+        origin = Origin(self.program.name, self.activation.key, key, runner, self.holder)
+        self.engine.detached.add(attempt, origin, entry)
+        return entry
 
     def call_when_unused(self, instance: object, function: Callable[[], None]) -> None:
         """Call ``function`` as soon as no step is executing on ``instance``, an object of the workflow's class."""

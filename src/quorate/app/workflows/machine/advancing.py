@@ -7,7 +7,7 @@ from typing import Final
 
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.journal.kept import reuse
-from quorate.app.workflows.machine import repairing
+from quorate.app.workflows.machine import keeping, repairing
 from quorate.app.workflows.machine.commits import (
     find_foreign_step,
     find_unadmitted_step,
@@ -92,7 +92,9 @@ def _resume(run: RunState) -> None:
     """
     replay = run.replay
     assert replay is not None, "the run is loaded"
-    if replay.emitted and replay.fault is None:
+    if run.steps.unstored_tokens:
+        keeping.store_tokens(run)
+    elif replay.emitted and replay.fault is None:
         _store_items(run, replay)
     else:
         run.wait_for(ASK_FOR_TURN)

@@ -235,6 +235,8 @@ def _store_progress(run: RunState, replay: Replay, queued: Sequence[JournalEntry
     # and after a crash, a replay that took the new branch would not match that step.
     if run.phase != "running":
         fields["known_patches"] = tuple(name for name in run.record.known_patches if name in run.program.patches)
+    if is_waiting or run.phase != "running":
+        fields["holder"] = None if is_waiting else run.surroundings.new_holder()
     is_record_changed = run.commit is not None and run.commit.record is not None
     if run.phase != "running" or is_record_changed or any(getattr(run.record, name) != fields[name] for name in fields):
         run.change(steps=run.position, epoch=run.epoch, **fields)
@@ -280,7 +282,7 @@ def become_stuck(run: RunState, fault: Fault) -> None:
     commit = run.change(
         status="stuck", reason=fault.reason, line=fault.line, is_waiting=False, steps=run.position, epoch=run.epoch,
         timer=None, waits=(), stuck_at=record.stuck_at if record.status == "stuck" else run.now,
-        traceback=fault.traceback,
+        traceback=fault.traceback, holder=None,
     )  # fmt: skip
     _close_first_attempt(run, run.is_inherited)
     # Store a compensation's entry even without an outcome, so that resume() sees it and rewinds only to step 1.
@@ -318,7 +320,7 @@ def enter_backlog(run: RunState, stage: Stage, due: float) -> None:
     run.phase = "delayed" if stage == "delayed" else "asleep"
     run.change(
         stage=stage, due=due, ticket=run.surroundings.new_ticket(), is_waiting=True, is_queued=stage == "delayed",
-        app_version=run.surroundings.app_version,
+        app_version=run.surroundings.app_version, holder=None,
     )  # fmt: skip
     if stage == "waiting":
         begin_to_wait(run)
@@ -414,7 +416,7 @@ def _follow_executor(run: RunState, replay: Replay, rows: ReadRows) -> bool:
     elif open_step is None:
         return False
     elif open_step.state == "running":
-        run.change(status="running", reason="", line="", epoch=run.epoch)
+        run.change(status="running", reason="", line="", epoch=run.epoch, holder=None)
         run.phase = "running"
     elif open_step.entry.ended is not None:
         store_results(run)
@@ -443,6 +445,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         waits=(), reason="", line="", traceback="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
         waits_for_clean_up=format >= TASKS_FORMAT, format=format if format > TASKS_FORMAT else 0,
+        holder=run.surroundings.new_holder(),
     )  # fmt: skip
     commit.clears_journal = True
     commit.entries.append((INPUT, entry, False))
@@ -503,7 +506,7 @@ def end(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=parents_left, steps=run.position if run.replay is not None else record.steps,
         timer=now if parents_left else now + run.program.retention if record.version == 1 else None,
-        stage=None, ticket=0, due=0, traceback="",
+        stage=None, ticket=0, due=0, traceback="", holder=None,
     )  # fmt: skip
     run.phase = "failed" if status == "failed" else "ended"
     run.alarm, run.permits, run.failing_steps = math.inf, (), NO_FAILING_STEPS
@@ -581,8 +584,9 @@ def enqueue(run: RunState, since: float) -> None:
     assert run.program.limit is not None, "the workflow has a limit"
     run.phase = "queued"
     run.change(
-        is_queued=True, is_waiting=True, limit=run.program.limit.name, token=run.surroundings.new_id(4), queued_at=since
-    )
+        is_queued=True, is_waiting=True, limit=run.program.limit.name, token=run.surroundings.new_id(4),
+        queued_at=since, holder=None,
+    )  # fmt: skip
     send_to_limit(run, "enqueue", run.record.group, run.record.priority, since)
 
 

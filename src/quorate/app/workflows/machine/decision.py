@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Container, Mapping
 from typing import Final
 
 import msgspec
 
-from quorate.app.core.records.runs import AttemptToken, JournalEntry
+from quorate.app.core.records.runs import AttemptToken, Holder, JournalEntry
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.journal.output_log import RunItem
+from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.replay import Fault, Replay, Step
 
 __all__ = [
@@ -24,8 +26,10 @@ __all__ = [
     "DeliverReminder",
     "Detach",
     "DropAttempts",
+    "FindKeptAttempts",
     "ForgetAttempt",
     "Holdings",
+    "KeepAttempts",
     "LoadReplay",
     "LogStuck",
     "ReadJournal",
@@ -152,12 +156,25 @@ class StartAttempt(Action):
 class CollectAttempt(Action):
     """Wait for the result of an attempt that is still running in a former owner of the run.
 
-    With ``is_abandoned``, ``run()`` no longer awaits the step, so the attempt is canceled.
+    With ``is_abandoned``, ``run()`` no longer awaits the step, so the attempt is canceled. ``time_limit`` bounds the
+    wait for a frozen worker, in seconds.
     """
 
     key: str
     entry: JournalEntry
     is_abandoned: bool
+    time_limit: float = math.inf
+
+
+class FindKeptAttempts(Action):
+    """Ask the run's former holder which attempts it has kept, and send ``KeptAttemptsFound``.
+
+    ``time_limit`` bounds the wait for a frozen holder, in seconds. ``entries`` is the journal.
+    """
+
+    holder: Holder
+    time_limit: float
+    entries: Mapping[str, JournalEntry]
 
 
 class Detach(Action):
@@ -180,6 +197,15 @@ class StopAttempt(Action):
     """Interrupt an attempt whose result is no longer needed. An attempt in another worker keeps running."""
 
     key: str
+
+
+class KeepAttempts(Action):
+    """Keep the attempts that have begun in this worker, and these ``results``, although the run is unloaded.
+
+    Does nothing unless they have begun under a holder.
+    """
+
+    results: list[AttemptResult]
 
 
 class DropAttempts(Action):

@@ -33,6 +33,7 @@ __all__ = [
     "Follow",
     "ItemsStored",
     "JournalRead",
+    "KeptAttemptsFound",
     "Loaded",
     "PermitsChanged",
     "Remind",
@@ -228,6 +229,13 @@ class Loaded(RunEvent):
 
 class JournalRead(RunEvent):
     """The journal has been read, so that ``resume()`` can plan its changes to it."""
+
+    action: object
+    entries: dict[str, JournalEntry]
+
+
+class KeptAttemptsFound(RunEvent):
+    """The run's former holder has kept the attempts with these journal entries, and no others. Each has a token."""
 
     action: object
     entries: dict[str, JournalEntry]

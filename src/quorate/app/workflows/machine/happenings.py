@@ -14,7 +14,7 @@ from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.kept import find_preserved_outcomes
 from quorate.app.workflows.journal.output_log import TOO_MANY_ITEMS
 from quorate.app.workflows.journal.records import CHILD
-from quorate.app.workflows.machine import repairing
+from quorate.app.workflows.machine import keeping, repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
 from quorate.app.workflows.machine.commits import (
     adopt_task_outcome,
@@ -25,7 +25,9 @@ from quorate.app.workflows.machine.commits import (
     store_cancel,
 )
 from quorate.app.workflows.machine.decision import (
+    FindKeptAttempts,
     ForgetAttempt,
+    KeepAttempts,
     LoadReplay,
     ReadJournal,
     ReleaseLogs,
@@ -44,6 +46,7 @@ from quorate.app.workflows.machine.events import (
     EntryChanged,
     ItemsStored,
     JournalRead,
+    KeptAttemptsFound,
     Loaded,
     PermitsChanged,
     Tick,
@@ -187,13 +190,12 @@ def _abort(run: RunState, event: Abort) -> None:
     """Drop the run's state in memory, because it may now differ from the store. The run will be loaded again."""
     if run.phase in _INACTIVE_PHASES and run.awaits is None:
         return
-    # When a run moves, an attempt may keep running on its original worker. The run's next owner finds the attempt
-    # through ``runner`` in the step's journal entry. If that entry is in no commit yet, or its commit has failed, the
-    # next owner may never see it, and then repeats the step. Nobody would fetch the first attempt's result, so tell the
-    # original worker to drop it.
-    for open_step in run.steps.in_state("finished", "storing"):
+    # The run may be moving, and the tokens of its detached attempts may not be stored. The next owner then finds them
+    # through the holder. Without a holder it repeats the steps, so drop those attempts.
+    for open_step in run.steps.in_state("finished", "storing") if run.record.holder is None else ():
         if open_step.entry.runner is not None and (open_step.state == "finished" or event.error is not None):
             run.actions.append(ForgetAttempt(open_step.entry.runner))
+    run.actions.append(KeepAttempts(keeping.unstored_results(run)))
     drop_steps(run)
     run.awaits, run.storing, run.outcomes, run.permits = None, [], [], ()
     leave(run, event.error, is_retried=event.is_retried)
@@ -227,7 +229,16 @@ def _continue_from_replay(run: RunState, event: Loaded) -> None:
     run.failing_steps = {
         entry.name: _describe_failing_step(entry) for entry in run.steps.paused.values() if entry.failures
     }
+    keeping.ask_holder(run, replay, entries)
     run.actions.append(SCHEDULE_TICK)
+
+
+@on(KeptAttemptsFound, *ACTIVE, *_INACTIVE_PHASES)
+def _adopt_kept_attempts(run: RunState, event: KeptAttemptsFound) -> None:
+    if isinstance(action := run.awaits, FindKeptAttempts) and action is event.action:
+        run.awaits = None
+        keeping.adopt_attempts(run, action.entries, event.entries)
+        advance(run)
 
 
 def _restore_steps(run: RunState, replay: Replay, entries: dict[str, JournalEntry]) -> None:
@@ -296,6 +307,8 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
             run.replay.fault = own_fault._replace(error=None)
     if fault is not None and run.replay is not None:
         run.replay.refuse(fault.reason, fault.line, is_logged=True)
+        if open_step.runner is None and entry.kind == "step" and entry.error is None:
+            steps.faults += (AttemptResult(open_step.key, entry, result.has_result, fault),)
     if entry.error is not None and entry.ended is None and not was_given_up and _may_confirm_at_once(run, open_step):
         assert open_step.step is not None, "the run is loaded"
         assert run.replay is not None, "the run is loaded"
@@ -307,12 +320,26 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
         if entry.failures:
             _update_failing_steps(run, entry)
         return
+    is_retried = fault is None and open_step.state == "running"  # the attempt's worker is gone or stopping
+    if is_retried and open_step.runner is not None and _must_void_token(run):
+        open_step.is_inherited = result.is_inherited
+        steps.finish(open_step, entry)
+        return
     steps.running -= 1
-    if fault is None and open_step.state == "running":  # the attempt's worker is gone or stopping, so retry
+    if is_retried:
         open_step.is_inherited, open_step.runner = result.is_inherited, None
         steps.pause(open_step, entry)
     else:
         del steps.by_key[open_step.key]
+
+
+def _must_void_token(run: RunState) -> bool:
+    """Return whether the token of a lost attempt has to leave the journal before the next attempt begins here.
+
+    It would keep a later owner from asking the holder for that next attempt. A task loses it on its way to the backlog.
+    """
+    has_holder = run.record.holder is not None or run.phase in ("resuming", "retrying")
+    return has_holder and run.phase in LOADED and not (run.is_task and run.surroundings.has_queues)
 
 
 def _may_confirm_at_once(run: RunState, open_step: OpenStep) -> bool:
@@ -360,7 +387,7 @@ def _begin_to_close(run: RunState, event: Close) -> None:
     being handed over, the call is stopped, because the next owner sends it again at once.
     """
     run.phase, run.permits = "closing", ()
-    if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (LoadReplay, ReadJournal)):
+    if run.awaits is ASK_FOR_TURN or isinstance(run.awaits, (LoadReplay, ReadJournal, FindKeptAttempts)):
         run.awaits = None
     for open_step in run.steps.in_state("running"):
         if open_step.key not in event.executing and (event.hands_over or open_step.kind == "step"):

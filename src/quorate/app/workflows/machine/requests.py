@@ -204,7 +204,7 @@ def _start(run: RunState, event: Start) -> None:
         surroundings.new_id(12), version=VERSION if surroundings.is_finalized else 1, status="running", started=now,
         digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches, shape=event.shape,
         waits_for_clean_up=format >= TASKS_FORMAT, format=format if format > TASKS_FORMAT else 0,
-        stage="executing" if event.has_permit else None,
+        stage="executing" if event.has_permit else None, holder=surroundings.new_holder(),
         creator=identify_start(event.parent) if event.parent is not None and format >= TASKS_FORMAT else None,
         enqueued=event.options.enqueued if isinstance(event.options, RelayedOptions) else None,
     )  # fmt: skip
@@ -237,7 +237,7 @@ def _apply_options(run: RunState, options: StartOptions) -> None:
         commit.reminders += ((DEADLINE, deadline),)
     if options.after or _has_unhandled_deadline(run):
         run.phase = "delayed"
-        run.change(is_queued=True, is_waiting=True, begins=run.now + options.after)
+        run.change(is_queued=True, is_waiting=True, begins=run.now + options.after, holder=None)
         commit.reminders += ((START, run.record.begins),)
     elif run.program.limit is not None:
         enqueue(run, run.now)
@@ -298,8 +298,9 @@ def _admit(run: RunState, event: Admit) -> None:
         _begin_queued_run(run)
         return
     run.awaits = run.change(
-        is_queued=False, is_waiting=False, admitted=run.now, epoch=run.epoch, known_patches=run.program.patches
-    )
+        is_queued=False, is_waiting=False, admitted=run.now, epoch=run.epoch, known_patches=run.program.patches,
+        holder=run.surroundings.new_holder(),
+    )  # fmt: skip
     run.phase, run.outcomes = "starting", [(INPUT, event.input)]
 
 
@@ -333,6 +334,8 @@ def _take(run: RunState, event: Take) -> None:
     entry = msgspec.structs.replace(event.entry, started=run.now, until=None, runner=event.runner)
     if event.runner is not None:
         run.write().entries.append((program.task_key, entry, False))
+    else:
+        run.change(holder=run.surroundings.new_holder())
     run.phase, run.awaits, run.outcomes = "starting", run.commit, [(INPUT, event.input), (program.task_key, entry)]
     run.has_permit, run.is_inherited = event.runner is None, bool(record.lost_at)
 

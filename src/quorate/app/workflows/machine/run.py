@@ -23,6 +23,7 @@ A run that has work to do passes through the following phases, and then returns 
 * repairing: the run ends its attempts in other workers, and changes its journal as the last ``resume()`` asked.
 * loading: the journal is being read and replayed.
 * resuming: the run is loaded, but it starts no attempt until one commit has shown that the store accepts writes.
+  Before that, it takes over the attempts that its former holder has kept; see ``keeping.py``.
 * retrying: like resuming, but for a stuck run, which each new owner retries once.
 * running: the run starts the steps that ``run()`` awaits, stores their outcomes, and delivers them to ``run()``.
 * resting: the record says that the run waits. If its journal is long, the run stays in memory for a while.
@@ -54,7 +55,7 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
-from quorate.app.core.records.runs import JournalEntry, RunRecord
+from quorate.app.core.records.runs import Holder, JournalEntry, RunRecord
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.commit import RunCommit
 from quorate.app.workflows.machine.decision import Action, AskForTurn, Holdings, LoadReplay, ScheduleTick, Unload
@@ -180,6 +181,9 @@ class Surroundings(Protocol):
 
     def new_ticket(self) -> int:
         """Return a number for a task's stay in the backlog. It is higher than this worker's earlier ones."""
+
+    def new_holder(self) -> Holder | None:
+        """Return the holder for a run that begins to execute here, or None if this worker keeps no attempts."""
 
     def new_replay(self, program: Program, id: str, record: RunRecord) -> Replay:
         """Return a new execution of ``run()`` that has not started yet."""

@@ -16,6 +16,7 @@ cdef class OpenStep:
 cdef class OpenSteps:
     cdef public dict by_key, paused, reusable_outcomes
     cdef public list due, finished
+    cdef public tuple faults, unstored_tokens
     cdef public Py_ssize_t queued, running
     cdef public bint expects_grant
     cdef list _pauses

@@ -30,9 +30,10 @@ from quorate.app.core.records.setbacks import AnySetback, FailedAttempt, Prevent
 from quorate.app.model.retry import Retry, backoff
 from quorate.app.workflows.journal.records import shorten
 from quorate.app.workflows.machine.decision import AbandonAttempt, Action, CollectAttempt, StopAttempt
+from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.replay.replay import Replay
 
-__all__ = ["CANCELED", "OpenStep", "OpenSteps", "StepState", "decide_setback"]
+__all__ = ["CANCELED", "OpenStep", "OpenSteps", "StepState", "decide_setback", "time_limit_of"]
 
 FAILURES_KEPT_MAX: Final = 10
 """How many of a step's most recent failures its journal entry lists."""
@@ -77,11 +78,13 @@ class OpenSteps:
         "by_key",
         "due",
         "expects_grant",
+        "faults",
         "finished",
         "paused",
         "queued",
         "reusable_outcomes",
         "running",
+        "unstored_tokens",
     )
 
     def __init__(self) -> None:
@@ -96,6 +99,10 @@ class OpenSteps:
         self.reusable_outcomes: dict[Any, list[JournalEntry]] = {}
         """The outcomes of steps that ``resume()`` has rewound past, but that must not execute again. When ``run()``
         reaches one of these steps, its old outcome is reused; see ``journal/kept.py``."""
+        self.faults: tuple[AttemptResult, ...] = ()
+        """The results of this worker's attempts that make the run stuck."""
+        self.unstored_tokens: tuple[tuple[str, JournalEntry], ...] = ()
+        """The keys and entries of the attempts that a former holder has kept, until they are in a commit."""
         self._pauses: list[tuple[float, str]] = []
         """A heap of (end of the pause, key of the step)."""
 
@@ -157,7 +164,7 @@ class OpenSteps:
         open_step = self.by_key[key] = OpenStep(key, "running", step)
         open_step.entry, open_step.runner = entry, entry.runner
         self.running += 1
-        return CollectAttempt(key, entry, is_abandoned)
+        return CollectAttempt(key, entry, is_abandoned, time_limit_of(step))
 
     def stop(self, open_step: OpenStep) -> Action:
         """Mark a running attempt as stopping, and return the action that interrupts it."""
@@ -187,6 +194,11 @@ class OpenSteps:
         ):
             heapq.heappop(self._pauses)
         return self._pauses[0][0] if self._pauses else math.inf
+
+
+def time_limit_of(step: Step | None) -> float:
+    """Return the seconds after which an attempt at a step can have no outcome but a timeout."""
+    return math.inf if step is None or step.kind != "step" or step.policy.keeps_late else float(step.policy.timeout)
 
 
 # What follows an attempt that has not returned: ``until`` is set for a retry, and ``error`` for the step's failure.

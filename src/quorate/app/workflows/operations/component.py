@@ -11,7 +11,7 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from quorate.app.core.records.runs import INPUT, SCHEMA, JournalEntry, RunRecord
+from quorate.app.core.records.runs import INPUT, SCHEMA, Holder, JournalEntry, RunRecord
 from quorate.app.core.records.wire import STEP
 from quorate.app.core.transient import is_transient
 from quorate.app.limits.records import PREFIX
@@ -26,6 +26,7 @@ from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.values import flags
 from quorate.app.workflows.attempts.admission import AttemptPermit
+from quorate.app.workflows.attempts.detached import Interest
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
 from quorate.app.workflows.journal.commit import DEADLINE, NO_ROWS, START
@@ -271,9 +272,10 @@ class Runs(Component[str]):
         return msgspec.structs.replace(status, steps=self._driver.run.steps_done, reason=reason)
 
     def _explain_wait(self, record: RunRecord) -> str:
-        """Return why no worker takes a waiting task even if it has room, or an empty string."""
-        queues = self.engine.queues
-        return queues.explain_wait(self.__quorate_program__.name) if queues and record.stage == "waiting" else ""
+        """Return why no worker takes a waiting task, or which absent worker the run awaits, or an empty string."""
+        if (queues := self.engine.queues) is not None and record.stage == "waiting":
+            return queues.explain_wait(self.__quorate_program__.name)
+        return next(filter(None, map(self.engine.absences.explain, self._driver.awaited_processes())), "")
 
     def _describe_overdue_thread(self) -> str:
         """Describe a thread of this run that is still running past its time limit, or return an empty string."""
@@ -353,6 +355,20 @@ class Runs(Component[str]):
             with _forward_refusals():
                 refuse_ended(self._driver.run)
         return log is None or record.incarnation != incarnation or await log.append(step, attempt, index, items)
+
+    @call
+    async def interest_in(self, step: str, token: str, holder: Holder | None) -> Interest:
+        """Return whether the run wants a detached attempt. Once the answer is "unwanted", it stays so."""
+        try:
+            stored = (await self._load()).stored
+            record = stored.record
+            entry = None if record is None or record.ended is not None else await stored.entry(step)
+            await stored.state.wait_until_durable()
+        except QuorateError as error:
+            raise Refused(error) from None
+        if entry is not None and entry.runner is not None and entry.runner.token == token:
+            return "awaited"
+        return "undecided" if record is not None and holder is not None and record.holder == holder else "unwanted"
 
     @call(idempotent=True)
     async def follow(self, parent: Parent, arguments: bytes) -> bool | None:

@@ -27,7 +27,7 @@ from quorate.app.runtime.invocation import Hold
 from quorate.app.stats.run_errors import log_run_error
 from quorate.app.workflows.attempts.admission import AttemptPermit
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.attempts.handover import forget_attempt
+from quorate.app.workflows.attempts.handover import find_kept_attempts, forget_attempt
 from quorate.app.workflows.attempts.running import AnyAttempt, RunningAttempts
 from quorate.app.workflows.journal.commit import NO_ROWS, ReadRows, RunCommit
 from quorate.app.workflows.journal.records import compute_step_id
@@ -313,6 +313,7 @@ class Driver:
         if not holdings.is_active and self._attempts is not None and self._activation_hold is not None:
             if self._attempts.permits is not None:
                 self._attempts.park_permits(holdings.permits or ())
+            self._attempts.use_holder(None)
             self._activation.release_hold(self._activation_hold)
             self._attempts = self._activation_hold = None  # break the reference cycle
             if self._became_inactive is not None and not self._became_inactive.done():
@@ -549,6 +550,8 @@ class Driver:
         if self.stored.outputs is not None:
             self.stored.outputs.forget_finished_steps(action.replay.steps)
         assert self._attempts is not None, "the run is active"
+        if (holder := self.run.record.holder) is not self._attempts.holder:
+            self._attempts.use_holder(holder)
         permit, self._permit = self._permit, None
         self._attempts.start(action.step, action.replay.instance, action.entry, action.is_inherited, permit)
 
@@ -560,6 +563,14 @@ class Driver:
 
     def _forget_attempt(self, action: actions.ForgetAttempt) -> None:
         forget_attempt(self._engine, action.runner)
+
+    def _find_kept_attempts(self, action: actions.FindKeptAttempts) -> None:
+        async def find() -> None:
+            entries = await find_kept_attempts(self._engine, action, self.run.epoch, lambda: self.run.awaits is action)
+            self._queue_event(events.KeptAttemptsFound(action, entries))
+
+        self._running_attempts.use_holder(None)  # if the run was only replayed again, it is its own former holder
+        self._start_task(find())
 
     def _may_hand_over(self) -> bool:
         """Return whether the run's slot is moving to a worker that can collect the results of the attempts here."""
@@ -612,15 +623,21 @@ class Driver:
 
         Then interrupt them, and wait briefly once more. The second wait lets an attempt that is suspected of crashing
         workers record that a deactivation ended it. Otherwise the interruption would count as another crash.
+        Attempts that have a holder are kept instead, unless the worker is leaving.
         """
         became_inactive = self._became_inactive = asyncio.Future()
         seconds = min(FINISH_SECONDS, max(deadline - time.monotonic() - 0.5, 0.0))
         for event, timeout in ((_TICK, seconds), (events.CloseOverdue(), 0.25)):
-            if self._holdings.is_active:
+            if self._holdings.is_active and (event is _TICK or not self._may_keep_attempts()):
                 self._queue_event(event)
                 await asyncio.wait([became_inactive], timeout=timeout)
         if self._holdings.is_active:
             self._perform(self._decide(events.Abort(None)))
+
+    def _may_keep_attempts(self) -> bool:
+        owned = self._activation.owned
+        is_leaving = owned.closing and not owned.is_moving and self.stored.state.refusal is None
+        return self._running_attempts.holder is not None and not is_leaving
 
     # Called by the component, the engine and tests
 
@@ -642,11 +659,17 @@ class Driver:
             yield from ((key, entry_of_wait(wait)) for key, wait in replay.waits.items())
             yield from attempts.queued_entries(replay.steps)
 
+    def awaited_processes(self) -> list[str]:
+        """Return the ids of the processes whose detached attempts the run waits for."""
+        if isinstance(action := self.run.awaits, actions.FindKeptAttempts):
+            return [action.holder[0]]
+        return [open_step.runner.process for open_step in self.run.steps.in_state("running") if open_step.runner]
+
     @property
     def has_attempts(self) -> bool:
         """Whether a step's code is running, here or in another worker, or has a result that is not stored yet."""
         attempts = self._running_attempts
-        has_results = attempts.ended or self.run.steps.finished or self.run.storing
+        has_results = attempts.ended or self.run.steps.finished or self.run.storing or self.awaited_processes()
         return bool(has_results) or any(attempt.is_executing for attempt in attempts.by_key.values())
 
     def waits_only_for(self, step_ids: Container[str]) -> bool:
@@ -669,9 +692,9 @@ _ACTION_HANDLERS: Final[dict[type[actions.Action], Callable[[Driver, Any], objec
     actions.Unload: Driver._unload_replay,
     actions.DeliverReminder: Driver._deliver_reminder,
     actions.StartAttempt: Driver._start_attempt,
-    actions.CollectAttempt: lambda driver, action: driver._running_attempts.await_remote_attempt(
-        action.key, action.entry, action.is_abandoned
-    ),
+    actions.CollectAttempt: lambda driver, action: driver._running_attempts.await_remote_attempt(action),
+    actions.FindKeptAttempts: Driver._find_kept_attempts,
+    actions.KeepAttempts: lambda driver, action: driver._running_attempts.keep(action.results),
     actions.AbandonAttempt: Driver._interrupt_attempt,
     actions.StopAttempt: Driver._interrupt_attempt,
     actions.DropAttempts: lambda driver, _: driver._running_attempts.drop(),

@@ -100,7 +100,7 @@ class TaskRuns(Runs):
 
     @call
     async def awaits_attempt(self, runner: AttemptToken) -> bool:
-        """Return whether a token is still stored, so that the outcome of its attempt is needed."""
+        """Return whether a token is still stored, so that its outcome is needed. Format 7 uses ``interest_in``."""
         try:
             stored = (await self._load()).stored
             entry = None if stored.is_absent() else await stored.entry(self.__quorate_program__.task_key)

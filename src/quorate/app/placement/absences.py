@@ -1,0 +1,182 @@
+"""Watches the processes that have a row but no session, and gives their attempts away when ``patience.py`` says so.
+
+To give attempts away is to delete the row of their process, if that has not joined since. The process in turn keeps its
+attempts only if the row still exists when it joins; see ``own_process.py``. So exactly one of the two writes succeeds.
+Every worker that has runs watches, and the first to lose its patience decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final, Protocol, final
+
+from quorate.aio import Client
+from quorate.api import op
+from quorate.app.core.records.processes import Sign, WorkerProcess
+from quorate.app.placement.patience import Evidence, Verdict, decide
+from quorate.app.placement.table import PROCESSES, WORKERS
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.stores.reserve import commit_with_reserve
+from quorate.app.transport.waiting import wait_for
+from quorate.errors import QuorateError
+
+__all__ = ["Absences"]
+
+CHECK_SECONDS: Final = 0.25
+FIRST_LOOK_SECONDS: Final = 1.0
+"""How long a starting worker may take to find out which processes have ended."""
+CONSUL_NAME_LEASES: Final = 3
+"""For how many leases after an outage Consul may keep a worker's name for its former session."""
+
+_log = logging.getLogger("quorate.app")
+
+
+class SignSource(Protocol):
+    """See ``transport/life_signs.py``."""
+
+    async def watch(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None: ...
+
+
+@dataclasses.dataclass(eq=False)
+class _Absence:
+    process: WorkerProcess
+    since: float
+    sign: Sign = "unknown"
+    changed: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+    tasks: tuple[asyncio.Task[None], ...] = ()
+
+    def note_sign(self, sign: Sign) -> None:
+        self.sign = sign
+        self.changed.set()
+
+
+@final
+class Absences:
+    """The absent processes as one worker sees them. ``read_store`` raises during an outage of the app's state."""
+
+    def __init__(
+        self, client: Client, watcher: TableWatcher, own_id: str, signs: SignSource,
+        read_store: Callable[[], Awaitable[object]],
+    ) -> None:  # fmt: skip
+        self._client = client
+        self._watcher, self._table = watcher, watcher.table
+        self._own_id = own_id
+        self._signs = signs
+        self._read_store = read_store
+        self._by_process: dict[str, _Absence] = {}
+        self._contact_seconds: Callable[[], float] = lambda: 0.0
+        self._store_failed_at = -math.inf
+        self._is_closed = False
+
+    async def start(self, contact_seconds: Callable[[], float]) -> None:
+        """Begin to watch, and remove the rows of ended processes, so that this worker can take the name of one.
+
+        ``contact_seconds`` returns for how long this worker has had steady contact with the cluster.
+        """
+        self._contact_seconds = contact_seconds
+        self._watcher.listen(self._follow_table)
+        self._follow_table()
+        until = time.monotonic() + FIRST_LOOK_SECONDS
+        while time.monotonic() < until and any(one.sign in ("unknown", "ended") for one in self._by_process.values()):
+            await self._watcher.change(FIRST_LOOK_SECONDS / 20)
+
+    async def close(self) -> None:
+        """Stop watching."""
+        self._is_closed = True
+        tasks = [task for absence in self._by_process.values() for task in absence.tasks]
+        self._follow_table()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    # For the owners of runs, and for operators
+
+    def is_awaited(self, id: str, time_limit: float) -> bool:
+        """Return whether an attempt with this ``time_limit`` still belongs to a process that has no session."""
+        absence = self._by_process.get(id)
+        return id in self._table.processes and (absence is None or self._decide(absence, time_limit) != "overdue")
+
+    def explain(self, id: str) -> str:
+        """Return why the attempts of a process are waited for, or an empty string."""
+        if (absence := self._by_process.get(id)) is None:
+            return ""
+        process, verdict = absence.process, self._decide(absence)
+        if verdict == "frozen":
+            return (
+                f"the worker {process.worker} is frozen or cut off, but still shows signs of life, so its tasks and "
+                f"steps are not repeated for up to {process.frozen_seconds:g} s"
+            )
+        if verdict == "rejoining":
+            return f"the worker {process.worker} has lost its session, and may still come back with its tasks and steps"
+        return ""
+
+    def describe(self) -> list[str]:
+        """Return one sentence for each process that is waited for."""
+        return list(filter(None, map(self.explain, self._by_process)))
+
+    # Watching
+
+    def _follow_table(self) -> None:
+        table, loop = self._table, asyncio.get_running_loop()
+        absent = {
+            id: process
+            for id, process in table.processes.items()
+            if table.worker_of(process) is None and id != self._own_id and not self._is_closed
+        }
+        for id in [id for id, absence in self._by_process.items() if absent.get(id) != absence.process]:
+            for task in self._by_process.pop(id).tasks:
+                task.cancel()
+        for id, process in absent.items():
+            if id not in self._by_process:
+                absence = self._by_process[id] = _Absence(process, time.monotonic())
+                watching = self._signs.watch(process, absence.note_sign)
+                absence.tasks = loop.create_task(watching), loop.create_task(self._wait_for_return(absence))
+
+    def _decide(self, absence: _Absence, time_limit: float = math.inf) -> Verdict:
+        process, sign, now = absence.process, absence.sign, time.monotonic()
+        if sign == "silent" and process.worker in self._table.workers:  # its replacement has taken its name
+            sign = "ended"
+        joinable_seconds = min(self._contact_seconds(), now - self._store_failed_at)
+        if self._client.capabilities.service == "consul":
+            joinable_seconds -= CONSUL_NAME_LEASES * process.lease
+        return decide(process, Evidence(sign, now - absence.since, joinable_seconds), time_limit)
+
+    async def _wait_for_return(self, absence: _Absence) -> None:
+        """Act on the verdicts. This is canceled when the table shows that the process has joined or lost its row."""
+        last_verdict = None
+        while True:
+            absence.changed.clear()
+            verdict = self._decide(absence)
+            if verdict == "give away":
+                with contextlib.suppress(QuorateError):
+                    await self._give_away(absence)
+            elif verdict != last_verdict and verdict != "unknown" and absence.sign != "unknown":
+                level, last_verdict = logging.WARNING if verdict == "frozen" else logging.INFO, verdict
+                _log.log(level, "%s", self.explain(absence.process.id))
+            with contextlib.suppress(asyncio.TimeoutError):
+                await wait_for(absence.changed.wait(), CHECK_SECONDS)
+
+    async def _give_away(self, absence: _Absence) -> None:
+        process = absence.process
+        if absence.sign != "ended":
+            try:
+                await self._read_store()
+            except Exception:  # a custom store may raise anything
+                self._store_failed_at = time.monotonic()  # joining needs the store too
+            if self._decide(absence) != "give away":
+                return
+        if absence.sign == "alive":
+            _log.warning(
+                "the worker %s has not come back within %g s, so its tasks and steps are repeated; see frozen_seconds",
+                process.worker, process.frozen_seconds,
+            )  # fmt: skip
+        # Some services report the rows of one transaction one by one, so the table may lack only the worker's row.
+        key, namesake = PROCESSES + process.id, self._table.workers.get(process.worker)
+        is_absent = op.create_revision(WORKERS + process.worker) == (0 if namesake is None else namesake.joined)
+        if_absent = self._client.transaction().when(op.mod_revision(key) == process.revision, is_absent)
+        # A short timeout keeps the deletion from waiting out an outage that begins now.
+        await commit_with_reserve(if_absent.then(op.delete(key)), timeout=process.lease / 2)

@@ -1,0 +1,64 @@
+"""Asks the owners of runs whether they still want the detached attempts of this worker, and drops the others.
+
+Normally an owner tells the worker to forget an attempt. It cannot do so while the worker has no session, or if it has
+never heard of the attempt. And an owner that dies may have stored the result silently.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from typing import Final, final
+
+from quorate.app.core.batches import in_batches
+from quorate.app.workflows.attempts.detached import Interest, Origin
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.errors import QuorateError
+
+__all__ = ["Inquiries"]
+
+PAUSE_SECONDS: Final = 0.5
+OWNER_SECONDS: Final = 5.0
+REQUESTS_MAX: Final = 64
+"""How many requests are in flight at a time."""
+
+
+@final
+class Inquiries:
+    """Call :meth:`ask_owners` whenever ``engine.detached.has_new_doubts`` is set."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine, self._detached = engine, engine.detached
+
+    async def ask_owners(self) -> float:
+        """Ask about each attempt that is in doubt. Returns the seconds until the next round."""
+        engine, detached = self._engine, self._detached
+        if engine.is_stopping:  # the stop waits for each result that is kept here
+            for token, attempt in detached.attempts.items():
+                if attempt.task.done():
+                    detached.doubt(token)
+        detached.has_new_doubts.clear()
+        origins = [origin for origin in detached.list_doubts() if engine.has_owner(origin)] if engine.is_alive() else []
+        for batch in in_batches(origins, REQUESTS_MAX):
+            await asyncio.gather(*map(self._settle, batch))
+        return PAUSE_SECONDS if engine.is_stopping or detached.list_doubts() else math.inf
+
+    async def _settle(self, origin: Origin) -> None:
+        detached, lost_sessions = self._detached, self._detached.lost_sessions
+        with contextlib.suppress(QuorateError):
+            interest = await self._ask(origin)
+            if interest == "unwanted":
+                detached.forget(origin.runner.token)
+            elif interest == "awaited" and detached.lost_sessions == lost_sessions:
+                detached.confirm(origin.runner.token)
+
+    async def _ask(self, origin: Origin) -> Interest:
+        definition = self._engine.definitions[origin.workflow]
+        run = self._engine.caller.reference(definition, origin.key, definition.slot_of(origin.key), OWNER_SECONDS)
+        if origin.runner.process:
+            interest: Interest = await run.interest_in(origin.step, origin.runner.token, origin.holder)
+            return interest
+        # The owner may be a worker of Quorate 0.6, which answers only for tasks.
+        is_awaited = "awaits_attempt" not in definition.methods or await run.awaits_attempt(origin.runner)
+        return "awaited" if is_awaited else "unwanted"
