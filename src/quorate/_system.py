@@ -34,6 +34,7 @@ __all__ = [
     "exchange_names",
     "expand_home",
     "forget_cached",
+    "identify_network",
     "keep_port",
     "lease_clock",
     "may_have_children",
@@ -112,6 +113,18 @@ def raise_descriptor_limit(wanted: int) -> None:
     if soft != resource.RLIM_INFINITY and soft < limit:
         with contextlib.suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+
+
+def identify_network() -> str:
+    """Return a text that is equal for processes that have the same addresses and ports; empty if that is unknown."""
+    if not USES_LINUX:  # there are no network namespaces
+        return socket.gethostname()
+    try:
+        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as boot:
+            # The clones of a running virtual machine have the same boot id.
+            return f"{socket.gethostname()} {boot.read().strip()} {os.readlink('/proc/self/ns/net')}"
+    except OSError:
+        return ""
 
 
 def keep_port(host: str, port: int = 0) -> socket.socket:

@@ -194,6 +194,7 @@ async def kill_worker(worker: Running) -> None:
     assert host is not None, "the worker has started"
     assert membership is not None, "the worker has joined"
     worker.caller.end(f"the worker {worker.name} was killed")
+    worker.server._listener.close()  # an open port is a sign of life
     for connection in (*worker.server._connections, *worker.caller._peers._connections):
         connection.open = False
         if connection._transport is not None:

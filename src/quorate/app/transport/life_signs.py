@@ -1,51 +1,219 @@
 """Finds out whether the process of a worker still exists, without the help of its event loop or its GIL.
 
-The kernel of a frozen process still accepts a connection to the worker's port, and resets it when the process dies.
+A running worker greets each new connection with its id. The kernel of a frozen one still accepts the connection, holds
+it, and resets it when the process dies.
+
+===================================================  =========================================
+what happens at the worker's address                 sign
+===================================================  =========================================
+the worker greets, or a connection stays open        alive
+a refusal, or another worker greets                  ended on the same machine, else silent
+no connection, or several that end without greeting  silent
+===================================================  =========================================
+
+A single report of "silent" or "ended" may give attempts away, so every doubt is resolved here before a report.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
+import ssl
 from collections.abc import Callable
-from typing import Final, final
+from typing import Any, Final, cast, final
 
+import msgspec
+
+from quorate._system import TCP_KEEPIDLE
 from quorate.app.core.records.processes import Sign, WorkerProcess, process_id
-from quorate.app.core.records.wire import Challenge, Greeting
-from quorate.app.transport.connection import Connection
-from quorate.app.transport.waiting import wait_for
+from quorate.app.core.records.wire import Challenge, decode_greeting
+from quorate.app.transport.encryption import Encryption
+from quorate.app.transport.listener import set_keepalive
+from quorate.app.transport.machines import describe_machine, has_taken_over_node, shares_ports
 
 __all__ = ["LifeSigns"]
 
-CONNECT_SECONDS: Final = 0.5
-PROBE_SECONDS: Final = 1.0
+TICK_SECONDS: Final = 0.05
+"""Waits are counted in ticks. A stall of this process uses up only one, so it is not held against the other."""
+TRY_TICKS: Final = 5
+"""The wait before a further try to connect. The kernel would repeat a lost packet only after a second."""
+FIRST_TRIES: Final = 2
+"""How often to try at the first look, which delays the recovery from the loss of a machine."""
+LATER_TRIES: Final = 8
+"""How often to try after a sign of life."""
+HOLD_TICKS: Final = 5
+"""How long a connection has to stay open to be a sign. A proxy accepts first, and then finds that nothing listens."""
+HANG_UPS_MAX: Final = 3
+"""After this many connections in a row have ended without a sign, the process is silent."""
+PAUSE_SECONDS: Final = 1.0
+"""The time between two looks, unless a connection is held."""
+KEEPALIVE: Final = {TCP_KEEPIDLE: 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 1, "TCP_USER_TIMEOUT": 2000}
+"""A held connection breaks two seconds after the last answer of the other kernel. That only leads to a new look."""
+
+_HEADER_BYTES: Final = 4
+_READ_BYTES: Final = 4096
+_UNFINISHED_GREETING: Final = (32).to_bytes(_HEADER_BYTES, "little") + b"\r\n\r\n"
+"""A worker waits for the rest. Most other servers reject it, whereas they would seem frozen if they got nothing."""
 
 
 @final
 class LifeSigns:
-    """Watches the ports of workers that have no session."""
+    """Watches the ports of workers that have no session.
 
-    def __init__(self) -> None:
-        self.machine: Final = socket.gethostname()
+    ``target`` is that of ``app.run()``. ``is_forwarded`` says that this worker's address may lead through a proxy.
+    """
+
+    def __init__(
+        self, target: object = None, encryption: Encryption | None = None, *, is_forwarded: bool = False
+    ) -> None:
+        self.machine: Final = describe_machine(target, is_forwarded=is_forwarded)
+        self._encryption = encryption
 
     async def watch(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
-        """Report the signs of a process until this coroutine is canceled."""
-        while True:
-            await self._probe(process, on_sign)
+        """Report each change in the signs of a process until this coroutine is canceled."""
+        latest: Sign = "unknown"
 
-    async def _probe(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
-        def greeted(connection: Connection, greeting: Greeting) -> None:
-            is_same = isinstance(greeting, Challenge) and process_id(greeting.stamp) == process.id
-            on_sign("alive" if is_same else gone)
+        def report(sign: Sign) -> None:
+            nonlocal latest
+            if sign != latest:
+                latest = sign
+                on_sign(sign)
 
-        gone: Sign = "ended" if process.machine == self.machine else "silent"
+        if has_taken_over_node(self.machine, process.machine):
+            report("ended")
+        while latest != "ended":
+            pause = await self._look(process, LATER_TRIES if latest == "alive" else FIRST_TRIES, report)
+            await asyncio.sleep(pause)
+        await asyncio.get_running_loop().create_future()
+
+    async def _look(self, process: WorkerProcess, tries: int, report: Callable[[Sign], None]) -> float:
+        """Report the present sign, and return the seconds until the next look."""
+        # Elsewhere, a firewall may refuse, or the same private address may lead to another machine.
+        gone: Sign = "ended" if shares_ports(self.machine, process.machine) else "silent"
+        for _ in range(HANG_UPS_MAX):
+            try:
+                probe = await self._connect(process, tries)
+            except OSError as error:
+                report(gone if isinstance(error, ConnectionRefusedError) else "silent")
+                return PAUSE_SECONDS
+            with contextlib.closing(probe):
+                if is_held := not await _wait_ticks(probe.greeter, HOLD_TICKS):
+                    report("alive")
+                    await asyncio.wait([probe.greeter], timeout=None if probe.can_be_held else PAUSE_SECONDS)
+            if (greeter := probe.greeter.result()) is not None:
+                report("alive" if greeter == process.id else gone)
+                return PAUSE_SECONDS
+            if is_held:
+                return 0.0
+            await asyncio.sleep(TICK_SECONDS)
+        report("silent")
+        return PAUSE_SECONDS
+
+    async def _connect(self, process: WorkerProcess, tries: int) -> _Probe:
+        """Return the first connection of several overlapping tries. Raises OSError."""
         loop, (host, _, port) = asyncio.get_running_loop(), process.address.rpartition(":")
-        connection = Connection(greeted, lambda _: None, lambda _: None, lambda _: on_sign("alive"))
+        first: asyncio.Future[_Probe | None] = loop.create_future()  # None stands for a refusal
+
+        async def try_once(probe: _Probe) -> None:
+            outcome: _Probe | None = probe
+            try:
+                await loop.create_connection(lambda: probe, host.strip("[]"), int(port))
+            except ConnectionRefusedError:
+                outcome = None
+            except (OSError, ValueError):  # a route or a name may be missing only for a moment
+                return
+            if not first.done():
+                first.set_result(outcome)
+
+        started: dict[_Probe, asyncio.Task[None]] = {}
         try:
-            await wait_for(loop.create_connection(lambda: connection, host.strip("[]"), int(port)), CONNECT_SECONDS)
-        except (OSError, asyncio.TimeoutError) as error:
-            on_sign(gone if isinstance(error, ConnectionRefusedError) else "silent")
-        try:
-            await asyncio.sleep(PROBE_SECONDS)
+            for _ in range(tries):
+                probe = _Probe(process.is_encrypted, self._encryption)
+                started[probe] = loop.create_task(try_once(probe))
+                if await _wait_ticks(first, TRY_TICKS):
+                    if (connected := first.result()) is None:
+                        raise ConnectionRefusedError
+                    del started[connected]
+                    return connected
+            raise TimeoutError
         finally:
-            connection.close()
+            for probe, task in started.items():
+                task.cancel()
+                probe.close()
+
+
+@final
+class _Probe(asyncio.BufferedProtocol):
+    """A connection that reads a worker's greeting, and hangs up before the worker would log it as a stranger.
+
+    It runs TLS itself, because asyncio hides a connection until the end of its handshake, which needs the worker's GIL.
+    """
+
+    def __init__(self, is_encrypted: bool, encryption: Encryption | None) -> None:
+        self.greeter: Final[asyncio.Future[str | None]] = asyncio.get_running_loop().create_future()
+        """Done at the end of the connection, with the id of the process that has greeted, if any."""
+        self.can_be_held = False
+        """Whether the connection will end by itself, both if the process wakes up and if its machine vanishes."""
+        self._is_encrypted = is_encrypted
+        self._transport: asyncio.Transport | None = None
+        self._buffer = memoryview(bytearray(_READ_BYTES))
+        self._received = b""
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls: ssl.SSLObject | None = None
+        if is_encrypted and encryption is not None:
+            self._tls = encryption.connecting.wrap_bio(self._incoming, self._outgoing)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        if self._tls is not None:
+            self._decrypt(self._tls, b"")  # begins the handshake
+        elif self._is_encrypted:
+            return  # without the certificate, only the open port can be seen
+        else:
+            self._transport.write(_UNFINISHED_GREETING)
+        connected: socket.socket | None = transport.get_extra_info("socket")
+        self.can_be_held = connected is not None and set_keepalive(connected, KEEPALIVE)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        data = bytes(self._buffer[:nbytes])
+        try:
+            self._received += data if self._tls is None else self._decrypt(self._tls, data)
+            end = _HEADER_BYTES + int.from_bytes(self._received[:_HEADER_BYTES], "little")
+            if len(self._received) < end <= _READ_BYTES:
+                return
+            greeting = decode_greeting(self._received[_HEADER_BYTES:end])
+        except (ssl.SSLError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            self.close()
+        else:
+            self.close(process_id(greeting.stamp) if isinstance(greeting, Challenge) else None)
+
+    def _decrypt(self, tls: ssl.SSLObject, data: bytes) -> bytes:
+        assert self._transport is not None, "there is a connection"
+        self._incoming.write(data)
+        try:
+            return tls.read(_READ_BYTES)
+        except ssl.SSLWantReadError:
+            self._transport.write(self._outgoing.read())
+            return b""
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.close()
+
+    def close(self, greeter: str | None = None) -> None:
+        """End the connection. May be called again."""
+        if not self.greeter.done():
+            self.greeter.set_result(greeter)
+        if self._transport is not None:
+            self._transport.close()
+
+
+async def _wait_ticks(future: asyncio.Future[Any], ticks: int) -> bool:
+    """Return whether a future is done within a number of ticks."""
+    for _ in range(ticks):
+        if not future.done():
+            await asyncio.wait([future], timeout=TICK_SECONDS)
+    return future.done()

@@ -14,15 +14,18 @@ import asyncio
 import contextlib
 import errno
 import math
+import os
 import resource
 import socket
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, final
 
+from quorate._forks import after_fork
 from quorate._system import TCP_KEEPIDLE
 
-__all__ = ["Listener", "Visitor"]
+__all__ = ["Listener", "Visitor", "set_keepalive"]
 
 CONNECTIONS_MAX: Final = 10_000
 """Highest number of accepted sockets. They also get at most three quarters of the descriptors of the process."""
@@ -30,6 +33,8 @@ STRANGERS_MAX: Final = 128
 """Highest number of strangers. They also get at most an eighth of the descriptors."""
 GREETING_SECONDS: Final = 5.0
 """How long a socket may remain a stranger."""
+STALL_SECONDS: Final = 0.25
+"""If the end of that time is noticed this much later, the worker itself was frozen, and the time begins again."""
 GRACE_SECONDS: Final = 1.0
 """A younger stranger is not replaced; new sockets wait in the kernel meanwhile. So a burst of real callers gets in."""
 CROWD_GRACE_SECONDS: Final = 0.05
@@ -40,6 +45,9 @@ ACCEPTS_PER_PASS: Final = 16
 """Limited so that a flood leaves time for calls, and for the greetings of the sockets before it."""
 KEEPALIVE: Final = {TCP_KEEPIDLE: 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 6}
 """The idle connection of a machine that has vanished gives up its place after two minutes."""
+
+_open_sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
+"""The listening and the accepted sockets of this process."""
 
 
 @dataclass(eq=False, slots=True)
@@ -97,6 +105,7 @@ class Listener:
             else:
                 listening.setblocking(False)
                 self._sockets.append(listening)
+                _open_sockets.add(listening)
                 port = listening.getsockname()[1]
         if not self._sockets:
             raise failure
@@ -175,18 +184,26 @@ class Listener:
                 )
 
     def _add(self, visitor: Visitor) -> None:
+        _open_sockets.add(visitor.socket)
         visitor.socket.setblocking(False)
         with contextlib.suppress(OSError):  # some systems refuse options if the peer is gone already
             visitor.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            visitor.socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for option, value in KEEPALIVE.items():
-                if hasattr(socket, option):
-                    visitor.socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
-        loop = asyncio.get_running_loop()
-        visitor.expiry = loop.call_later(GREETING_SECONDS, self._dismiss, visitor, "it did not greet in time")
+        set_keepalive(visitor.socket, KEEPALIVE)
+        self._expire_later(visitor)
         self._strangers.setdefault(visitor.host, []).append(visitor)
         self._stranger_count += 1
         self._accepted(visitor)
+
+    def _expire_later(self, stranger: Visitor) -> None:
+        def expire() -> None:
+            if loop.time() > deadline + STALL_SECONDS:
+                self._expire_later(stranger)
+            else:
+                self._dismiss(stranger, "it did not greet in time")
+
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + GREETING_SECONDS
+        stranger.expiry = loop.call_at(deadline, expire)
 
     def _next_to_replace(self) -> Visitor | None:
         """Return the oldest stranger of the host that has the most."""
@@ -201,6 +218,30 @@ class Listener:
         self.release(stranger)
         stranger.hang_up()
         self._log_refusal(stranger.peer, why)
+
+
+def set_keepalive(connected: socket.socket, options: Mapping[str, int]) -> bool:
+    """Turn TCP keepalive on, with those of the named options that this system has. Return whether that worked."""
+    try:
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in options.items():
+            if hasattr(socket, option):
+                connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+    except OSError:
+        return False
+    return True
+
+
+def _leave_sockets_to_parent() -> None:
+    """In a fork, let go of the worker's sockets. If they outlived the worker, it would seem to be frozen."""
+    for inherited in list(_open_sockets):
+        # The number stays taken, because the parent's transports still refer to it.
+        with contextlib.suppress(OSError), socket.socket(inherited.family) as placeholder:
+            os.dup2(placeholder.fileno(), inherited.fileno(), inheritable=False)
+    _open_sockets.clear()
+
+
+after_fork(_leave_sockets_to_parent)
 
 
 def _limits() -> tuple[int, int]:
