@@ -266,6 +266,8 @@ def test_app_without_a_url_starts_a_cluster(program: Path, monkeypatch: pytest.M
         (["run", "shop:app", "--listen=127.0.0.1:70000"], "cannot listen at '127.0.0.1:70000'"),
         (["run", "shop:app", "--zone="], "a zone must not be empty"),
         (["run", "shop:app", "--stop-seconds=-1"], "invalid --stop-seconds=-1.0"),
+        (["run", "shop:app", "--frozen-seconds=-1"], "invalid --frozen-seconds=-1.0"),
+        (["run", "shop:app", "--frozen-seconds=soon"], "'soon' is not a valid duration"),
         (["run", "shop:app", "--stop-seconds=nan"], "'nan' is not a valid duration"),
         (["run", "shop:app", "--workers=2", "--advertise=h1:80"], "omit the port"),
         (["status", "shop"], "app 'shop' has never run in this cluster; expected one of none"),

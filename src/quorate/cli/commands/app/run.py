@@ -72,6 +72,11 @@ __all__ = ["run"]
     "--stop-seconds", type=Seconds(), default=30, show_default=True, metavar="SECONDS",
     help="How long a stopping worker may take to hand over its keys and to finish its steps.",
 )  # fmt: skip
+@click.option(
+    "--frozen-seconds", type=Seconds(), default=60, show_default=True, metavar="SECONDS",
+    help="How long others wait for the tasks and steps of a frozen or cut-off worker that shows signs of life. "
+    "With 0, a lost session ends them, also in an outage.",
+)  # fmt: skip
 @click.option("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics of all workers at this address.")
 @click.option(
     "--log-level", type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False), default="info",

@@ -21,6 +21,7 @@ from quorate._system import die_with_parent
 from quorate.app import App, Running
 from quorate.app.core.durations import to_seconds
 from quorate.app.core.exiting import force_exit_soon
+from quorate.app.core.records.processes import FROZEN_SECONDS
 from quorate.app.core.signals import STOP_SIGNALS
 from quorate.app.transport.addresses import split_advertised
 from quorate.cli.commands.app.health import supervisor_server, worker_server
@@ -78,6 +79,7 @@ class WorkerSettings:
     processes: int | None = None
     child_tasks: int | None = None
     queues: tuple[str, ...] = ()
+    frozen_seconds: float = FROZEN_SECONDS
     program: tuple[str, ...] = ()
     """The command that takes these options and runs a worker, if that is not ``quorate app run``."""
 
@@ -97,7 +99,7 @@ class WorkerSettings:
         return app.run(
             self.url, name=self.name, listen=self.listen, advertise=self.advertise, zone=self.zone, labels=self.labels,
             dedicated=self.dedicated, stop_seconds=self.stop_seconds, threads=self.threads, processes=self.processes,
-            child_tasks=self.child_tasks, queues=self.queues or None,
+            child_tasks=self.child_tasks, queues=self.queues or None, frozen_seconds=self.frozen_seconds,
         )  # fmt: skip
 
 
@@ -111,6 +113,7 @@ def apply_options(*, parent: int | None, store: str | None, **options: Any) -> W
     if advertise and split_advertised(advertise)[1] and count > 1:
         raise ConfigError(f"invalid --advertise {advertise!r} for {count} workers: omit the port")
     options["stop_seconds"] = to_seconds(options["stop_seconds"], "--stop-seconds")
+    options["frozen_seconds"] = to_seconds(options["frozen_seconds"], "--frozen-seconds", may_be_infinite=True)
     return WorkerSettings(**options)
 
 
@@ -247,6 +250,7 @@ def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
         "--log-level": settings.log_level,
         "--log-format": settings.log_format,
         "--stop-seconds": settings.stop_seconds,
+        "--frozen-seconds": settings.frozen_seconds,
         "--threads": settings.threads,
         "--processes": settings.processes,
         "--child-tasks": settings.child_tasks,
