@@ -186,7 +186,7 @@ groups:
 
       - alert: QuorateWorkerUnhealthy
         expr: |
-          quorate_app_health_reason{reason=~"cut_off|unreachable|keys_unhealthy"}
+          quorate_app_health_reason{reason=~"cut_off|unreachable|keys_unhealthy|worker_frozen"}
             or quorate_app_health{status="unknown"} == 1
         for: 5m
         labels: {severity: warning}

@@ -15,9 +15,10 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Literal, Protocol, TypeVar, final
 
 from quorate._forks import after_fork
@@ -41,6 +42,7 @@ __all__ = [
     "poll_child",
     "raise_descriptor_limit",
     "sync_file",
+    "thread_clock",
     "wait_readable",
 ]
 
@@ -68,6 +70,19 @@ if USES_LINUX:
 def lease_clock() -> float:
     """Return the time of a clock that all processes share and that keeps running while the machine is suspended."""
     return time.clock_gettime(_LEASE_CLOCK)
+
+
+def thread_clock() -> Callable[[], float | None]:
+    """Return a function with which any thread can read the processor time of this one, or None if that is unknown."""
+    clock = time.pthread_getcpuclockid(threading.get_ident()) if USES_LINUX else None
+
+    def read() -> float | None:
+        try:
+            return None if clock is None else time.clock_gettime(clock)
+        except OSError:  # the thread has ended
+            return None
+
+    return read
 
 
 # Files and sockets

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from quorate.app.health.backlog import BacklogCounter
 from quorate.app.health.growth import StoreGrowth
 from quorate.app.health.status import (
+    AwaitedWorker,
     Backlog,
     Forecast,
     Health,
@@ -119,6 +120,8 @@ class HealthMonitor:
         """Describes the deadlocks among runs that wait for limits. None if the app has no workflow."""
         self.find_held_up: Callable[[Mapping[str, WorkCount | str]], Awaitable[dict[str, str]]] | None = None
         """Names the schedules that are blocked by stuck runs. None if the app has no schedules."""
+        self.find_awaited: Callable[[], dict[str, AwaitedWorker]] = dict
+        """Returns the workers that have no session, but still keep their attempts."""
         self.get_limit_loads: Callable[[], dict[str, LimitLoad]] = dict
         """Returns the load of each limit that this worker hosts."""
         self.extra_counters: Final[list[Callable[[dict[str, Backlog]], Awaitable[None]]]] = []
@@ -216,6 +219,7 @@ class HealthMonitor:
             overdue_threads={thread.component: f"{thread.subject}: {thread.describe()}" for thread in overdue},
             clock_offsets=offsets.by_worker if offsets.lowest or offsets.highest else {},
             child_obstacles=dict(self.child_obstacles),
+            awaited=self.find_awaited(),
         )
 
     def _recent_queues(self) -> Sequence[QueueLoad] | str:

@@ -18,8 +18,9 @@ from quorate.app.placement.table import Table, advise_worker, explain_undeclared
 from quorate.app.stats.traffic import RecentCalls, kind_of_error
 
 __all__ = [
-    "CLOCK_OFF_SECONDS", "STATUSES", "Backlog", "Filling", "Forecast", "Health", "LimitLoad", "QueueLoad", "Reason",
-    "Report", "RunningCall", "StageLoad", "StuckGroup", "WorkCount", "describe_clock", "judge", "unowned_slots",
+    "CLOCK_OFF_SECONDS", "STATUSES", "AwaitedWorker", "Backlog", "Filling", "Forecast", "Health", "LimitLoad",
+    "QueueLoad", "Reason", "Report", "RunningCall", "StageLoad", "StuckGroup", "WorkCount", "describe_clock", "judge",
+    "unowned_slots",
 ]  # fmt: skip
 
 FAILING_SHARE: Final = 0.05
@@ -42,7 +43,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "runs_undeclared", "store_filling"), "needs attention"),
     **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock", "schedule_held_up"), "needs attention"),
     **dict.fromkeys(("queue_behind", "queue_paused", "queue_no_worker"), "needs attention"),
-    **dict.fromkeys(("threads_overdue", "children_failing", "clock_off"), "needs attention"),
+    **dict.fromkeys(("threads_overdue", "children_failing", "clock_off", "worker_frozen"), "needs attention"),
     "unknown": "unknown",
 }
 
@@ -147,6 +148,13 @@ class QueueLoad(NamedTuple):
     no_worker: str
 
 
+class AwaitedWorker(msgspec.Struct, frozen=True):
+    """Why a worker without a session is waited for, and how many of the reporter's runs wait, by task or workflow."""
+
+    text: str
+    runs: dict[str, int]
+
+
 class Report(msgspec.Struct, omit_defaults=True):
     """The health report of one worker. Workers of different versions exchange it, so each field has a default."""
 
@@ -178,6 +186,8 @@ class Report(msgspec.Struct, omit_defaults=True):
     """By task: why a new child process cannot execute it."""
     clock_offsets: dict[str, float] = {}
     """By worker: how many seconds its wall clock is ahead of this worker's. Empty if all agree."""
+    awaited: dict[str, AwaitedWorker] = {}
+    """By the id of its process."""
 
 
 class Reason(NamedTuple):
@@ -242,6 +252,7 @@ def judge(
     elif known and all(report.is_store_up is not False for report in known.values()):
         reasons.append(Reason("unknown", "", f"the queues are unknown: {queues}"))
     reasons += _judge_workers(known)
+    reasons += _judge_awaited(known)
     reasons += _judge_clocks(known)
     reasons += _judge_forecasts([item for report in known.values() for item in report.forecasts.items()])
     for text, names in _group({name: text for name, text in reports.items() if isinstance(text, str)}).items():
@@ -320,6 +331,17 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
         error = _describe_errors(by_worker.values())
         text = f"{share:.0%} of the recent {noun} {component} failed on {_list([*by_worker])}: {error}"
         yield Reason(kind, component, text)
+
+
+def _judge_awaited(reports: Mapping[str, Report]) -> Iterator[Reason]:
+    by_process: dict[str, list[AwaitedWorker]] = {}
+    for report in reports.values():
+        for process, awaited in report.awaited.items():
+            by_process.setdefault(process, []).append(awaited)
+    for views in by_process.values():
+        runs = sum((Counter(view.runs) for view in views), Counter[str]())
+        names = _list([f"{_count(count, 'run')} of {name}" for name, count in runs.most_common()])
+        yield Reason("worker_frozen", "", f"{views[0].text}; it holds up {names}" if runs else views[0].text)
 
 
 def _judge_clocks(reports: Mapping[str, Report]) -> Iterator[Reason]:

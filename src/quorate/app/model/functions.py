@@ -86,7 +86,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
 
     cancellation = None
     try:
-        threads.start(place, functools.partial(variables.run, run), ended.set)
+        threads.start(place, functools.partial(variables.run, run), ended.set, functools.partial(_describe, context))
         while not ended.is_set():
             try:
                 await ended.wait()
@@ -113,6 +113,10 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
     finally:
         # The traceback of an error refers to this frame. A cycle would keep all that the function has held.
         outcome = cancellation = None  # type: ignore[assignment]
+
+
+def _describe(context: Context) -> str:
+    return f"{context.name}() of {_subject_of(context)}"
 
 
 def _component_of(context: Context) -> str:

@@ -20,6 +20,8 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
 
+from quorate._system import thread_clock
+from quorate.app.model.thread_activity import ThreadActivity
 from quorate.errors import NoQuorum, Overloaded
 
 __all__ = ["LateThread", "StepThreads", "ThreadPlace", "ThreadPool", "current_place"]
@@ -103,7 +105,7 @@ current_place: Final[ContextVar[ThreadPlace | None]] = ContextVar("quorate.place
 """The place in the thread pool that the running function holds, or that an attempt has reserved for its step."""
 
 
-_Work: TypeAlias = tuple[ThreadPlace, Callable[[], None], Callable[[], object]]
+_Work: TypeAlias = tuple[ThreadPlace, Callable[[], None], Callable[[], object], Callable[[], str]]
 
 
 @final
@@ -116,6 +118,7 @@ class ThreadPool:
         """How many functions of one component may be running, including functions that are blocked in ``q.wait()``."""
         self.canceled: Final[dict[ThreadPlace, LateThread]] = {}
         """The functions that were canceled, but still run in their threads."""
+        self.activity: Final = ThreadActivity()
         self.on_lent: Callable[[int], None] = lambda change: None
         """Called with 1 when a function lends its place, and with -1 when that ends."""
         self.has_session: Callable[[], bool] = lambda: True
@@ -296,11 +299,20 @@ class ThreadPool:
 
     # Threads
 
-    def start(self, place: ThreadPlace, function: Callable[[], None], on_end: Callable[[], object]) -> None:
-        """Call ``function`` in a thread, and then ``on_end`` in the event loop. ``function`` must not raise."""
+    def start(
+        self,
+        place: ThreadPlace,
+        function: Callable[[], None],
+        on_end: Callable[[], object],
+        describe: Callable[[], str],
+    ) -> None:
+        """Call ``function`` in a thread, and then ``on_end`` in the event loop. ``function`` must not raise.
+
+        ``describe`` returns a name of the call for the log.
+        """
         place.is_used = True
         with self._lock:
-            self._work.append((place, function, on_end))
+            self._work.append((place, function, on_end, describe))
             try:
                 self._wake_thread()
             except RuntimeError as error:
@@ -323,23 +335,24 @@ class ThreadPool:
 
     def _run_thread(self) -> None:
         wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+        clock = thread_clock()
         work = self._take_work(wakeups, was_woken=True)
         while work is not None or self._wait_for_wakeup(wakeups):
             if work is None:
                 work = self._take_work(wakeups, was_woken=True)
                 continue
-            place, function, on_end = work
-            place.has_begun, used = True, time.thread_time()
-            function()
+            place, function, on_end, describe = work
+            place.has_begun = True
+            used = self.activity.run(function, describe, clock)
             if place.name:
-                is_light = time.thread_time() - used < sys.getswitchinterval()
+                is_light = used < sys.getswitchinterval()
                 self._start_weights[place.component, place.name] = QUICK_FUNCTION_WEIGHT if is_light else 1.0
             # Take more work or become idle before on_end runs. Otherwise the event loop would find no idle thread, and
             # would start a new one for the next function.
             work = self._take_work(wakeups)
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(on_end)
-            del function, on_end  # an idle thread keeps no arguments alive
+            del function, on_end, describe  # an idle thread keeps no arguments alive
         _close_django_connections()
 
     def _take_work(self, wakeups: queue.SimpleQueue[None], *, was_woken: bool = False) -> _Work | None:

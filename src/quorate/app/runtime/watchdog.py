@@ -1,4 +1,4 @@
-"""Notices that the event loop of a worker is blocked, and names the code that blocks it."""
+"""Notices that the event loop of a worker is blocked, and names the code that blocks it or may have held the GIL."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterable
 from types import CodeType
 from typing import Any, Final, final
 
+from quorate._system import thread_clock
+from quorate.app.model.thread_activity import ThreadActivity, ThreadCall
 from quorate.app.runtime._stacks import FrameCopy, copy_stack
 
 __all__ = ["Watchdog"]
@@ -25,6 +27,9 @@ BEAT_SECONDS: Final = 0.2
 LATE_SECONDS: Final = 0.02
 """A beat that is later than this shows that the loop has not read its sockets for a while."""
 FRAMES_SHOWN: Final = 12
+CALLS_SHOWN: Final = 8
+BUSY_SHARE: Final = 0.05
+"""A thread has computed during a freeze if it had this share of the time. A busy machine gives it little."""
 _STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__)
 
 _log = logging.getLogger("quorate.app")
@@ -43,6 +48,9 @@ class Watchdog:
     ) -> None:
         self.on_starved: Callable[[], None] = lambda: None
         """Called in the watchdog's thread when the loop is late only because it is waiting for the GIL."""
+        self.threads = ThreadActivity()
+        """What the worker's other threads run."""
+        self._loop_clock = thread_clock()
         self._on_block = on_block
         self._unblocked_at = -math.inf
         self._names_by_code: dict[CodeType, list[str]] = {}
@@ -83,13 +91,16 @@ class Watchdog:
 
     def _watch(self) -> None:
         seen = reported = 0.0
-        looked_at = time.monotonic()
+        looked_at, loop_used = time.monotonic(), self._loop_clock() or 0.0
         while not self._stopped.wait(BEAT_SECONDS / 2):
             due, now = self._beat_due, time.monotonic()
             # If this thread woke up late, it had to wait for the GIL, as the event loop does.
             is_late = now - looked_at > BEAT_SECONDS / 2 + LATE_SECONDS
             if is_late and now > due + BEAT_SECONDS and not self._user_frames(self._loop_frames()):
                 self.on_starved()
+            loop_used_before, loop_used = loop_used, self._loop_clock() or 0.0
+            if now > looked_at + BLOCKED_SECONDS and self._report_freeze(looked_at, now, loop_used - loop_used_before):
+                reported = due
             looked_at = now
             if due != reported and (seconds := time.monotonic() - due) >= BLOCKED_SECONDS - BEAT_SECONDS / 2:
                 # If none of the user's registered functions is on the stack, report only at the second look. The whole
@@ -109,6 +120,31 @@ class Watchdog:
             if _is_user_code(frame) and frame.f_code not in self._loop_starters
         ]
 
+    def _report_freeze(self, began_at: float, ended_at: float, loop_processor_seconds: float) -> bool:
+        """Name the plain functions that ran while even this thread could not. Return False if the loop is to blame."""
+        seconds, calls = ended_at - began_at, self.threads.list_calls_at((began_at + ended_at) / 2)
+        busy_seconds = BUSY_SHARE * seconds
+        if not calls or loop_processor_seconds > busy_seconds:
+            return False
+        if calls[0].processor_seconds < busy_seconds and self._user_frames(self._loop_frames()):
+            return False
+        names = [self._describe(call) for call in calls[:CALLS_SHOWN]]
+        if len(calls) > CALLS_SHOWN:
+            names.append(f"and {len(calls) - CALLS_SHOWN} more")
+        _log.warning(
+            "this worker was frozen for %.1f s: a thread has held the GIL, or the process was paused. Move code that "
+            "holds the GIL to a task with process=True. Its threads were running: %s",
+            seconds, "; ".join(names),
+        )  # fmt: skip
+        return True
+
+    def _describe(self, call: ThreadCall) -> str:
+        text = call.name
+        if call.thread_id is not None and (places := self._user_frames(copy_stack(call.thread_id))):
+            code, line = _prefer_own(places)
+            text += f", now at {code.co_filename}:{line}"
+        return f"{text}, with {call.processor_seconds:.1f} s of processor time" if call.processor_seconds else text
+
     def _report(self, seconds: float, *, needs_method: bool) -> bool:
         if not (frames := self._loop_frames()) or not self._loop.is_running():
             return False
@@ -127,18 +163,22 @@ class Watchdog:
                 seconds, stack,
             )  # fmt: skip
             return True
-        own = [(code, line) for code, line in places if "site-packages" not in code.co_filename]
-        code, line = (methods or own or places)[0]
+        code, line = methods[0] if methods else _prefer_own(places)
         advice = "a plain `def` method or to asyncio.to_thread()"
         if any(frame.f_globals.get("__name__") == "quorate.app.workflows.replay.replay" for frame, _ in frames):
             advice = "a plain `def` @q.step"  # run() may not use a thread
         _log.warning(
-            "%s has blocked the event loop for %.1f s at %s:%s, so its worker serves nothing and will lose its slots; "
+            "%s has blocked the event loop for %.1f s at %s:%s, so its worker serves nothing and may lose its slots; "
             "move the work to %s\n%s",
             " or ".join(self._names_by_code[methods[-1][0]]) if methods else f"{code.co_name}()", seconds,
             code.co_filename, line, advice, stack,
         )  # fmt: skip
         return True
+
+
+def _prefer_own(places: list[tuple[CodeType, int]]) -> tuple[CodeType, int]:
+    """Return the innermost place in the program itself, or else in one of its libraries."""
+    return next((place for place in places if "site-packages" not in place[0].co_filename), places[0])
 
 
 def _is_user_code(frame: FrameCopy) -> bool:
