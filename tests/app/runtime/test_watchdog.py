@@ -1,14 +1,19 @@
 """The warning about a blocked event loop names the program's own line, or says that there is none."""
 
 import asyncio
+import ctypes
 import inspect
 import logging
+import re
+import sys
 import threading
+import time
 
 import pytest
 
 import quorate.app as q
-from app.support.fault_rig import PATIENCE, Counter, rigged
+from app.support.fault_rig import PATIENCE, Counter, rigged, until
+from quorate._system import USES_LINUX
 from quorate.app.runtime import watchdog
 
 pytestmark = pytest.mark.portable
@@ -70,3 +75,43 @@ async def test_run_of_a_workflow_is_advised_to_use_a_step(rig, warning):
     assert warning.text.startswith("Flow.run() has blocked the event loop for ")
     assert __file__ in warning.text
     assert warning.text.endswith("move the work to a plain `def` @q.step")
+
+
+@pytest.mark.skipif(not getattr(sys, "_is_gil_enabled", lambda: True)(), reason="there is no GIL")
+@pytest.mark.parametrize("computes", [True, False])
+@rigged
+async def test_task_that_has_held_the_gil_is_named_although_it_has_returned(rig, warning, caplog, computes):
+    began, released = threading.Event(), threading.Event()
+
+    @rig.app.task
+    def neighbor() -> None:
+        began.set()
+        released.wait(PATIENCE)
+
+    @rig.app.task
+    def parse() -> None:
+        length, seconds = 16, 0.0
+        while seconds < 0.5:
+            start = time.monotonic()
+            if computes:
+                re.match("(a+)+b", "a" * length)
+            else:
+                ctypes.PyDLL(None).usleep(600_000)
+            length, seconds = length + 1, time.monotonic() - start
+
+    def reports():
+        return [text for text in caplog.messages if "was frozen for" in text and "parse 'culprit'" in text]
+
+    await rig.start()
+    try:
+        await neighbor.at("innocent", timeout=PATIENCE).start()
+        await until(began.is_set)
+        await parse.at("culprit", timeout=PATIENCE).start()
+        await parse.at("culprit").result(timeout=PATIENCE)
+        await until(lambda: bool(reports()))
+    finally:
+        released.set()
+    report = reports()[-1]
+    assert f"neighbor 'innocent', now at {__file__}:" in report
+    if computes and USES_LINUX:
+        assert report.index("culprit") < report.index("innocent")
