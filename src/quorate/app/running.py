@@ -366,7 +366,8 @@ class Running:
         self.resources.add({LimitClients: clients})
         if self.app._schedules:
             self.resources.add({Table: table})
-        stamper, signs = Stamper(self._write_stamp), LifeSigns()
+        stamper = Stamper(self._write_stamp)
+        signs = LifeSigns(self._target, peers.encryption, is_forwarded=bool(options.advertise))
         if programs := programs_of(definitions):
             own_id = process_id(stamper.id) if options.frozen_seconds else ""
             read_store = functools.partial(self.store.load, Address(programs[0].name, 0, b"any"))
