@@ -7,7 +7,7 @@ from typing import Final
 
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.workflows.journal.kept import reuse
-from quorate.app.workflows.machine import keeping, repairing
+from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.commits import (
     find_foreign_step,
     find_unadmitted_step,
@@ -93,11 +93,22 @@ def _resume(run: RunState) -> None:
     replay = run.replay
     assert replay is not None, "the run is loaded"
     if run.steps.unstored_tokens:
-        keeping.store_tokens(run)
+        _store_tokens(run)
     elif replay.emitted and replay.fault is None:
         _store_items(run, replay)
     else:
         run.wait_for(ASK_FOR_TURN)
+
+
+def _store_tokens(run: RunState) -> None:
+    """Commit the entries of the attempts that a former holder has kept, as many as fit."""
+    entries, size = run.write().entries, 0
+    for key, entry in run.steps.unstored_tokens[: run.entries_max]:
+        size += entry.size
+        if entries and size > run.value_max:
+            break
+        entries.append((key, entry, False))
+    run.steps.unstored_tokens = run.steps.unstored_tokens[len(entries) :]
 
 
 def _store_items(run: RunState, replay: Replay) -> None:

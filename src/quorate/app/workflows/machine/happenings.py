@@ -6,15 +6,17 @@ carries that commit or action, and is ignored unless the run still awaits it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
+
+import msgspec
 
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.kept import find_preserved_outcomes
 from quorate.app.workflows.journal.output_log import TOO_MANY_ITEMS
 from quorate.app.workflows.journal.records import CHILD
-from quorate.app.workflows.machine import keeping, repairing
+from quorate.app.workflows.machine import repairing
 from quorate.app.workflows.machine.advancing import advance, is_code_behind, leave, waits_of
 from quorate.app.workflows.machine.commits import (
     adopt_task_outcome,
@@ -64,7 +66,7 @@ from quorate.app.workflows.machine.run import (
     ignore,
     on,
 )
-from quorate.app.workflows.machine.steps import OpenStep, OpenSteps, decide_setback
+from quorate.app.workflows.machine.steps import OpenStep, OpenSteps, decide_setback, time_limit_of
 from quorate.app.workflows.replay.replay import Fault, Replay
 
 __all__: list[str] = []
@@ -195,7 +197,7 @@ def _abort(run: RunState, event: Abort) -> None:
     for open_step in run.steps.in_state("finished", "storing") if run.record.holder is None else ():
         if open_step.entry.runner is not None and (open_step.state == "finished" or event.error is not None):
             run.actions.append(ForgetAttempt(open_step.entry.runner))
-    run.actions.append(KeepAttempts(keeping.unstored_results(run)))
+    run.actions.append(KeepAttempts(_unstored_results(run)))
     drop_steps(run)
     run.awaits, run.storing, run.outcomes, run.permits = None, [], [], ()
     leave(run, event.error, is_retried=event.is_retried)
@@ -229,16 +231,8 @@ def _continue_from_replay(run: RunState, event: Loaded) -> None:
     run.failing_steps = {
         entry.name: _describe_failing_step(entry) for entry in run.steps.paused.values() if entry.failures
     }
-    keeping.ask_holder(run, replay, entries)
+    _ask_holder(run, replay, entries)
     run.actions.append(SCHEDULE_TICK)
-
-
-@on(KeptAttemptsFound, *ACTIVE, *_INACTIVE_PHASES)
-def _adopt_kept_attempts(run: RunState, event: KeptAttemptsFound) -> None:
-    if isinstance(action := run.awaits, FindKeptAttempts) and action is event.action:
-        run.awaits = None
-        keeping.adopt_attempts(run, action.entries, event.entries)
-        advance(run)
 
 
 def _restore_steps(run: RunState, replay: Replay, entries: dict[str, JournalEntry]) -> None:
@@ -370,6 +364,64 @@ def _note_permits(run: RunState, event: PermitsChanged) -> None:
         if (open_step := steps.by_key.get(key)) is not None and open_step.state == "queued":
             steps.make_due(open_step)
     advance(run)
+
+
+# Attempts that outlast an Abort
+#
+# Before an owner begins attempts, the record names it as their *holder*. If the run is aborted, that process keeps the
+# attempts, and the results that may not be stored. The next load asks it for them, and stores their tokens. Only then
+# does the record get a new holder. From there on, all is as after a planned move.
+
+
+def _unstored_results(run: RunState) -> list[AttemptResult]:
+    """Return the results of this worker's attempts at steps that the run has read, but may not have stored."""
+    results = {}
+    for open_step in (*run.storing, *run.steps.finished):
+        step, has_token = open_step.step, open_step.runner is not None or open_step.entry.runner is not None
+        if step is not None and step.kind == "step" and not has_token:
+            entry = msgspec.structs.replace(open_step.entry, position=0, shares_commit=False, digest=step.digest)
+            results[open_step.key] = AttemptResult(open_step.key, entry, has_result=True)
+    return list((results | {result.key: result for result in run.steps.faults}).values())
+
+
+def _ask_holder(run: RunState, replay: Replay, entries: Mapping[str, JournalEntry]) -> None:
+    """Hold back a run that was just loaded, if its former holder may have an attempt that the journal does not show."""
+    steps = [open_step.step for open_step in run.steps.in_state("due", "paused") if open_step.kind == "step"]
+    if replay.fault is not None:  # the holder's code may have gone further
+        steps.append(None)
+    if steps and run.record.holder is not None:
+        run.wait_for(FindKeptAttempts(run.record.holder, max(map(time_limit_of, steps)), entries))
+
+
+@on(KeptAttemptsFound, *ACTIVE, *_INACTIVE_PHASES)
+def _continue_with_kept_attempts(run: RunState, event: KeptAttemptsFound) -> None:
+    if isinstance(action := run.awaits, FindKeptAttempts) and action is event.action:
+        run.awaits = None
+        _adopt_attempts(run, action.entries, event.entries)
+        advance(run)
+
+
+def _adopt_attempts(run: RunState, journal: Mapping[str, JournalEntry], kept: Mapping[str, JournalEntry]) -> None:
+    """Wait for the kept attempts that the run still needs. Their process finds out by itself about the others."""
+    replay, steps, adopted = run.replay, run.steps, {}
+    assert replay is not None, "the run is loaded"
+    for key, entry in kept.items():
+        stored = journal.get(key)
+        is_known = stored is not None and (stored.position or stored.runner is not None)
+        if not is_known and (key in replay.steps or replay.fault is not None):
+            adopted[key] = _entry_with_token(stored, entry, run.now)
+            steps.paused.pop(key, None)
+            run.actions.append(steps.track_remote_attempt(key, replay.steps.get(key), adopted[key], False))
+    steps.due = [open_step for open_step in steps.due if open_step.key not in adopted]
+    steps.unstored_tokens = tuple(adopted.items())
+
+
+def _entry_with_token(stored: JournalEntry | None, kept: JournalEntry, now: float) -> JournalEntry:
+    """Return the entry of an adopted attempt. Its result may still be lost, so it counts no more than the journal."""
+    if stored is None:
+        return msgspec.structs.replace(kept, attempts=0, prevented=0, failures=(), traceback="")
+    until = stored.until if stored.until is not None and stored.until > now else None
+    return msgspec.structs.replace(stored, started=kept.started, runner=kept.runner, is_alone=False, until=until)
 
 
 # Deactivation, as when the slot moves

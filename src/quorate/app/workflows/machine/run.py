@@ -23,7 +23,7 @@ A run that has work to do passes through the following phases, and then returns 
 * repairing: the run ends its attempts in other workers, and changes its journal as the last ``resume()`` asked.
 * loading: the journal is being read and replayed.
 * resuming: the run is loaded, but it starts no attempt until one commit has shown that the store accepts writes.
-  Before that, it takes over the attempts that its former holder has kept; see ``keeping.py``.
+  Before that, it takes over the attempts that its former holder has kept.
 * retrying: like resuming, but for a stuck run, which each new owner retries once.
 * running: the run starts the steps that ``run()`` awaits, stores their outcomes, and delivers them to ``run()``.
 * resting: the record says that the run waits. If its journal is long, the run stays in memory for a while.
