@@ -50,6 +50,9 @@ class NoSpace(Rejected):
 class KeyReserved(NotHappened):
     """A key cannot get a new owner yet, because its last owner may not know that it has lost its session."""
 
+    should_wait = True
+    """Whether the client repeats the write until its timeout. Otherwise the caller gets this error at once."""
+
 
 REFUSED: Final = (AccessDenied, Rejected, KeyReserved, Unsupported)
 """Errors after which a request that is repeated at once would fail too. The request was not applied."""

@@ -41,8 +41,8 @@ class Writes:
             writer = client_session or (shared := sessions.pooled(sessions.default_ttl))
             try:
                 return Result.decode((yield writer.submit(command, max(deadline - time.monotonic(), 0.0)))[1])
-            except KeyReserved:
-                if deadline - time.monotonic() <= 2 * RESERVED_SECONDS:
+            except KeyReserved as reserved:
+                if not reserved.should_wait or deadline - time.monotonic() <= 2 * RESERVED_SECONDS:
                     raise
                 yield Pause(RESERVED_SECONDS)  # wait here, so that the session's other commands can run
             except SessionLost as lost:

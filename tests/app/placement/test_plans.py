@@ -331,3 +331,27 @@ def test_workers_with_the_same_code_share_their_offers() -> None:
     table, _ = before_hand_over(3)
     assert len(offers := list(table.offers())) == 3
     assert len({id(offer) for _, offer in offers}) == 1
+
+
+def test_paused_components_are_neither_claimed_nor_handed_over_and_hold_up_no_others() -> None:
+    declarations = {"Cart": Declaration("sharded", 4096), "mail": Declaration("sharded", 8)}
+    table, offers = Table(), dict.fromkeys(declarations, Offer())
+    for worker in workers(2, offers=offers):
+        table.put(f"live/workers/{worker.name}".encode(), msgspec.json.encode(worker), worker.joined, worker.joined, 7)
+    for name, declaration in declarations.items():
+        table.put(f"live/plans/{name}".encode(), SlotMap(["w1", "w2"], slots=declaration.slots).to_bytes(), 9, 9, 0)
+    daemons, orphans = {"Agent": Declaration("daemon per worker")}, {("Agent", "gone"): True}
+    heir = Placer("w2", declarations | daemons, set(), orphans=orphans, is_pausable="mail".__ne__)
+    heir.paused_until = 60.0
+    during, after = heir.decide(table, 0.0), heir.decide(table, 60.0)
+    assert {name for batch in during.claims for name, _ in batch} == {"mail"}
+    assert {name for batch in after.claims for name, _ in batch} >= {"Agent", "Cart"}
+    assert (during.wake_at, after.wake_at) == (60.0, None)
+
+    held = {(name, slot) for name, declaration in declarations.items() for slot in range(declaration.slots)}
+    for slot_id in held:
+        table.put(claim_key(*slot_id).encode(), b"w1", 10, 10, 7)
+    owner = Placer("w1", declarations, held, is_pausable="mail".__ne__)
+    owner.paused_until = 60.0
+    assert {name for name, _ in owner.decide(table, 0.0).releases} == {"mail"}
+    assert "Cart" in {name for name, _ in owner.decide(table, 60.0).releases}

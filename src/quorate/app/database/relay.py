@@ -359,4 +359,5 @@ class OutboxRelay(Relay):
 
 def define_relay(app: Declarer, database: str) -> Definition:
     """Return the definition of the internal singleton that relays the outbox of a database."""
-    return Definition(app, type(PREFIX + database, (OutboxRelay,), {}), Declaration("singleton"), is_internal=True)
+    cls = type(PREFIX + database, (OutboxRelay,), {})
+    return Definition(app, cls, Declaration("singleton"), is_internal=True, is_fenced=True)

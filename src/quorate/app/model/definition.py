@@ -83,6 +83,7 @@ class Definition(BaseDefinition):
         expire: Duration | None = None,
         is_internal: bool = False,
         is_paced: bool = False,
+        is_fenced: bool = False,
     ) -> None:
         if not (isinstance(cls, type) and issubclass(cls, Component)):
             raise ConfigError(f"{cls!r} is not a component: derive the class from Component[str] or another key type")
@@ -110,6 +111,8 @@ class Definition(BaseDefinition):
         self.is_internal: Final = is_internal
         self.is_paced: Final = is_paced or self.is_workflow
         """Whether callers hold back a burst of requests that have the default timeout; see ``calling/pacing.py``."""
+        self.is_fenced: Final = is_fenced or self.is_workflow
+        """Whether a former owner that still runs can do no harm; see ``placement/failover_pause.py``."""
         self.extensions: Extensions = Extensions() if is_internal else app.extensions
         """Middleware and observers do not see the calls of Quorate's own components."""
         if state not in get_args(StateMode):

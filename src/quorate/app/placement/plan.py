@@ -193,7 +193,8 @@ class Placer:
     ``held`` contains the slots that the worker owns. The caller adds slots to ``claiming`` and ``releasing`` while it
     carries out a decision, and removes them afterwards. ``is_busy`` says whether a job runs in a slot: the slot then
     stays until the job has ended. ``orphans`` are the slots of daemons that are gone, with whether this worker should
-    own them; the placer removes those that it has given up.
+    own them; the placer removes those that it has given up. Until ``paused_until``, the components for which
+    ``is_pausable`` is true get no new owners, so their slots are neither claimed nor handed over.
 
     A decision follows each transaction of any worker, so it visits only the components that have changed or that have
     work left. It visits all of them only after a change of the workers.
@@ -207,6 +208,7 @@ class Placer:
         is_busy: Callable[[SlotId], bool] = lambda slot_id: False,
         orphans: dict[SlotId, bool] | None = None,
         service: Capabilities = QUORATE,
+        is_pausable: Callable[[str], bool] = lambda component: True,
     ) -> None:
         self._batch_size = min(service.transaction_operations, CLAIMS_MAX)
         transactions = TRANSACTIONS_MAX if service.service == QUORATE.service else SERIAL_TRANSACTIONS_MAX
@@ -217,6 +219,9 @@ class Placer:
         self.declarations: Final = declarations
         self.held: Final = held
         self._is_busy = is_busy
+        self._is_pausable = is_pausable
+        self.paused_until = -math.inf
+        """The caller keeps this up to date; see failover_pause.py."""
         self.claiming: set[SlotId] = set()
         self.releasing: set[SlotId] = set()
         self.is_writing_plans = False
@@ -245,16 +250,19 @@ class Placer:
         for _ in self.prepare(table):
             pass
         self._write_plans(table, now, decisions)
+        if now < self.paused_until:
+            decisions.wake(self.paused_until)
         free: list[SlotId] = []
         for component in self._daemons:
-            free += self._place_daemon(component, self.declarations[component], table, me, decisions)
-        free += self._free_slots(table)
+            if not self._is_paused(component, now):
+                free += self._place_daemon(component, self.declarations[component], table, me, decisions)
+        free += self._free_slots(table, now)
         self._held_before_moves = max(self._held_before_moves, len(self.held))
         share = min(int(self._held_before_moves * RELEASED_SHARE), self._releases_at_once)
         room = max(RELEASES_MAX, share) - len(self.releasing)
         movable = self._movable(table, room, decisions, now)
         decisions.releases += itertools.islice(movable, max(room - len(decisions.releases), 0))
-        free += self._adopt(table, decisions)
+        free += [slot_id for slot_id in self._adopt(table, decisions) if not self._is_paused(slot_id[0], now)]
         decisions.claims = in_batches(free, self._batch_size)
         del decisions.releases[max(room, 0) :]
         if not (decisions.releases or self.releasing):
@@ -297,7 +305,10 @@ class Placer:
         targets = self._cached_targets.get(slot_id[0])
         return "" if targets is None else targets.others.get(slot_id, "")
 
-    def _free_slots(self, table: Table) -> list[SlotId]:
+    def _is_paused(self, component: str, now: float) -> bool:
+        return now < self.paused_until and self._is_pausable(component)
+
+    def _free_slots(self, table: Table, now: float) -> list[SlotId]:
         """Return the slots to claim now: those of as many components as the claims in flight leave room for."""
         free: list[SlotId] = []
         complete: list[str] = []
@@ -305,6 +316,8 @@ class Placer:
         for component in self._unclaimed:
             if len(free) >= room:
                 break
+            if self._is_paused(component, now):
+                continue
             targets = self._cached_targets[component]
             if targets.all_owned_at != claims_made or not targets.mine.isdisjoint(table.vacated.get(component, ())):
                 missing = self._missing(component, targets, table)
@@ -334,6 +347,8 @@ class Placer:
         for owner in sorted(self._moves, key=lambda owner: (owner < self.name, owner)):
             self._forget_finished_moves(owner)
             for component, slot_ids in self._moves.get(owner, {}).items():
+                if self._is_paused(component, now):
+                    continue
                 unowned = self.declarations[component].slots - len(table.claims.get(component, ()))
                 for slot_id in slot_ids:
                     if unowned + released[component] >= room:

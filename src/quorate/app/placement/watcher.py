@@ -10,6 +10,7 @@ from typing import Final, final
 from quorate.aio import Client
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
 from quorate.app.placement.table import LIVE, WORKERS, Table, Worker, decode_worker
+from quorate.app.stores.binding import postgres_of
 from quorate.errors import Compacted, InvalidArgument, QuorateError
 from quorate.store.views import EventKind, WatchEvent
 
@@ -40,6 +41,12 @@ class TableWatcher:
     def replacement_seconds(self) -> float:
         """The longest time until a dead worker with the default lease loses its slots, plus a margin."""
         return 35.0 if self._client.capabilities.service == "consul" else 10.0  # Consul needs three leases of 10 s
+
+    @property
+    def paused_until(self) -> float:
+        """The end of the pause after PostgreSQL's latest failover, as a time of ``time.monotonic()``."""
+        service = postgres_of(self._client)
+        return 0.0 if service is None else service.withheld_until
 
     async def start(self) -> None:
         """Read the whole placement table, and then watch it for changes."""

@@ -250,4 +250,6 @@ def _effective_policy(schedule: StoredSchedule) -> JobPolicy:
 def define_schedules(app: Declarer, definitions: Mapping[str, Definition]) -> Definition:
     """Define the component ``schedules``. ``definitions`` has the app's components, and may gain more later."""
     cls = type(SCHEDULES, (ScheduleKey,), {"definitions": definitions})
-    return Definition(app, cls, Declaration("sharded", SLOTS), passivate=IDLE_SECONDS, is_internal=True, is_paced=True)
+    return Definition(
+        app, cls, Declaration("sharded", SLOTS), passivate=IDLE_SECONDS, is_internal=True, is_paced=True, is_fenced=True
+    )

@@ -224,4 +224,5 @@ def find_missing_relay(app: Declarer, definitions: Mapping[str, Definition], tab
     """Return the definition of the relay by its name, if the app has ever enqueued and ``definitions`` lacks it."""
     if RELAY in definitions or not (table.has_incoming or RELAY in table.declarations):
         return {}
-    return {RELAY: Definition(app, type(RELAY, (IncomingRelay,), {}), Declaration("singleton"), is_internal=True)}
+    cls = type(RELAY, (IncomingRelay,), {})
+    return {RELAY: Definition(app, cls, Declaration("singleton"), is_internal=True, is_fenced=True)}

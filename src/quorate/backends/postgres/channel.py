@@ -199,7 +199,7 @@ class StatementChannel:
                 has_lost = not is_next or self.revision > head.former_end
             if head.withheld_ms:
                 _log.warning(
-                    "the database %s %s. Watches start over, and no lock or slot gets a new holder for %.0f s",
+                    "the database %s %s. Watches start over, and no lock or component gets a new holder for %.0f s",
                     self.url.shown,
                     "went back in time" if has_lost else "may have gone back in time, as after a failover or a restore",
                     head.withheld_ms / 1000,

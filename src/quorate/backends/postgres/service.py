@@ -56,9 +56,14 @@ class Postgres:
         return self._channel.trouble
 
     @property
+    def withheld_until(self) -> float:
+        """See :attr:`StatementChannel.withheld_until`."""
+        return self._channel.withheld_until
+
+    @property
     def withheld_seconds(self) -> float:
         """How long no lock or slot gets a new holder, because the database may have forgotten one."""
-        return max(self._channel.withheld_until - time.monotonic(), 0.0)
+        return max(self.withheld_until - time.monotonic(), 0.0)
 
     @property
     def era(self) -> int:

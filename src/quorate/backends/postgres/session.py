@@ -57,6 +57,7 @@ class PostgresSession:
         self._supervisor = supervisor
         self._watcher = watcher
         self._closed: Reply[None] | None = None
+        self._is_reserved: Callable[[bytes], bool] | None = None
 
     @property
     def deadline(self) -> float:
@@ -65,6 +66,13 @@ class PostgresSession:
     def withholds_grants(self) -> bool:
         """See :class:`~quorate.backends.service.Session`."""
         return time.monotonic() < self._channel.withheld_until
+
+    def reserve_only(self, is_reserved: Callable[[bytes], bool]) -> None:
+        """Withhold only these keys from this session after a failover. The caller has its own fence for the others.
+
+        A refused write then fails at once, so that the caller can repeat it without the reserved keys.
+        """
+        self._is_reserved = is_reserved
 
     def outlast_owners(self, start: bytes, end: bytes) -> Reply[bool]:
         """Wait for the overdue owners of a range, as `leases.py` describes, and for an overdue pause of grants.
@@ -146,16 +154,20 @@ class PostgresSession:
             reserved = None
             if self._use is Use.PRIVATE and self.withholds_grants():  # a forgotten session may rely on these keys
                 reserved = [write.key for write in writes if write.owned and not write.unique]
+                if self._is_reserved is not None:
+                    reserved = list(filter(self._is_reserved, reserved))
             return self.id, *guards, reserved, keys, values, owners, hint, *(look or (None, None))
 
         [(revision, numbers, *seen)] = await self._channel.fetch(_COMMIT, arguments, is_commit=True)
         if numbers is None:
             return Committed(0)
         if writes and not numbers:
-            raise KeyReserved(
+            refusal = KeyReserved(
                 f"the database {self._channel.url.shown} may have gone back in time, so keys get no new owner for "
                 f"another {max(self._channel.withheld_until - time.monotonic(), 1):.0f} s"
             )
+            refusal.should_wait = self._is_reserved is None
+            raise refusal
         if hint is not None:
             self._watcher.announce(revision, hint)
         written = zip(keys, values, numbers[::2], numbers[1::2], owners, strict=True)
