@@ -61,6 +61,7 @@ from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.absences import Absences
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.copies import ClusterStamps, StoreUser, check_store_users, listed_in_store
+from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.membership import Membership
@@ -473,6 +474,7 @@ class Running:
             declarations,
             ttl=ttl,
             hand_over=self.caller.hand_over,
+            pause=FailoverPause(self.client, self.watcher, definitions, may_skip=options.frozen_seconds > 0),
             excludes_older=is_external,
             check=indexes.join,
             on_lost=on_lost,

@@ -25,6 +25,7 @@ from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.core.repeats import Repeats
 from quorate.app.placement.capacity import SessionCapacity
 from quorate.app.placement.claims import create_claims, delete_claims, read_claims
+from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
 from quorate.app.placement.table import (
@@ -141,6 +142,7 @@ class Membership:
         *,
         ttl: float,
         hand_over: AskToTakeOver,
+        pause: FailoverPause,
         excludes_older: bool = False,
         check: Callable[[], Awaitable[None]] | None = None,
         on_lost: Callable[[Worker], Worker] = lambda worker: worker,
@@ -162,6 +164,7 @@ class Membership:
         self._in_contact_since = 0.0
         self._excludes_older_workers = excludes_older
         self._ask_to_take_over = hand_over
+        self._pause = pause
         self._placer: Placer | None = None
         self._changed = asyncio.Event()
         self._session: Session | None = None
@@ -204,6 +207,7 @@ class Membership:
     async def _check_app(self) -> None:
         """Raise ConfigError if a component was removed or the state migrated, perhaps while this worker was paused."""
         self._check_declarations()
+        await self._pause.wait_to_join()
         if self._check_before_joining is not None:
             await self._check_before_joining()
 
@@ -214,6 +218,7 @@ class Membership:
         await self._check_app()
         session = await self._client.session(self._ttl, label=f"worker {self.worker.name or self.worker.node}")
         try:
+            self._pause.exempt(session)
             await self._register_name(session)
             await self._check_app()  # again, because an operator looks for workers only after changing the app
         except BaseException:
@@ -388,7 +393,15 @@ class Membership:
     async def _apply_decisions(self, session: Session) -> None:
         """Carry out the decisions of the placement until the session is lost."""
         host, service = self._host, self._client.capabilities
-        placer = Placer(self.worker.name, self._declarations, host.owned, host.runs_jobs, host.orphans, service)
+        placer = Placer(
+            self.worker.name,
+            self._declarations,
+            host.owned,
+            host.runs_jobs,
+            host.orphans,
+            service,
+            self._pause.applies_to,
+        )
         self._placer = placer
         while session.alive:
             self._changed.clear()
@@ -397,6 +410,7 @@ class Membership:
                 if time.monotonic() >= pause_at:
                     await asyncio.sleep(0)
                     pause_at = time.monotonic() + PLANNING_SECONDS
+            placer.paused_until = self._watcher.paused_until
             decisions = placer.decide(self._watcher.table, time.monotonic())
             for slot_ids in decisions.claims:
                 placer.claiming.update(slot_ids)
@@ -472,6 +486,8 @@ class Membership:
                 await asyncio.sleep(FULL_SECONDS)
                 break  # the plan may give them to others in the meantime
             except QuorateError as error:
+                if isinstance(error, KeyReserved) and any(self._pause.holds_back(name) for name, _ in slot_ids):
+                    break  # the pause has just begun, and the next decision leaves its slots out
                 if self._repeats.may_log("claim"):
                     _log.warning("cannot claim slots of %s: %s", slot_ids[0][0], error)
                 await asyncio.sleep(RETRY_SECONDS)
@@ -703,6 +719,8 @@ class Membership:
     def _count_passable_slots(self, since: int) -> Iterator[int]:
         """Yield how many slots this worker owns of each component that has a successor; see ``has_successor``."""
         for component, slots in self._host.owned_by_component.items():
+            if self._pause.holds_back(component):
+                continue
             if slots and has_successor(self._declarations, self._watcher.table, self.worker, component, since):
                 yield len(slots)
 
