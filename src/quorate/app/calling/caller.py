@@ -21,7 +21,7 @@ from quorate.app.calling import refusals
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
-from quorate.app.core._core import BaseCaller, Outgoing
+from quorate.app.core._core import BaseCaller, Outgoing, StepContext
 from quorate.app.core.durations import CALL_TIMEOUT, DefaultTimeout
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.call_id import CallId, fingerprint
@@ -328,6 +328,9 @@ class Caller(BaseCaller):
             await self._watcher.change(until - now)
             now = time.monotonic()
         if restarts_timeout:
+            if claim is None and isinstance(current.get(), StepContext) and not isinstance(refusal, Indeterminate):
+                # Tasks run during the pause after a failover, and would otherwise be repeated because of it.
+                first_deadline = max(first_deadline, self._watcher.paused_until)
             deadline = self._extend(deadline, now + reference.timeout, first_deadline)
         if now >= deadline:
             raise refusal if isinstance(refusal, Indeterminate) else self._explain(reference, refusal)
