@@ -11,7 +11,6 @@ ids; failover.py distinguishes it from the original. A copy of the cluster has t
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -182,12 +181,8 @@ class Binding(NamedTuple):
         """Raise ConfigError if the state has moved. A worker calls this after each registration, before it claims.
 
         A migration changes the record first and looks for workers next, so one of the two always notices the other.
-        This also waits while PostgreSQL gives keys no new owner after a failover or a restore.
         """
         record = await StoreRecord.read(self.client)
-        while (service := postgres_of(self.client)) is not None and (seconds := service.withheld_seconds):
-            await asyncio.sleep(seconds)
-            record = await StoreRecord.read(self.client)
         record.check_finished(self.app)
         if record != self.record:
             raise ConfigError(f"the state of the app {self.app} was migrated after this worker started: restart it")
