@@ -199,7 +199,7 @@ def slow(session: nox.Session) -> None:
     with contextlib.ExitStack() as stack:
         pythons = {
             f"QUORATE_{release.upper()}_PYTHON": stack.enter_context(installed_release(session, release))
-            for release in ("0f045d3", "fb1f381", "735118fa", "825cc110")
+            for release in ("0f045d3", "fb1f381", "735118fa", "825cc110", "60881cc4")
         }
         if session.posargs:
             run_tests(session, "-m", "slow", *session.posargs, **pythons)

@@ -64,7 +64,7 @@ def test_new_app_starts_finalized_without_a_word(worker, shell, caplog):
 @on_every_store
 def test_command_asks_first_and_can_be_repeated(not_finalized, worker, shell, store, caplog):
     guard = guard_of(worker._reconnect())
-    assert "cannot go back to Quorate 0.5" in shell.run("finalize bank", input="n\n", code=1).stderr
+    assert "cannot go back to Quorate 0.6" in shell.run("finalize bank", input="n\n", code=1).stderr
     if store != "cluster":
         assert "--store" in shell.run("finalize bank -y", code=2).stderr
     assert "finalized: no; `quorate app finalize bank`" in shell.run("status bank", code=None).stdout
@@ -114,7 +114,7 @@ def test_worker_finalizes_when_the_last_old_one_has_left(not_finalized, worker, 
 
     old.leave()
     worker.call(until(lambda: "the app bank is now finalized" in caplog.text))
-    assert (guard.is_finalized, table.format, table.receipts) == (True, 6, RELEASED)
+    assert (guard.is_finalized, table.format, table.receipts) == (True, 7, RELEASED)
 
 
 def test_next_worker_finalizes_if_none_saw_the_old_one_leave(not_finalized, shell, url, old):
@@ -142,7 +142,7 @@ def test_copies_keep_the_state_of_finalization(not_finalized, shell, url, store,
     if is_wanted:
         shell.run(f"finalize bank -y --store {store}")
     shell.run(f"export bank --store {store}", str(tmp_path / "bank"))
-    assert json.loads((tmp_path / "bank").read_text().splitlines()[0])["version"] == (5 if is_wanted else 1)
+    assert json.loads((tmp_path / "bank").read_text().splitlines()[0])["version"] == (6 if is_wanted else 1)
     shell.run(f"migrate bank --store {store} --to-url {url}-migrated --to-store cluster")
     shell.run(f"migrate bank --store {store} --slots Account=3")
     assert is_finalized(shell) == is_wanted

@@ -1,10 +1,11 @@
-"""Finalizing with workers, callers and commands of Quorate 0.3 and 0.4.
+"""Finalizing with workers, callers and commands of Quorate 0.3, 0.4 and 0.6.
 
-QUORATE_735118FA_PYTHON and QUORATE_825CC110_PYTHON name their interpreters.
+QUORATE_735118FA_PYTHON, QUORATE_825CC110_PYTHON and QUORATE_60881CC4_PYTHON name their interpreters.
 """
 
 import asyncio
 import contextlib
+import json
 import os
 import subprocess
 from typing import NamedTuple
@@ -12,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from app.admin.conftest import on_every_store
-from app.support.apps import upgraded_app
+from app.support.apps import upgraded_app, upgraded_tasks
 from app.support.apps.upgraded_app import Vote, app
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
@@ -20,7 +21,8 @@ from postgres.conftest import installed
 from quorate.testing import PostgresServer
 
 pytestmark = pytest.mark.slow
-REFUSAL = "for Quorate 0.5 and later"
+REFUSAL = "for Quorate 0.7 and later"
+RELEASES = {"0.3": ("735118FA", 2), "0.4": ("825CC110", 3), "0.6": ("60881CC4", 5)}
 
 
 class Release(NamedTuple):
@@ -29,18 +31,18 @@ class Release(NamedTuple):
     file_version: int
 
 
-@pytest.fixture(params=[("0.3", "735118FA", 2), ("0.4", "825CC110", 3)], ids=lambda param: param[0])
+@pytest.fixture(params=RELEASES)
 def release(request):
-    name, commit, file_version = request.param
+    commit, file_version = RELEASES[request.param]
     if not (python := os.environ.get(f"QUORATE_{commit}_PYTHON")):
         pytest.skip(f"QUORATE_{commit}_PYTHON is not set")
-    return Release(name, python, file_version)
+    return Release(request.param, python, file_version)
 
 
 @contextlib.asynccontextmanager
-async def old_worker(release, url, store):
+async def old_worker(release, url, store, program=upgraded_app):
     """Yield "ready", or the reason why the worker has not started."""
-    command = [release.python, "-I", upgraded_app.__file__, "work", url, store]
+    command = [release.python, "-I", program.__file__, "work", url, store]
     with subprocess.Popen(command, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:
             yield (await asyncio.to_thread(process.stdout.readline)).strip()
@@ -84,7 +86,7 @@ async def test_app_rolls_back_until_it_is_finalized(release, url, store, shell):
             answer = await asyncio.to_thread(shell.json, f"finalize votes -y --store {store}")
             assert (answer["finalized"], answer["waiting_for"]) == (False, ["old"])
             assert running.watcher.table.rolls_back_to == release.name
-        await until(lambda: running.watcher.table.finalized_format, 6)
+        await until(lambda: running.watcher.table.finalized_format, 7)
         assert REFUSAL in await start_of_old_worker(release, url, store)
 
         run = Vote.at("1", timeout=PATIENCE)
@@ -107,7 +109,7 @@ async def test_new_app_and_its_copies_refuse_the_old_release(release, url, store
         await Vote.at("1", timeout=PATIENCE).start(0)
     assert REFUSAL in await start_of_old_worker(release, url, store)
     await asyncio.to_thread(shell.run, f"export votes --store {store}", str(tmp_path / "new"))
-    refusal = f"has version 5, and this release reads {release.file_version}"
+    refusal = f"has version 6, and this release reads {release.file_version}"
     assert refusal in await old_command(release, f"{url}-a", "import", str(tmp_path / "new"))
 
     await old_command(release, url, "export", str(tmp_path / "old"), "--store", store)
@@ -130,7 +132,7 @@ async def test_export_of_the_old_release_can_go_back_to_it_after_its_import(rele
     assert await start_of_old_worker(release, shell.url, "cluster") == "ready"
 
 
-@pytest.mark.parametrize("release", [("0.4", "825CC110", 3)], indirect=True)
+@pytest.mark.parametrize("release", ["0.4", "0.6"], indirect=True)
 @in_event_loop
 async def test_postgres_alone_rolls_back_until_it_is_finalized_and_old_commands_keep_that(release, shell):
     with installed(PostgresServer, {"fsync": "off"}) as server:
@@ -146,6 +148,55 @@ async def test_postgres_alone_rolls_back_until_it_is_finalized_and_old_commands_
         assert "is finalized" in await old_command(release, url, "finalize", "--yes")
         assert REFUSAL in await start_of_old_worker(release, url, "cluster")
         async with app.run(url, ttl=PATIENCE, store="cluster") as running:
-            assert running.watcher.table.finalized_format == 6
+            assert running.watcher.table.finalized_format == 7
             assert await old_signal(release, url, "1", "no", "anna", "a") == "sent"
             assert await Vote.at("1", timeout=PATIENCE).result(timeout=PATIENCE) == ["ANNA"]
+
+
+@pytest.mark.parametrize("release", ["0.6"], indirect=True)
+@pytest.mark.parametrize("setup", ["nodes", "state in postgres", "postgres alone"])
+@in_event_loop
+async def test_tasks_outlast_an_upgrade_and_old_programs_go_on(release, setup, url, database, shell, tmp_path):
+    url = shell.url = database.store_url() if setup == "postgres alone" else url
+    store = database.store_url() if setup == "state in postgres" else "cluster"
+    folder, serving, runs = str(tmp_path), [], []
+
+    async def add_worker(is_old):
+        serving.append(worker := await stack.enter_async_context(contextlib.AsyncExitStack()))
+        if is_old:
+            assert await worker.enter_async_context(old_worker(release, url, store, upgraded_tasks)) == "ready"
+        else:
+            await worker.enter_async_context(upgraded_tasks.app.run(url, ttl=PATIENCE, store=store))
+
+    async def command(*words):
+        return await old(release, "-m", "quorate", "app", *words, f"--url={url}", "--timeout=60")
+
+    async with upgraded_tasks.app.connect(url) as caller, contextlib.AsyncExitStack() as stack:
+        table, tasks = caller.watcher.table, [upgraded_tasks.note.at(str(n), timeout=PATIENCE) for n in range(24)]
+        await add_worker(is_old=True)
+        await add_worker(is_old=True)
+        for is_old in (False, False, True, True, False, False):  # an upgrade, a rollback, and another upgrade
+            for run in tasks[len(runs) :][:4]:
+                await run.start(folder, str(len(runs)))
+                runs.append(run)
+            await serving.pop(0).aclose()
+            await add_worker(is_old)
+            assert (table.rolls_back_to, table.processes) == ("0.6", {})
+        await asyncio.to_thread(shell.run, f"finalize notes -y --store {store}")
+        await until(lambda: (table.finalized_format, len(table.processes)), (7, 2))
+        async with old_worker(release, url, store, upgraded_tasks) as outcome:
+            assert REFUSAL in outcome
+        assert [await run.result(timeout=PATIENCE) for run in runs] == list(map(str, range(24)))
+
+        (tmp_path / "hold").touch()
+        await upgraded_tasks.note.at("held", timeout=PATIENCE).start(folder, "held")
+        await until((tmp_path / "held").exists)
+        assert await old(release, upgraded_tasks.__file__, "use", url, folder) == "enqueued started 1 running 27"
+        assert "finalized: yes" in await command("status", "notes")
+        assert await command("state", "get", "notes", "Tally", "7") == "1"
+        assert "held" in await command("runs", "list", "notes", "note", "--status=running")
+        assert "running" in await command("runs", "show", "notes", "note", "held")
+        assert [queue["executing"] for queue in json.loads(await command("queues", "notes", "--json"))["queues"]] == [1]
+        (tmp_path / "hold").unlink()
+    assert "completed" in await command("runs", "show", "notes", "note", "held", f"--store={store}")
+    assert {path.read_text() for path in tmp_path.iterdir()} == {"attempt\n"}

@@ -21,6 +21,7 @@ from quorate.app.placement.table import (
     FORMAT,
     IMPORTED,
     PLANS,
+    PROCESSES,
     RECEIPTS,
     RELEASED,
     RUNS_FORMAT,
@@ -114,6 +115,8 @@ class StoppedApp:
             if before.identity:
                 await self._write_record(before)
             raise
+        # A process that has opened an earlier generation can never join again, so no run must wait for its attempts.
+        await self._write_all([op.delete(row.key) for row in await self.client.range(prefix=PROCESSES)])
         await self.update(**changes)
 
     async def update(self, **changes: Any) -> None:

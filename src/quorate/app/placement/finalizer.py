@@ -10,8 +10,8 @@ import logging
 import math
 from typing import Final, final
 
-from quorate.app.placement.formats import FormatGuard
-from quorate.app.placement.table import MARKERS, NEWEST_FORMAT, RELEASES
+from quorate.app.placement.formats import FormatGuard, markers_up_to
+from quorate.app.placement.table import NEWEST_FORMAT, RELEASES
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import Binding
 from quorate.errors import QuorateError
@@ -54,7 +54,7 @@ class Finalizer:
         try:
             older = await self._guard.finish_finalizing(table.requested_format) if table.requested_format else []
             if (format := table.finalized_format) > self._format_in_store:
-                await self._binding.mark(MARKERS[format])
+                await self._binding.mark(markers_up_to(format))
                 self._format_in_store = format
         except QuorateError as error:
             _log.warning("cannot finish finalizing the app %s, and will try again: %s", app, error)

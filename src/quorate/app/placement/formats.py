@@ -27,6 +27,7 @@ from quorate.app.placement.table import (
     ERASING_FORMAT,
     FINALIZE,
     FORMAT,
+    MARKERS,
     NEW_APP,
     NEWEST_FORMAT,
     RECEIPTS,
@@ -43,9 +44,14 @@ from quorate.app.state.store import Address
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.errors import Unsupported
 
-__all__ = ["FormatGuard"]
+__all__ = ["FormatGuard", "markers_up_to"]
 
 POLL_SECONDS: Final = 1.0
+
+
+def markers_up_to(format: int) -> list[str]:
+    """Return the markers of an app that is finalized for a format. Programs of each release look for their own."""
+    return [MARKERS[finalized] for finalized in FINALIZE if finalized <= format]
 
 
 @final

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
@@ -164,10 +164,10 @@ class Binding(NamedTuple):
     is_alone: bool = False
     """Whether that database also takes the place of the cluster."""
 
-    async def mark(self, marker: str) -> None:
-        """Record a marker in the database, if the store is one; see :meth:`Catalog.mark`."""
+    async def mark(self, markers: Sequence[str]) -> None:
+        """Record markers in the database, if the store is one; see :meth:`Catalog.mark`."""
         if self.catalog is not None:
-            await self.catalog.mark(self.record.cluster, marker)
+            await self.catalog.mark(self.record.cluster, markers)
 
     def on_went_back(self, callback: Callable[[], object]) -> None:
         """Call ``callback`` whenever the database has lost commits of this worker.

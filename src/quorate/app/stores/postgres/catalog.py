@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -186,13 +186,15 @@ class Catalog:
             self.app, cluster, msgspec.json.encode(components).decode(),
         )  # fmt: skip
 
-    async def mark(self, cluster: str, marker: str) -> None:
-        """Append a marker to the kind of each recorded component, unless they have it. A new cluster inherits it."""
-        marked = "jsonb_object_agg(key, value || jsonb_build_object('kind', (value ->> 'kind') || $3::text))"
+    async def mark(self, cluster: str, markers: Sequence[str]) -> None:
+        """Append the markers that it lacks to the kind of each recorded component. A new cluster inherits them."""
+        missing = "ARRAY(SELECT marker FROM unnest($3::text[]) marker WHERE strpos(value ->> 'kind', marker) = 0)"
+        kind = f"(value ->> 'kind') || array_to_string({missing}, '')"
+        marked = f"jsonb_object_agg(key, value || jsonb_build_object('kind', {kind}))"
         await self._database.fetch(
             f"UPDATE {{schema}}.quorate_apps SET components = coalesce((SELECT {marked} FROM jsonb_each(components)), "
-            f"components) {_DURABLY} WHERE name = $1 AND cluster = $2 AND strpos(components::text, $3) = 0",
-            self.app, cluster, marker,
+            f"components) {_DURABLY} WHERE name = $1 AND cluster = $2 AND strpos(components::text, $4) = 0",
+            self.app, cluster, markers, markers[-1],
         )  # fmt: skip
 
     async def highest_epoch(self, registration: Registration) -> int:

@@ -22,12 +22,12 @@ __all__ = ["finalize"]
 def finalize(yes: bool, store: str, as_json: bool, **target: Any) -> None:
     """End the upgrade of APP, and give up the rollback.
 
-    An app that has run on Quorate 0.5 or earlier stores only what that release can read, so some features are refused.
+    An app that has run on Quorate 0.6 or earlier stores only what that release can read, so some features are refused.
     This command enables them, and includes release-receipts. It takes effect when the last older worker has left, and
     cannot be undone: such workers can never start again. It can be repeated.
     """
     if not yes:
-        click.confirm("After this, the app cannot go back to Quorate 0.5 or earlier. Continue?", abort=True, err=True)
+        click.confirm("After this, the app cannot go back to Quorate 0.6 or earlier. Continue?", abort=True, err=True)
     _finalize(store, as_json, target)
 
 
@@ -37,11 +37,11 @@ async def _finalize(store: str, as_json: bool, target: dict[str, Any]) -> None:
 
     async with connect_admin(**target) as admin:
         waiting_for, receipts = await finalize(admin, store)
-    text = f"the app {admin.name} is finalized: it cannot go back to Quorate 0.5 or earlier"
+    text = f"the app {admin.name} is finalized: it cannot go back to Quorate 0.6 or earlier"
     if waiting_for:
         text = (
             f"the app {admin.name} will be finalized when these older workers have left: {', '.join(waiting_for)}; "
-            "from then on, it cannot go back to Quorate 0.5 or earlier"
+            "from then on, it cannot go back to Quorate 0.6 or earlier"
         )
     released, kept = (0, 0) if receipts is None else (receipts.released, receipts.kept)
     if receipts is None:
