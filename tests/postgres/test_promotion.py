@@ -300,3 +300,35 @@ async def test_runs_go_on_after_a_promotion_that_has_lost_their_claims_and_commi
                 await second.store.commit(Commit(Address(*lost.slot_id, b"new"), lost.epoch, 0, b"stale"))
             await until(lambda: (hosted(first), hosted(second)), (FENCED, FENCED))
             assert [await run.result(timeout=PATIENCE) for run in runs] == results
+
+
+@pytest.mark.parametrize("ends", ["afterward", pytest.param("during the outage", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_alone", [True, False], ids=["alone", "beside nodes"])
+@in_event_loop
+async def test_planned_promotion_repeats_no_attempt(synchronous, url, is_alone, ends):
+    store, shop = f"{synchronous.with_both_hosts(synchronous.primary.limited_url())}&max_lease={HOUR}", Shop()
+    loop = asyncio.get_running_loop()
+
+    @shop.app.task(slots=1, concurrency=2)  # so that some attempts are not made by their owner
+    def render(name: str) -> str:
+        shop.attempts[name] += 1
+        asyncio.run_coroutine_threadsafe(shop.go.wait(), loop).result()
+        return name
+
+    async with contextlib.AsyncExitStack() as stack:
+        target = store if is_alone else url
+        workers = [await stack.enter_async_context(shop.app.run(target, store=store, ttl=3)) for _ in range(2)]
+        stack.callback(shop.go.set)
+        await until(lambda: all(hosted(worker) >= FENCED for worker in workers))
+        programs = {f"long {n}": program for n, program in enumerate([shop.mail, shop.Refund, render] * 4)}
+        runs = [await start(program, name) for name, program in programs.items()]
+        await until(lambda: shop.attempts.keys(), programs.keys())
+        await asyncio.to_thread(synchronous.primary.stop)
+        if ends == "during the outage":
+            shop.go.set()
+        await until(lambda: not (is_alone and hosted(*workers)))
+        await asyncio.to_thread(synchronous.fail_over)
+        await complete(shop.mail, "new")
+        shop.go.set()
+        assert [await run.result(timeout=PATIENCE) for run in runs] == list(programs)
+    assert shop.attempts == dict.fromkeys([*programs, "new"], 1)
