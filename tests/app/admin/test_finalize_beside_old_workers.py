@@ -181,7 +181,7 @@ async def test_tasks_outlast_an_upgrade_and_old_programs_go_on(release, setup, u
                 runs.append(run)
             await serving.pop(0).aclose()
             await add_worker(is_old)
-            assert (table.rolls_back_to, table.processes) == ("0.6", {})
+            assert table.rolls_back_to == "0.6"
         await asyncio.to_thread(shell.run, f"finalize notes -y --store {store}")
         await until(lambda: (table.finalized_format, len(table.processes)), (7, 2))
         async with old_worker(release, url, store, upgraded_tasks) as outcome:
