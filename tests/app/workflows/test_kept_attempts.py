@@ -6,8 +6,10 @@ import types
 
 import pytest
 
+import quorate.aio
 import quorate.app as q
 from app.support.apps.scripted_workflow_app import in_world
+from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, TappedStore, end_session, until
 from quorate.app.placement import plan
 from quorate.app.placement.table import PROCESSES
@@ -148,3 +150,55 @@ async def test_only_worker_that_stops_during_an_outage_stores_its_outcome(world)
 async def test_new_worker_does_not_take_the_name_of_one_that_may_come_back(world):
     async with world.app.run(node="host") as first, away(first), world.app.run(node="host") as second:
         assert (first.name, second.name) == ("host-1", "host-2")
+
+
+@pytest.mark.parametrize("how", ["limit=", "acquire()"])
+@pytest.mark.parametrize("bound", [{"concurrency": 1}, {"per_group": 1}, {"rate": q.Rate(9, per=1)}], ids=str)
+@in_event_loop
+async def test_lost_session_ends_an_attempt_that_has_a_place_in_a_limit(how, bound):
+    app, gate = q.App("permits"), Gate()
+    limit = app.limit("provider", **bound)
+
+    @app.task(limit=limit if how == "limit=" else None)
+    async def work() -> None:
+        async with limit.acquire() if how == "acquire()" else contextlib.nullcontext():
+            await gate.wait()
+
+    async with quorate.aio.local() as client, app.run(client) as worker:
+        await work.at("run", timeout=PATIENCE).start()
+        await gate.reached()
+        async with away(worker):
+            await until(lambda: worker.engine.busy, {})
+        gate.open()
+        await work.at("run").result(timeout=PATIENCE)
+    assert gate.arrivals == (1 if "rate" in bound else 2)
+
+
+@in_event_loop
+async def test_time_limit_does_not_discard_an_outcome_that_waits_for_its_items():
+    app, gate, timeout = q.App("items"), Gate(), 10 * PATIENCE
+
+    @app.workflow
+    class Report(q.Workflow[None, None]):
+        progress = q.Output(int)
+
+        async def run(self, input: None) -> None:
+            await self.work()
+
+        @q.step(timeout=timeout)
+        async def work(self) -> None:
+            await gate.wait()
+            await self.progress.emit(100)
+            has_returned.set()
+
+    has_returned = asyncio.Event()
+    async with quorate.aio.local() as client, app.run(client) as worker:
+        await (run := Report.at("run", timeout=PATIENCE)).start(None)
+        await gate.reached()
+        async with away(worker):
+            await until(lambda: worker.engine.busy, {})
+            gate.open()
+            await has_returned.wait()
+            worker.deadlines.move(*worker.engine.detached.attempts.values(), 0.0)
+        assert [item async for _, item in run.events(Report.progress)] == [100]
+    assert gate.arrivals == 1

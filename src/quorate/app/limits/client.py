@@ -318,6 +318,8 @@ class LimitClients:
         self.servers: Final[dict[HostedServer, None]] = {}
         self.waiters: Final[dict[asyncio.Future[bool], object]] = {}
         """Maps the future of each waiting ``acquire()`` to its context. The result says whether it got the permit."""
+        self.tickets_of_steps: Final[dict[Ticket, object]] = {}
+        """The id of the step that has each ticket of ``acquire()``, if the permit cannot outlast the session."""
         self.count_waiting_tasks: Callable[[str], Awaitable[dict[str, int]]] | None = None
         """Returns how many runs wait in the backlog, for each task with a limit. Few of them have a ticket."""
         self._tasks: list[asyncio.Task[None]] | None = None
@@ -328,6 +330,10 @@ class LimitClients:
         client = self.by_component[definition.name] = RemoteClient(self, definition, bounds)
         if self._tasks is not None:
             self._tasks.append(self.host.environment.tasks.start(client.run()))
+
+    def has_acquired(self, step: object) -> bool:
+        """Return whether the code of a step holds a permit that cannot outlast the session."""
+        return any(ticket.is_granted and holder == step for ticket, holder in self.tickets_of_steps.items())
 
     def start(self) -> None:
         """Connect the clients. Call this once the worker has joined the app."""

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from quorate.app.core._core import StepContext
 from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core.records.slots import Declaration
 from quorate.app.limits.client import LimitClients, Ticket
@@ -122,6 +123,7 @@ class LimitBlock:
         self._group_and_priority = group, priority
         self._timeout_seconds = seconds
         self._ticket: Ticket | None = None
+        self._clients: LimitClients | None = None
 
     async def __aenter__(self) -> None:
         limit, context = self._limit, current.get()
@@ -149,7 +151,9 @@ class LimitBlock:
         ticket = clients.by_component[limit.definition.name].ask(
             name, *self._group_and_priority, runtime.clock.now(), notify
         )
-        self._ticket = ticket
+        self._ticket, self._clients = ticket, clients
+        if isinstance(context, StepContext) and (limit.bounds.concurrency or limit.bounds.per_group):
+            clients.tickets_of_steps[ticket] = context.step
         clients.waiters[granted] = context
         try:
             seconds = None if self._timeout_seconds == math.inf else max(self._timeout_seconds, TIMEOUT_SECONDS_MIN)
@@ -167,7 +171,8 @@ class LimitBlock:
         self._release()
 
     def _release(self) -> None:
-        if self._ticket is not None:
+        if self._ticket is not None and self._clients is not None:
+            self._clients.tickets_of_steps.pop(self._ticket, None)
             self._ticket.release()
             self._ticket = None
 

@@ -30,6 +30,7 @@ class OwnProcess:
     def __init__(self, client: Client, process: WorkerProcess, on_given_away: Callable[[], None]) -> None:
         self.is_stored = False
         """Whether this process has stored its row, and has not learned that the row is gone."""
+        self._may_be_stored = False
         self._client = client
         self._process = process
         self._key = PROCESSES + process.id
@@ -42,6 +43,7 @@ class OwnProcess:
     def write(self, worker: str) -> op.Operation[Any]:
         """Return the write of the row. Its new revision makes every pending deletion fail."""
         self._process = msgspec.structs.replace(self._process, worker=worker)
+        self._may_be_stored = True
         return op.put(self._key, msgspec.json.encode(self._process))
 
     async def check(self) -> bool:
@@ -57,8 +59,8 @@ class OwnProcess:
 
     async def delete(self) -> None:
         """Tell the others not to wait for this process. If that fails, they delete the row."""
-        if self.is_stored:
-            self.is_stored = False
+        if self._may_be_stored:
+            self.is_stored = self._may_be_stored = False
             self._on_given_away()
             with contextlib.suppress(QuorateError):
                 await commit_with_reserve(self._client.transaction().then(op.delete(self._key)), timeout=DELETE_SECONDS)

@@ -109,8 +109,9 @@ class Attempt(AttemptResult):
     """
 
     __slots__ = (
-        "_acquired_pool", "_has_timed_out", "_id", "_is_abandoned", "_is_interruptible", "_observer_callbacks",
-        "_permit", "_site", "_tickets", "_trial", "instance", "is_executing", "is_stopped", "step", "task",
+        "_acquired_pool", "_has_timed_out", "_id", "_is_abandoned", "_is_interruptible", "_is_storing_items",
+        "_observer_callbacks", "_permit", "_site", "_tickets", "_trial", "instance", "is_executing", "is_stopped",
+        "step", "task",
     )  # fmt: skip
 
     def __init__(
@@ -148,6 +149,8 @@ class Attempt(AttemptResult):
         self._is_abandoned = step.is_abandoned
         self._is_interruptible = False
         """Whether ``stop()`` and ``abandon()`` may cancel the asyncio task at this moment."""
+        self._is_storing_items = False
+        """Whether the step's code has ended, and the attempt only waits until its output items are durable."""
         self._acquired_pool: Any = None
         """The workflow's pool of threads or child processes, while the attempt holds a thread or a process from it."""
         self._observer_callbacks: Sequence[Finish] = ()
@@ -173,8 +176,12 @@ class Attempt(AttemptResult):
         """Whether the attempt can go on without a session. A limit gives the permits of a lost session to others."""
         if not self.is_executing:
             return self.has_result or self.fault is not None or self.is_worth_keeping
-        limit = self.step.policy.limit
-        return limit is None or not (limit.bounds.concurrency or limit.bounds.per_group)
+        limit, clients = self.step.policy.limit, self._site.engine.limit_clients
+        if self._is_storing_items:
+            return True
+        if limit is not None and (limit.bounds.concurrency or limit.bounds.per_group):
+            return False
+        return clients is None or not clients.has_acquired(self._id)
 
     @property
     def is_interrupted(self) -> bool:
@@ -620,11 +627,25 @@ class Attempt(AttemptResult):
             if program.queued is not None:
                 current_attempt.set(self)
             emitter = Emitter(site.engine, site.stored, self.instance.id, step, context, lambda: self.is_stopped)
-            proceed = functools.partial(emitter.run, proceed)
+            proceed = functools.partial(emitter.run, proceed, functools.partial(self._store_last_items, context))
         if (call := extensions.describe("step", program.name, self.instance.id, step.name, step.headers)) is None:
             return proceed()
         self._observer_callbacks = extensions.observe(call)
         return resolve(extensions.around(call, proceed)) if extensions.middleware else proceed()
+
+    async def _store_last_items(self, context: StepContext, emitter: Emitter) -> None:
+        """Wait for the items of code that has ended. The time limit pauses, or an outage would discard the outcome."""
+        engine = self._site.engine
+        if self._has_timed_out or context.deadline is None or not engine.process:
+            await emitter.flush()
+            return
+        seconds_left, self._is_storing_items = context.deadline - time.monotonic(), True
+        engine.deadlines.remove(self)
+        try:
+            await emitter.flush()
+        finally:
+            context.deadline, self._is_storing_items = time.monotonic() + seconds_left, False
+            engine.deadlines.add(context.deadline, Attempt._time_out, self)
 
     def _report_start_and_proceed(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
         self._site.engine.require_session()

@@ -47,8 +47,8 @@ class Emitter:
         self._sending_task: asyncio.Task[None] | None = None
         self._is_open = True
 
-    async def run(self, proceed: Callable[[], Awaitable[Any]]) -> Any:
-        """Run the step's code, wait until its items are durable, and then return its result or raise its error."""
+    async def run(self, proceed: Callable[[], Awaitable[Any]], flush: Callable[[Emitter], Awaitable[None]]) -> Any:
+        """Run the step's code, await ``flush`` if items are not durable yet, and then return or raise as the code."""
         attempts, key = {} if self._output_log is None else self._output_log.attempts, self._step.key
         self._context.emit, attempts[key] = self._emit, self._attempt_id
         try:
@@ -62,7 +62,8 @@ class Emitter:
         finally:
             self._is_open = False
             try:
-                await self.flush()
+                if self._sending_task is not None:
+                    await flush(self)
             finally:
                 self._pending.clear()
                 if attempts.get(key) == self._attempt_id:
@@ -116,7 +117,7 @@ class Emitter:
             except InvalidArgument:  # the run has ended
                 break
             except QuorateError:
-                # Retry any error, because the items must not be lost; the step's timeout ends the loop.
+                # Retry any error, because the items must not be lost.
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             if not has_room:

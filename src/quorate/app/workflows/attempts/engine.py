@@ -123,6 +123,7 @@ class Engine:
         """For each worker that is being told to forget attempts, the tokens to send next; see ``forget_attempt()``."""
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
+        self.limit_clients: Final = limit_clients
         self.parking: Final = Parking(host, dispatcher, limit_clients)
         """Requests permits for steps, and keeps the requests of runs that are unloaded while their steps wait."""
         self.step_pools: Final[dict[Program, StepPool]] = {
