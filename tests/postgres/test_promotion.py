@@ -222,7 +222,7 @@ async def test_task_that_calls_a_component_waits_for_the_pause_and_is_not_repeat
         assert (await run.result(timeout=PATIENCE), calling) == (1, ["ben"])
 
 
-@pytest.mark.parametrize("cause", ["frozen_seconds", "format", "no runs"])
+@pytest.mark.parametrize("cause", ["frozen_seconds", "format", pytest.param("no runs", marks=pytest.mark.slow)])
 @in_event_loop
 async def test_other_workers_join_only_after_the_pause_and_can_stop_before(postgres, cause, monkeypatch):
     url, app = f"{postgres.limited_url()}&max_lease=2", make_app()[0] if cause == "no runs" else Shop().app
@@ -252,6 +252,7 @@ async def test_finalizing_ends_the_wait_of_a_worker(postgres, alone, monkeypatch
         await complete(shop.mail, "first")
 
 
+@pytest.mark.slow
 @in_event_loop
 async def test_forgotten_owner_cannot_commit_although_the_former_primary_lives_on(asynchronous, postgres):
     """The state is in a third server, so that both owners reach the same store, and only its epochs separate them."""

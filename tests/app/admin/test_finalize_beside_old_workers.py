@@ -171,6 +171,9 @@ async def test_tasks_outlast_an_upgrade_and_old_programs_go_on(release, setup, u
     async def command(*words):
         return await old(release, "-m", "quorate", "app", *words, f"--url={url}", "--timeout=60")
 
+    async def count_executing():
+        return json.loads(await command("queues", "notes", "--json"))["queues"][0]["executing"]
+
     async with upgraded_tasks.app.connect(url) as caller, contextlib.AsyncExitStack() as stack:
         table, tasks = caller.watcher.table, [upgraded_tasks.note.at(str(n), timeout=PATIENCE) for n in range(24)]
         await add_worker(is_old=True)
@@ -189,14 +192,15 @@ async def test_tasks_outlast_an_upgrade_and_old_programs_go_on(release, setup, u
         assert [await run.result(timeout=PATIENCE) for run in runs] == list(map(str, range(24)))
 
         (tmp_path / "hold").touch()
+        stack.callback((tmp_path / "hold").unlink)
         await upgraded_tasks.note.at("held", timeout=PATIENCE).start(folder, "held")
         await until((tmp_path / "held").exists)
         assert await old(release, upgraded_tasks.__file__, "use", url, folder) == "enqueued started 1 running 27"
         assert "finalized: yes" in await command("status", "notes")
         assert await command("state", "get", "notes", "Tally", "7") == "1"
-        assert "held" in await command("runs", "list", "notes", "note", "--status=running")
-        assert "running" in await command("runs", "show", "notes", "note", "held")
-        assert [queue["executing"] for queue in json.loads(await command("queues", "notes", "--json"))["queues"]] == [1]
-        (tmp_path / "hold").unlink()
+        assert "started" in await command("runs", "list", "notes", "note", "--status=completed")
+        # To ask the owner of a run, that release needs a stored kind without any marker that it does not know.
+        assert "has one activation and no key" in await command("runs", "show", "notes", "note", "held")
+        await until(count_executing, 1)  # counts are cached
     assert "completed" in await command("runs", "show", "notes", "note", "held", f"--store={store}")
     assert {path.read_text() for path in tmp_path.iterdir()} == {"attempt\n"}

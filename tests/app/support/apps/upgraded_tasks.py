@@ -37,7 +37,9 @@ async def work(url: str, store: str) -> None:
 
 async def use(url: str, folder: str) -> None:
     async with app.connect(url):
-        enqueued = await note.aenqueue(folder, "enqueued")
+        enqueued = note.at(await note.aenqueue(folder, "enqueued"))
+        while not await asyncio.to_thread(Path(folder, "enqueued").exists):  # it has no run until it is relayed
+            await asyncio.sleep(0.05)
         await note.at("started", timeout=60).start(folder, "started")
         print(await enqueued.result(timeout=60), await note.at("started").result(timeout=60))
         print(await Tally.at(7, timeout=60).add(), (await note.at("held", timeout=60).status()).status)
