@@ -172,7 +172,7 @@ class RunControl:
             raise InvalidArgument(
                 f"no worker hosts a workflow or task {workflow!r}: expected one of {list_names(known, like=workflow)}"
             )
-        definition = _stand_in_definition(self._app, workflow, self._table.declarations[workflow])
+        definition = _stand_in_definition(self._app, workflow, self._table.declarations[workflow].slots)
         key = definition.encode_key(id)
         return self._caller.reference(definition, key, definition.slot_of(key), self._timeout, idempotency_key)
 
@@ -336,11 +336,11 @@ def _decode_plain(data: bytes) -> Any:
 
 
 @functools.lru_cache(maxsize=256)
-def _stand_in_definition(app: str, workflow: str, declaration: Declaration) -> Definition:
+def _stand_in_definition(app: str, workflow: str, slots: int) -> Definition:
     """Return a stand-in definition of a workflow, which is enough to call its runs without having its code."""
 
     def no_runtime() -> NoReturn:
         raise AssertionError("references to runs are made by their caller")
 
     declarer = Declarer(app, Extensions(), no_runtime)
-    return Definition(declarer, type(workflow, (Runs,), {}), declaration, is_internal=True)
+    return Definition(declarer, type(workflow, (Runs,), {}), Declaration("sharded", slots), is_internal=True)
