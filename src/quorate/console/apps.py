@@ -212,7 +212,7 @@ class AppView:
         tasks = (await known_programs(self.admin)).tasks_by_queue().values()
         others = {"jobs"}.union(*tasks) - {query.get("component")}  # they have pages of their own
         shown = [name for name in declarations if name not in others and not name.startswith(PREFIX)]
-        names = sorted(shown, key=lambda name: (declarations[name].kind != "sharded", name))
+        names = sorted(shown, key=lambda name: (not declarations[name].kind.startswith("sharded"), name))
         name = query.get("component") or next(iter(names), None)
         if name is None:
             return {"components": []}
@@ -222,7 +222,7 @@ class AppView:
             if search and not keys["keys"]:  # keys such as UUIDs are stored in quotes
                 keys = await inspector.keys(name, b'"' + search.strip(), query.get("after"), PAGE_ROWS)
             address: Address | None = None
-            if "key" in query or declaration.kind == "singleton":
+            if "key" in query or declaration.kind.startswith("singleton"):
                 address = address_of(self.admin, name, query.binary("key") if "key" in query else None)
             elif search and len(keys["keys"]) == 1:
                 address = address_of(self.admin, name, key_of(keys["keys"][0]))

@@ -11,12 +11,14 @@ import quorate
 import quorate.app as q
 from app.admin.conftest import on_every_store
 from app.admin.test_finalize import FINALIZED, guard_of, in_database, old, run_once
+from app.support.apps import upgraded_tasks
 from app.support.fault_rig import until
 from quorate import Unsupported
 from quorate.app.core.records.processes import WorkerProcess
 from quorate.app.placement import membership
 from quorate.app.placement.table import FINALIZE, MARKERS, PROCESSES
 from quorate.app.stores.binding import open_catalog
+from quorate.app.sync import SyncRunning
 
 __all__ = ["old"]
 
@@ -182,3 +184,13 @@ def test_rows_of_processes_are_never_copied_and_end_with_their_state(shell, url,
         shell.run(f"{command.format(file=file, url=url)} --store {store}")
         assert (client.count(prefix=prefix), copy.count(prefix=prefix)) == (remains, 0)
         assert file.read_bytes() == exported
+
+
+def test_commands_read_an_app_that_a_later_release_has_finalized(shell, url, tmp_path, monkeypatch):
+    with SyncRunning(lambda: upgraded_tasks.app.run(url, ttl=60)) as worker:
+        worker.call(upgraded_tasks.note.at("later", after=3600, timeout=60).start(str(tmp_path), "later"))
+        worker.call(upgraded_tasks.Tally.at(7, timeout=60).add())
+        monkeypatch.delitem(MARKERS, max(MARKERS))  # the commands now find a marker that they do not know
+        assert shell.run("state get notes Tally", " 7").stdout.strip() == "1"  # only the worker can parse this key
+        assert "queued" in shell.run("runs show notes note later").stdout
+        shell.run("runs cancel notes note later")

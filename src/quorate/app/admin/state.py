@@ -69,7 +69,7 @@ def address_of(admin: Admin, component: str, key: bytes | None) -> Address:
 
 async def find_address(admin: Admin, component: str, text: bytes | None) -> Address:
     """Return the address of a key that the operator typed. Without a worker to parse it, it is taken literally."""
-    if text is not None and admin.declaration(component).kind == "sharded":
+    if text is not None and admin.declaration(component).kind.startswith("sharded"):
         with contextlib.suppress(Unreachable):
             text = await admin.ask_any(ParseKey(component, text), bytes, lambda worker: component in worker.offers)
     return address_of(admin, component, text)
