@@ -112,6 +112,7 @@ from quorate.app.transport.server import Server
 from quorate.app.transport.stamps import Stamper
 from quorate.app.workflows.attempts.engine import Engine, programs_of
 from quorate.app.workflows.attempts.inquiries import Inquiries
+from quorate.app.workflows.operations.awaited import find_awaited
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
@@ -407,6 +408,7 @@ class Running:
             monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:
             monitor.recent_failures = self.engine.recent_failures
+            monitor.find_awaited = functools.partial(find_awaited, self.engine)
             monitor.find_deadlocks = functools.partial(find_deadlocks, self.engine)
         if self.engine is not None and options.worker.version:
             self.deployment = DeploymentCheck(host, self.engine, self.client, table, options.worker.version)
@@ -428,6 +430,7 @@ class Running:
             subscription.method.check_types()
         self.topics = topics = Topics(self.runtime, self.app.subscriptions, self.resources)
         watchdog = stack.enter_context(closing(Watchdog(_user_functions(self.app), poison.note_blocker)))
+        watchdog.threads = self.runtime.threads.activity
         recipients = Recipients(host, topics, handler.receive, self._take_over)
         accept = functools.partial(RemoteEndpoint, recipients, watchdog)
         self.server = server = Server(self.app.name, secret, accept, peers.encryption, stamper)

@@ -114,9 +114,9 @@ class Absences:
             return f"the worker {process.worker} has lost its session, and may still come back with its tasks and steps"
         return ""
 
-    def describe(self) -> list[str]:
-        """Return one sentence for each process that is waited for."""
-        return list(filter(None, map(self.explain, self._by_process)))
+    def describe(self) -> dict[str, str]:
+        """Return one sentence for each process that is waited for, by its id."""
+        return {id: text for id in self._by_process if (text := self.explain(id))}
 
     # Watching
 
