@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-import quorate.app as q
 from app.support.apps.patient_app import LoopStep, ThreadStep, hold_gil, in_child, in_thread, on_loop, work
 from app.support.event_loop import in_event_loop
 from backends.hosting import PATIENCE, eventually, open_site
 from backends.servers import CONSUL, ETCD
+from quorate import CallFailed, Canceled
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.queues import read_overview
 from quorate.app.tasks.counts import CountQueues
@@ -72,7 +72,7 @@ async def test_wait_for_a_frozen_worker_is_shown_and_lets_other_work_and_cancels
             await eventually(is_named_everywhere)
             status = await work.status()
             assert (status.executing, status.waiting, status.retrying) == (2, 0, 0)
-            overview = await read_overview(admin, CountQueues(), "")
+            overview = await read_overview(admin, CountQueues(wants_fresh=True), "")
             assert {attempt.id: attempt.worker for attempt in overview.attempts} == dict.fromkeys(tasks, "w1")
             await site.begin("other", [LoopStep], ["w2"])
             await site.finish("other")
@@ -80,7 +80,7 @@ async def test_wait_for_a_frozen_worker_is_shown_and_lets_other_work_and_cancels
                 await site.runs[name].at(name, timeout=PATIENCE).cancel()
         await eventually(lambda: site.events("interrupted").keys() == set(names))
         for name in names:
-            with pytest.raises(q.RunCanceled):
+            with pytest.raises(Canceled):
                 await site.runs[name].at(name).result(timeout=PATIENCE)
         await eventually(is_health_calm)
         assert not site.repeated()
@@ -134,7 +134,7 @@ async def test_task_that_freezes_its_workers_for_good_ends_as_worker_lost(setup,
         await asyncio.gather(site.start_worker("w1", "--frozen-seconds=1"), site.start_worker("w2", "--queue=idle"))
         (name,), numbers = await site.begin("gil", [hold_gil], ["w2"]), itertools.count(3)
         await eventually(has_failed)
-        with pytest.raises(q.RunFailed, match="WorkerLost"):
+        with pytest.raises(CallFailed, match="WorkerLost"):
             await hold_gil.at(name).result()
 
 

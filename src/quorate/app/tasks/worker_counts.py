@@ -29,6 +29,7 @@ from quorate.app.tasks.messenger import ask_worker
 from quorate.app.tasks.programs import read_programs
 from quorate.app.tasks.roster import counters_of
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.machine.decision import FindKeptAttempts
 from quorate.errors import QuorateError, Unreachable
 
 __all__ = ["WorkerCounts"]
@@ -117,12 +118,19 @@ class WorkerCounts:
         """Yield the attempts at this worker's runs. An owner knows them even if their executor does not answer."""
         drivers: Any = self._engine.busy
         for driver in drivers:
-            program = driver.run.program
-            for key, entry in driver.open_entries() if program.queued else ():
+            run, program = driver.run, driver.run.program
+            if not program.queued:
+                continue
+            queue = program.task_step.queue.name
+            if isinstance(run.awaits, FindKeptAttempts) and run.record.stage == "executing":
+                if (holder := self._table.processes.get(run.awaits.holder[0])) is not None:
+                    earliest_start = max(run.record.started, run.record.due)  # only the holder knows the exact time
+                    yield RunningAttempt(earliest_start, program.name, run.id, queue, holder.worker)
+                continue
+            for key, entry in driver.open_entries():
                 if key == program.task_key and entry.kind == "step":
                     worker = self._engine.worker_name() if entry.runner is None else entry.runner.worker
-                    queue = program.task_step.queue.name
-                    yield RunningAttempt(entry.started, program.name, driver.run.id, queue, worker)
+                    yield RunningAttempt(entry.started, program.name, run.id, queue, worker)
 
 
 async def _refuse_outbox(database: str) -> Mapping[str, WorkCount]:
