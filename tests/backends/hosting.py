@@ -63,6 +63,7 @@ class Site(contextlib.AsyncExitStack):
         """For each service, a function that stops it and one that starts it."""
         self._environment = os.environ | {"PATIENT_FOLDER": str(folder), "PYTHONPATH": str(APPS)}
         self._command = ["-m", "quorate", "app", "run", "patient_app:app"]
+        self._app_count = 1
         self._django_ids = {}
 
     async def open(self):
@@ -90,19 +91,29 @@ class Site(contextlib.AsyncExitStack):
         project.environment = self._environment
         project.configure(DJANGO_SETTINGS)
         self._command = [str(project.folder / "manage.py"), "quorate_worker", "--skip-checks"]
+        self._app_count += 1
         self._evaluate = self.enter_context(project.shell())
         assert self._evaluate("__import__('django').core.management.call_command('migrate', verbosity=0)") == "None"
 
     # Workers and faults
 
     async def start_worker(self, name, *options):
-        command = [sys.executable, *self._command, f"--name={name}", "--processes=3", *options]
+        command = [
+            sys.executable,
+            *self._command,
+            f"--name={name}",
+            "--processes=3",
+            f"--parent={os.getpid()}",
+            *options,
+        ]
         environment = self._environment | {"PATIENT_WORKER": name, "PATIENT_LEASE": str(LEASE)}
         with (self.folder / f"{name}.log").open("wb") as log:
             self.workers[name] = worker = self.enter_context(subprocess.Popen(command, env=environment, stderr=log))
         self.callback(lambda: print(f"--- {name}\n{self.log_of(name)}"))
         self.callback(worker.kill)
-        await eventually(lambda: name in self.table.workers or worker.poll() is not None)
+        await eventually(
+            lambda: self.log_of(name).count("worker started") == self._app_count or worker.poll() is not None
+        )
         assert worker.returncode is None
 
     def log_of(self, worker):
