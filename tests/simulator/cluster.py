@@ -7,12 +7,15 @@ then overtake the commit too.
 """
 
 import asyncio
+import dataclasses
 import math
 import urllib.parse
 
 from quorate.api.aio_client import Client
 from quorate.api.core import Core
+from quorate.client.backend import Events
 from quorate.client.flow import Pause
+from quorate.client.native import GOODBYE_SECONDS
 from quorate.client.outcomes import checked
 from quorate.errors import ConnectionLost, NoQuorum, NotHappened, QuorateError, SessionLost
 from quorate.store import Store, commands
@@ -24,6 +27,16 @@ STORE_VERSION = 4
 RETRY_SECONDS = 0.1
 """How often a waiting request checks whether its process is connected again."""
 NORMAL_STORE_BYTES = 1 << 32
+
+
+@dataclasses.dataclass
+class Outage:
+    """A time in which the cluster answers nobody, and ends no session. See ``Faults.outage`` and ``Faults.promote``."""
+
+    since: float
+    until: float
+    renews_leases: bool = True
+    is_promotion: bool = False
 
 
 class Cluster:
@@ -52,6 +65,10 @@ class Cluster:
         self.incoming_rows = {}
         """The task of each row that ``enqueue`` has stored, by the name of the row."""
         self.clients = []
+        self.has_local_node = True
+        self.outages = []
+        self.is_down = False
+        self.promotions = 0
         self._on_rows = on_rows
         self._changes = self.store.watch(b"", b"", after=0)
         self.apply(commands.set_version(STORE_VERSION))
@@ -93,9 +110,32 @@ class Cluster:
         return result
 
     def end_session(self, session, reason=SessionEnd.FORCED):
-        if not session.ended:
+        if not (session.ended or self.is_down):
             session.ended, session.ended_at = True, self.now
             self.apply(commands.session_end(session.session, reason))
+
+    def go_down(self, until, *, renews_leases=True, is_promotion=False):
+        """Begin an outage, or prolong the present one."""
+        if not self.is_down:
+            self.outages.append(Outage(self.now, until))
+        self.is_down, outage = True, self.outages[-1]
+        outage.until = max(outage.until, until)
+        outage.renews_leases &= renews_leases
+        outage.is_promotion |= is_promotion
+        self.world.at(until, self._come_back, outage)
+
+    def _come_back(self, outage):
+        if not self.is_down or self.now < self.outages[-1].until:
+            return
+        self.world.note("the cluster is back")
+        self.is_down = False
+        self.promotions += outage.is_promotion
+        for session in [session for client in self.clients for session in client.sessions if not session.ended]:
+            if outage.is_promotion:
+                session.is_forced = True
+                self.end_session(session)
+            elif outage.renews_leases:
+                session.expires = self.now + session.ttl
 
     def set_full(self, is_full):
         """Make the store refuse writes for lack of space, or give it its normal size again."""
@@ -143,7 +183,7 @@ class Connection:
 
     @property
     def cut_off(self):
-        return self.rig.now < self.process.cut_off_until
+        return self.rig.is_down or self.rig.world.now < self.process.cut_off_until
 
     @property
     def runs(self):
@@ -163,7 +203,7 @@ class Connection:
 
     def _end_sessions(self, is_noticed):
         """End a dead process's sessions before they expire, if a node on its machine saw it exit (``is_noticed``)."""
-        for session in self.sessions if is_noticed else ():
+        for session in self.sessions if is_noticed and self.rig.has_local_node else ():
             self.rig.world.after(self.rig.latency, self.rig.end_session, session, SessionEnd.PROCESS_EXIT)
 
 
@@ -203,7 +243,7 @@ class Session(RigSession):
                 self.lose("no renewal was acknowledged in time")
             elif not client.cut_off:
                 self.renew()
-        if now >= self.expires:
+        if now >= self.expires and not self.rig.is_down:
             if not self.ended:
                 self.expired_at = now
             self.rig.end_session(self, SessionEnd.EXPIRED)
@@ -212,7 +252,8 @@ class Session(RigSession):
 
     def lose(self, why):
         """Make the client consider the session lost, and record when."""
-        self.lost_at = min(self.lost_at, self.rig.now, self.deadline)
+        if self.state == "open":
+            self.lost_at = min(self.rig.now, self.deadline)
         super().lose(why)
 
     def close(self, timeout):
@@ -262,6 +303,9 @@ class Session(RigSession):
         """Let a command reach the cluster, or retry later if its process is cut off. Commands are applied in order."""
         if sent not in self.line:
             return
+        if self.rig.is_down:
+            self._world.after(RETRY_SECONDS, self._on_arrival, sent)
+            return
         sent.sent |= not (self.client.cut_off or self.client.dead)
         if not sent.sent and not self.client.dead:
             self._world.after(RETRY_SECONDS, self._on_arrival, sent)
@@ -287,6 +331,37 @@ class Session(RigSession):
 
 
 class Backend(RigBackend):
+    def __init__(self, connection):
+        super().__init__(connection)
+        self._promotions_seen = {}
+        """For the first key of each watch, the number of promotions that it knows of."""
+
+    def _reach_cluster(self, timeout):
+        """Wait until the cluster can be reached, and return whether that has happened in time."""
+        if self._client.cut_off:
+            try:
+                yield from self.barrier(timeout)
+            except ConnectionLost:
+                return False
+        return not self._client.cut_off
+
+    def open_session(self, ttl, label, timeout):
+        if not (yield from self._reach_cluster(timeout)):
+            raise NoQuorum("the cluster cannot be reached")
+        return (yield from super().open_session(ttl, label, timeout))
+
+    def close_session(self, session, timeout):
+        if (yield from self._reach_cluster(timeout if session.held() else min(timeout, GOODBYE_SECONDS))):
+            yield from super().close_session(session, timeout)
+        else:
+            session.lose("it was closed while the cluster could not be reached")
+
+    def events(self, start, end, after, permits, timeout):
+        seen = self._promotions_seen.setdefault(start, self._rig.promotions)
+        page = yield from super().events(start, end, after, permits, timeout)
+        self._promotions_seen[start] = self._rig.promotions
+        return page if seen == self._rig.promotions else Events([], after, True, self._rig.store.reader.revision)
+
     def status(self, timeout):
         return self._read(lambda _: {"store": {"version": STORE_VERSION}}, timeout)
 

@@ -5,6 +5,7 @@ import collections
 
 from quorate.app.admin import operations
 from quorate.app.admin.removal import open_removal
+from quorate.app.placement.formats import FormatGuard
 from quorate.errors import InvalidArgument, QuorateError
 from simulator.app_database import COMMIT_FATES, LATE_SECONDS
 
@@ -61,7 +62,7 @@ class Faults:
     def _record_fault(self, text, process, seconds):
         """Record a fault that lasts for ``seconds``, and return the time of its end."""
         self._world.note(text, process)
-        self._stage.note_fault(text, process, seconds + RECOVERY_SECONDS)
+        self._stage.note_fault(text, process, seconds, RECOVERY_SECONDS)
         self.all_ended_at = max(self.all_ended_at, self._world.now + seconds)
         return self._world.now + seconds
 
@@ -151,31 +152,49 @@ class Faults:
         self._deployment_number += 1
         self._replace_next_worker(self._deployment_number, 0.5)
 
+    def finalize(self):
+        """Finalize the app for the newest format, as ``quorate app finalize`` does. Try again after an error."""
+
+        async def finalize():
+            try:
+                await FormatGuard(admin.name, admin.client, admin.watcher).finalize()
+                self._world.note("has finalized the app")
+            except QuorateError:
+                self._world.after(1.0, self.finalize)
+
+        admin = self._stage.admin
+        self._stage.caller.spawn(finalize())
+
     # Processes
 
     def kill(self, worker=None, down=1.0, is_noticed=True):
         """Kill a worker. With ``is_noticed=False`` its machine dies too, so its sockets and session are not closed."""
         if process := self._choose_worker(worker):
-            process.restart_seconds = down
-            self._record_fault(f"is killed{'' if is_noticed else ' with its machine'}", process, down)
-            process.kill(is_noticed=is_noticed)
+            neighbors = [one for one in self._stage.workers if one.machine == process.machine and not one.is_dead]
+            for victim in [process] if is_noticed else neighbors:
+                victim.restart_seconds = down
+                self._world.note(f"is killed{'' if is_noticed else ' with its machine'}", victim)
+                self._stage.note_fault("kill", victim, 0.0, down + RECOVERY_SECONDS)
+                victim.kill(is_noticed=is_noticed)
+            self.all_ended_at = max(self.all_ended_at, self._world.now + down)
 
     def pause(self, worker=None, seconds=1.0):
-        """Freeze a worker's whole process, as SIGSTOP does."""
+        """Freeze a worker's whole process, as SIGSTOP does. Together with ``isolate``, it shows no sign of life."""
         if process := self._choose_worker(worker):
-            process.paused_until = max(
-                process.paused_until, self._record_fault(f"is paused for {seconds} s", process, seconds)
-            )
+            until = self._record_fault(f"is paused for {seconds} s", process, seconds)
+            process.paused_until = max(process.paused_until, until)
+            process.stalls.append((self._world.now, until))
 
     def block(self, worker=None, seconds=1.0):
         """Block only a worker's event loop."""
         if process := self._choose_worker(worker):
             until = self._record_fault(f"has its event loop blocked for {seconds} s", process, seconds)
             process.blocked_until = max(process.blocked_until, until)
+            process.stalls.append((self._world.now, until))
 
     def end_session(self, worker=None):
         """End a worker's session, as an operator can. The worker keeps running until it notices."""
-        if process := self._choose_worker(worker):
+        if (process := self._choose_worker(worker)) and not self._stage.cluster.is_down:
             self._record_fault("has its session ended", process, 0.0)
             for session in [session for session in process.connection.sessions if session.is_worker_session]:
                 session.is_forced = True
@@ -209,6 +228,8 @@ class Faults:
         if process := self._choose_worker(worker):
             until = self._record_fault(f"reaches no other process for {seconds} s", process, seconds)
             process.isolated_until = max(process.isolated_until, until)
+            process.isolations.append((self._world.now, until))
+            self._stage.note_fault("network", process, seconds)
 
     def reset(self, worker=None):
         """Reset a worker's connections, and drop the frames in flight."""
@@ -223,7 +244,22 @@ class Faults:
             until = self._record_fault(f"gets up to {most} s of delay for {seconds} s", process, seconds)
             process.slow_until = max(process.slow_until, until)
             remaining = process.slow_until - self._world.now
-            self._stage.note_fault("network", process, remaining + process.delay + RECOVERY_SECONDS)
+            self._stage.note_fault("network", process, remaining + process.delay, RECOVERY_SECONDS)
+
+    # The cluster
+
+    def outage(self, seconds=15.0, renews_leases=True):
+        """Take the cluster away from all processes, also from those that start meanwhile.
+
+        Afterwards each session gets a new lease, as on nodes. Without ``renews_leases``, those that are due expire.
+        """
+        until = self._record_fault(f"the cluster is down for {seconds} s", None, seconds)
+        self._stage.cluster.go_down(until, renews_leases=renews_leases)
+
+    def promote(self, seconds=3.0):
+        """Begin an outage that loses no commit, but after which all sessions have ended and all watches start over."""
+        until = self._record_fault(f"a standby is promoted within {seconds} s", None, seconds)
+        self._stage.cluster.go_down(until, is_promotion=True)
 
     # The store
 

@@ -9,7 +9,7 @@
 The events are timed requests and faults. ``idioms.py`` adds both statements and events.
 """
 
-from simulator import enqueuing, outbox, policies, queues, schedules, tasks
+from simulator import enqueuing, hosting, outbox, policies, queues, schedules, tasks
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -41,6 +41,16 @@ IDIOM_SHARE = 0.75
 
 
 def generate(seed):
+    if seed >= hosting.SEEDS.start:
+        number, remainder = divmod(seed - hosting.SEEDS.start, 8)
+        if remainder:
+            return hosting.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
+        return hosting.add_to(_generate_without_incident(policies.SEEDS.start + number))
+    story = _generate_without_incident(seed)
+    return hosting.may_add_to(story) if seed in hosting.MIXED_SEEDS else story
+
+
+def _generate_without_incident(seed):
     if seed >= enqueuing.SEEDS.start:
         number = seed - enqueuing.SEEDS.start
         return enqueuing.add_to(generate(tasks.SEEDS.start + number if seed % 2 else queues.SEEDS.start + number + 1))

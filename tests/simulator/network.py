@@ -1,11 +1,18 @@
-"""TCP between simulated processes. Bytes arrive in order, unless the connection breaks and loses those in transit."""
+"""TCP between simulated processes. Bytes arrive in order, unless the connection breaks and loses those in transit.
+
+The kernel of a frozen process still accepts and holds connections. That of a dead process refuses and resets them. A
+dead or isolated machine does not answer at all.
+"""
 
 import asyncio
 import collections
 import functools
+from socket import SO_KEEPALIVE, SOL_SOCKET
 
 RETRANSMIT_SECONDS = 0.2
 """The interval between attempts to deliver data across a network partition."""
+KEEPALIVE_SECONDS = 3
+"""After this time without an answer from the other machine, a connection with ``SO_KEEPALIVE`` breaks."""
 
 
 class Network:
@@ -27,7 +34,7 @@ class Network:
     async def _connect(self, process, new_protocol, host, port, ssl=None):
         listener = self.listeners.get(host)
         await asyncio.sleep(process.latency(self.latency))
-        while listener is not None and not self.is_linked(process, listener.process):
+        while listener is not None and not self.gets_answer(process, listener.process):
             await asyncio.sleep(1.0)
         if listener is None or not listener.is_open or listener.process.is_dead:
             raise ConnectionRefusedError(f"nothing listens at {host}:{port}")
@@ -38,6 +45,10 @@ class Network:
 
     def is_linked(self, first, second):
         return self.world.now >= max(first.isolated_until, second.isolated_until)
+
+    def gets_answer(self, process, other):
+        """Return whether the kernel of another process answers."""
+        return self.is_linked(process, other) and not other.is_machine_dead
 
     def reset(self, process):
         """Break all connections of a process. The frames on their way are lost, in both directions."""
@@ -72,7 +83,19 @@ class Socket(asyncio.Transport):
         return self.other.process.name
 
     def get_extra_info(self, name, default=None):
-        return self.peer if name == "peername" else default
+        return {"peername": self.peer, "socket": self}.get(name, default)
+
+    def setsockopt(self, level, option, value):
+        if (level, option) == (SOL_SOCKET, SO_KEEPALIVE) and value:
+            self._network.world.after(1.0, self._keep_alive, 0)
+
+    def _keep_alive(self, missed):
+        if self._is_open and not self.process.is_dead:
+            missed = 0 if self._network.gets_answer(self.process, self.other.process) else missed + 1
+            if missed < KEEPALIVE_SECONDS:
+                self._network.world.after(1.0, self._keep_alive, missed)
+            else:
+                self.abort()
 
     def start(self, protocol):
         self._protocol = protocol

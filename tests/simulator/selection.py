@@ -9,14 +9,14 @@ import functools
 import json
 from pathlib import Path
 
-from simulator import enqueuing, outbox, policies, queues, schedules, search, tasks
+from simulator import enqueuing, hosting, outbox, policies, queues, schedules, search, tasks
 from simulator.generator import generate
 
-_EXTENSIONS = (schedules, outbox, tasks, policies, queues, enqueuing)
+_EXTENSIONS = (schedules, outbox, tasks, policies, queues, enqueuing, hosting)
 ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
 """For bugs of ``old_bugs.py``, a seed that catches each."""
-OPTIONS_WITH_KINDS = ("cue", "dialect", "fate", "how", "method", "on_exhausted", "store")
+OPTIONS_WITH_KINDS = ("cue", "dialect", "fate", "frozen_seconds", "how", "machines", "method", "on_exhausted", "store")
 """The options of which each value is a feature of its own."""
 
 

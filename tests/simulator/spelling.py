@@ -10,7 +10,7 @@ from simulator.faults import FATES, Faults
 
 _STEP_OPTIONS = (
     "attempts timeout concurrency on_exhausted keep_late is_picky limit transaction "  # of the step's decorator
-    "seconds plan is_selective is_stubborn emits acquires calls starts padding takes_order"  # of the step's body
+    "seconds plan is_selective is_stubborn emits emits_late acquires calls starts padding takes_order"  # of its body
 )
 OPTIONS = {
     "workflow": "slots retention limit is_decorated has_enum_name sets_tenant cancels_itself",
@@ -42,7 +42,7 @@ PLAN_WORDS = (
 )  # fmt: skip
 """What an attempt at a step can do. A step's ``plan`` has one word per attempt; attempts beyond its end succeed."""
 CUES = (
-    "commit", "landed", "read", "attempt", "attempt ends", "call", "returns", "erased",
+    "commit", "landed", "read", "attempt", "attempt ends", "call", "returns", "erased", "absent", "given away",
     "sql begin", "marked", "sql commit", "sql committed",
     "queued", "running", "stuck", "completed", "failed", "canceled",
 )  # fmt: skip
@@ -52,7 +52,8 @@ CUES = (
 "database" store. "attempt" and "attempt ends": a step's code begins or ends. "call": ``Account.store()`` begins.
 "returns": ``run()`` ends. "erased": a run is erased. "sql begin", "sql commit" and "sql committed": a step's
 transaction begins, sends its commit, or has committed. "marked": Quorate inserts a step's row into its table
-quorate_marks. The remaining names are statuses, and mean that a run is stored with that status.
+quorate_marks. "absent" and "given away": a worker has lost its session, or also its attempts. The remaining names are
+statuses, and mean that a run is stored with that status.
 """
 LIMIT_OPTIONS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
 """The options of a limit in a story.

@@ -5,7 +5,6 @@ import collections
 import dataclasses
 import functools
 import importlib
-import itertools
 import logging
 import math
 
@@ -22,6 +21,7 @@ from simulator.cluster import Cluster
 from simulator.database import Database, Store
 from simulator.laws.placement import Placement
 from simulator.network import Network
+from simulator.presence import Presence
 from simulator.program import Program
 from simulator.store_history import StoreHistory
 from simulator.tenures import Tenures
@@ -43,13 +43,23 @@ class FaultInterval:
     process: object
     since: float
     until: float
+    active_until: float
+    """When the fault itself ends. The rest of the interval is for the recovery from it."""
 
 
 class Worker(Process):
     """A process that runs one version of the program until it is told to stop."""
 
-    def __init__(self, stage, name, version):
-        super().__init__(stage.world, name)
+    def __init__(self, stage, number, version):
+        super().__init__(stage.world, name := f"w{number}")
+        self.frozen_seconds = stage.story.frozen_seconds[(number - 1) % len(stage.story.frozen_seconds)]
+        if machines := stage.story.machines:  # a machine that has died is replaced by a new one
+            neighbors = stage.workers[(number - 1) % machines :: machines]
+            self.machine = neighbors[-1].machine if neighbors else name
+            if any(one.is_machine_dead and one.machine == self.machine for one in neighbors):
+                self.machine = name
+        self.stalls, self.isolations = [], []
+        """The beginning and the end of each time in which its event loop stands still, and in which it is isolated."""
         self.version, self.started_at = version, stage.world.now
         self.running = None
         """The value of ``async with app.run()``, or None until the worker has started."""
@@ -113,10 +123,23 @@ class Stage:
         self.clock_errors = [0.0]
         """Each offset from the true time that a process's wall clock has had, in seconds."""
         self._globals_by_version = {}
-        self._worker_numbers = itertools.count(1)
         self.caller = self.admin = None
         self.placement = Placement(self)
-        self.cluster.on_placement = self.placement.on_change
+        self.presence = Presence(world, self.workers, self._note_wait)
+        self._waits = {}
+        self.cluster.on_placement, self.cluster.has_local_node = self._note_placement, story.has_local_node
+
+    def _note_placement(self, event):
+        self.placement.on_change(event)
+        self.presence.on_change(event, self.cluster.sender[0])
+
+    def _note_wait(self, term):
+        """Count the wait for an absent worker as a fault of that worker. ``laws/absences.py`` bounds its length."""
+        if term not in self._waits:
+            self._waits[term] = self.note_fault("absence", term.worker, 0.0)
+        wait = self._waits[term]
+        wait.active_until = max(term.decided_at, wait.since)
+        wait.until = wait.active_until + self._settling_seconds
 
     def _note_rows(self, rows, process, sent_at):
         """Record the rows of a commit in the store's history, and check that the process was allowed to write them."""
@@ -162,7 +185,7 @@ class Stage:
         return self.cluster.connect(process)
 
     def start_worker(self):
-        self.workers.append(worker := Worker(self, f"w{next(self._worker_numbers)}", self.version))
+        self.workers.append(worker := Worker(self, len(self.workers) + 1, self.version))
         self.world.note(f"starts with version {worker.version}", worker)
         worker.on_death.append(lambda _: self._on_worker_exit(worker))
         worker.task = worker.spawn(self._run_worker(worker, self._boot(worker)))
@@ -174,7 +197,7 @@ class Stage:
         try:
             async with app.run(
                 client, name=worker.name, listen=f"{worker.name}:7000",
-                stop_seconds=self.story.stop_seconds, store=store or "cluster",
+                stop_seconds=self.story.stop_seconds, frozen_seconds=worker.frozen_seconds, store=store or "cluster",
                 provide={outbox.NAME: Pool(self.app_database, worker)},
                 queues=worker.queues, threads=(self.story.queues or {}).get("threads"),
             ) as worker.running:  # fmt: skip
@@ -194,7 +217,7 @@ class Stage:
         """Record a worker's exit, and schedule a replacement unless the worker was told to stop."""
         self.world.note("has left" if worker.has_left else "is dead", worker)
         if not worker.has_left:
-            self.note_fault("death", worker, 6.0)
+            self.note_fault("death", worker, 0.0, 6.0)
         if worker.stop_began == math.inf:
             self.world.after(worker.restart_seconds, self.start_missing_worker)
 
@@ -219,8 +242,30 @@ class Stage:
 
     # Records of faults and of slots that move between workers. The checks in laws/ read them.
 
-    def note_fault(self, kind, process, seconds):
-        self.fault_intervals.append(FaultInterval(kind, process, self.world.now, self.world.now + seconds))
+    def note_fault(self, kind, process, seconds, recovery_seconds=0.0):
+        end = self.world.now + seconds
+        self.fault_intervals.append(fault := FaultInterval(kind, process, self.world.now, end + recovery_seconds, end))
+        return fault
+
+    def first_calm(self, begin, seconds, ignored=None):
+        """Return the first time from ``begin`` on that is followed by ``seconds`` without a fault or a move.
+
+        The faults of the worker ``ignored`` do not count.
+        """
+        spans = [
+            (fault.since, fault.until if fault.process is None else fault.active_until)
+            for fault in self.fault_intervals
+            if fault.process is None or fault.process is not ignored
+        ]
+        spans += [
+            (min(term.left_at, term.worker.died_at), max(term.left_at, min(term.back_at, term.worker.died_at)))
+            for term in self.presence.terms
+            if term.worker is not ignored
+        ]
+        for since, until in sorted(spans + self._changes_of_workers()):
+            if since <= begin + seconds:
+                begin = max(begin, until)
+        return begin
 
     def had_fault(self, begin, end, process=None):
         """Return whether a fault has affected ``process``, or by default any process, between ``begin`` and ``end``."""
@@ -236,11 +281,13 @@ class Stage:
 
     def had_change_of_workers(self, begin, end):
         """Return whether a worker has joined, been stopping or been drained between ``begin`` and ``end``."""
-        changes = [
-            (worker.started_at, min(worker.ready_at, worker.died_at)) for worker in self.workers[self.story.workers :]
-        ]
-        changes += [(worker.stop_began, worker.died_at) for worker in self.workers] + self.drains
+        changes = self._changes_of_workers()
         return any(since <= end and until + self._settling_seconds >= begin for since, until in changes)
+
+    def _changes_of_workers(self):
+        starts = [(one.started_at, min(one.ready_at, one.died_at)) for one in self.workers[self.story.workers :]]
+        stops = [(one.stop_began, one.died_at) for one in self.workers if one.stop_began < math.inf]
+        return starts + stops + self.drains
 
     def had_move_of(self, history, begin, end):
         """Return whether a run's slot has been on its way to another worker between ``begin`` and ``end``."""

@@ -14,6 +14,9 @@ SETTINGS = {
     "pass_seconds": 20e-6,  # how long one event loop iteration takes; a longer one batches more callbacks
     "skew": 0.0,  # the largest error of a new process's wall clock, in seconds
     "stop_seconds": 30.0,
+    "frozen_seconds": (60.0,),  # the workers get these values in turn
+    "machines": None,  # how many machines the workers share; None gives each worker its own
+    "has_local_node": True,  # whether the cluster ends the session of a killed process at once, not after its lease
     "seconds": 10.0,  # no fault or request begins after this time, unless its event has a delay
     "pool": None,  # the options of the app.limit() that steps use (spelling.LIMIT_OPTIONS); None leaves it out
     "gate": None,  # the options of the app.limit() that whole runs use, in the same form as "pool"

@@ -13,6 +13,8 @@ IS_ACTIVE = {
     "cut_off": lambda stage: stage.workers[0].cut_off_until > stage.world.now,
     "isolate": lambda stage: stage.workers[0].isolated_until > stage.world.now,
     "lag": lambda stage: stage.workers[0].slow_until > stage.world.now,
+    "outage": lambda stage: stage.workers[0].connection.cut_off,
+    "promote": lambda stage: stage.workers[0].connection.cut_off,
     "fill_store": lambda stage: stage.store_database.is_full,
     "fail_reads": lambda stage: stage.store_database.flaky_until > stage.world.now,
     "take_store_down": lambda stage: stage.store_database.down_until > stage.world.now,

@@ -7,7 +7,7 @@ from pathlib import Path
 import quorate.app as q
 from quorate.app.model.index import BoundIndex
 from quorate.app.model.state import State, StateMap
-from simulator import callers, enqueuing, faults, outbox, policies, schedules, search, tasks
+from simulator import callers, faults, policies, search, selection, tasks
 from simulator.generator import generate
 from simulator.program import Program
 
@@ -120,10 +120,7 @@ def test_each_feature_is_generated_or_has_a_reason():
 
 def test_each_request_and_each_fault_is_generated():
     actions = {name for cls in (callers.Caller, faults.Faults) for name in vars(cls) if not name.startswith("_")}
-    stories = [
-        generate(seed)
-        for seed in (*search.DEFAULT_SEEDS, *schedules.SEEDS, *outbox.SEEDS, *tasks.SEEDS, *enqueuing.SEEDS)
-    ]
+    stories = [generate(seed) for seed in selection.ALL_SEEDS]
     assert actions - {event.action for story in stories for event in story.events} == {"search", "finish_deployment"}
     kinds = {name.removeprefix("_write_") for name in vars(Program) if name.startswith("_write_")}
     unused_kinds = kinds - {node.kind for story in stories for node in story.nodes()}

@@ -67,6 +67,9 @@ class Attempt(Work):
     items: list = dataclasses.field(default_factory=list)
     has_acquired: bool = False
     """Whether the step is past the point at which it may wait in ``acquire()`` of a limit."""
+    acquire_block: object = None
+    """The attempt's ``AcquireBlock``, once it has entered one."""
+    emit_error: Exception | None = None
     interrupted_at: float = math.inf
     saw_tenant_reset: bool = False
     """Whether the attempt saw ``self.tenant`` of its workflow as None. ``run()`` clears it only when it ends."""
@@ -198,7 +201,7 @@ class Witness(logging.Handler):
             block = self.begin(AcquireBlock, group=group or "")
             self.acquire_blocks += [block] if limit else []
             try:
-                yield
+                yield block if limit else None
             finally:
                 block.ended = self.world.now
 
@@ -207,7 +210,8 @@ class Witness(logging.Handler):
 
         ``names`` holds the program's globals. ``run`` is the workflow instance, or None in an ``@app.task``. ``plan``
         lists how each attempt behaves, such as "fail". With ``is_selective``, only about half of the step's calls
-        follow ``plan``, chosen by a hash of the run, the step and ``at``. The other calls succeed.
+        follow ``plan``, chosen by a hash of the run, the step and ``at``. The other calls succeed. With
+        ``emits_late``, the last item is emitted after the work, not before it.
         """
         world, process = self.world, self.world.current
         run_name = f"{step}/{current.get().run_id}" if run is None else f"{type(run).__name__}/{run.id}"
@@ -219,7 +223,7 @@ class Witness(logging.Handler):
             Attempt, history=histories[-1], step=step, at=at, last=last, step_id=q.step_id(), number=q.attempt(),
             token=self.token("task" if run is None else step), transaction=sql,
         )  # fmt: skip
-        is_picky = extras.pop("is_picky", False)
+        is_picky, late_emits = extras.pop("is_picky", False), min(extras.pop("emits_late", False), emits)
         if extras.pop("is_selective", False) and zlib.crc32(f"{run_name} {step} {at}".encode()) % 7 < 3:
             plan = ()
         behavior, attempt.how_ended = self.next_behavior(plan, run_name, step, at), "canceled"
@@ -234,10 +238,9 @@ class Witness(logging.Handler):
             if sql is not None:
                 sql.run_name = run_name
                 await sql.execute("INSERT INTO bookings VALUES (?)", attempt.token)
-            for number in range(emits):
-                attempt.items.append(f"{attempt.token} {number}")
-                await run.progress.emit(attempt.items[-1])
+            await self._emit(run, attempt, emits - late_emits)
             await self._do_work(names, attempt, seconds, **extras)
+            await self._emit(run, attempt, late_emits)
             attempt.saw_tenant_reset = run is not None and run.tenant is None
             attempt.how_ended = behavior
             if is_picky and behavior == "give up":
@@ -252,13 +255,22 @@ class Witness(logging.Handler):
                 world.note(f"ends the {attempt}: {attempt.how_ended}")
                 world.on_cue("attempt ends", run_name, process)
 
+    async def _emit(self, run, attempt, count):
+        try:
+            for _ in range(count):
+                attempt.items.append(f"{attempt.token} {len(attempt.items)}")
+                await run.progress.emit(attempt.items[-1])
+        except QuorateError as error:
+            attempt.emit_error = error
+            raise
+
     async def _do_work(self, names, attempt, seconds, *, acquires=False, calls=False, starts=(), is_stubborn=False):
         for task in starts:
             await task.start(names["Order"](token=attempt.task_input))
             attempt.started_tasks += 1
         if calls and "Account" in names:
             await names["Account"].at("a", idempotency_key=q.step_id()).add(f"{attempt.step_id} from a step")
-        async with self.hold_permit(names.get("pool") if acquires else None):
+        async with self.hold_permit(names.get("pool") if acquires else None) as attempt.acquire_block:
             attempt.has_acquired = True
             try:
                 if seconds:

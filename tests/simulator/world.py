@@ -83,17 +83,17 @@ class World:
 
 
 class Process:
-    """A simulated process on a machine of its own. Each ``*_until`` attribute is the time at which a fault ends."""
+    """A simulated process. Each ``*_until`` attribute is the time at which a fault ends."""
 
     def __init__(self, world, name):
         self.world = world
-        self.name = name
+        self.name = self.machine = name
         self.rng = world.rng(f"delays of {name}")
         self.entropy = world.rng(f"entropy of {name}")
         self.loop = Loop(self)
         self.clock_error = 0.0
         self.died_at = math.inf
-        self.is_dead = False
+        self.is_dead = self.is_machine_dead = False
         self.paused_until = 0.0
         """Until this time, no thread of the process runs, as after SIGSTOP."""
         self.blocked_until = 0.0
@@ -124,7 +124,7 @@ class Process:
         With ``is_noticed``, its machine survives and closes its sockets, so other processes notice the death at once.
         """
         if not self.is_dead:
-            self.is_dead, self.died_at = True, self.world.now
+            self.is_dead, self.is_machine_dead, self.died_at = True, not is_noticed, self.world.now
             for function in self.on_death:
                 function(is_noticed)
 

@@ -7,6 +7,7 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
     once.py   durable_first.py   same_story.py   cancel.py   time.py   permits.py   readers.py   truth.py
                    check the whole history when the story (one test case) is over
     attempts.py    checks *alone* and *policy*;  queues.py: *bounds*, *order* and *no idle worker*
+    absences.py    checks the wait for a worker without a session;  keeping.py says which attempts it has to keep
     limit_order.py checks *order* for steps, and for tasks with a limit
     progress.py    finds overdue work after the faults have ended, and runs that are stuck without a valid reason
     audit.py       compares status, listings, health and limits with the rows, for *truth* and *permits*
@@ -19,6 +20,7 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
 """
 
 from simulator.laws import (
+    absences,
     attempts,
     cancel,
     due_times,
@@ -47,6 +49,7 @@ def check_history(judge):
         progress,
         once,
         attempts,
+        absences,
         queues,
         limit_order,
         durable_first,

@@ -3,6 +3,7 @@
 import collections
 import itertools
 
+from simulator.laws import keeping
 from simulator.laws.judge import Violation
 
 COUNTED_ENDINGS = ("fail", "give up")
@@ -12,13 +13,15 @@ JITTER = 0.2
 def check(judge):
     attempts_by_step = collections.defaultdict(list)
     for attempt in judge.witness.attempts:
-        if attempt.has_session(attempt.began):
+        if keeping.is_rightful(judge, attempt):
             attempts_by_step[attempt.step_id].append(attempt)
     for attempts in attempts_by_step.values():
-        for first, second in itertools.pairwise(attempts):
+        for first, second in itertools.combinations(attempts, 2):
             # Quorate cannot end code that ignores its interruption.
-            if second.began < min(first.until, first.interrupted_at) and first.has_session(second.began):
+            is_overlap = second.began < min(first.until, first.interrupted_at)
+            if is_overlap and not keeping.may_be_discarded(judge, first, second.began):
                 yield Violation("alone", "attempts of a step do not overlap", f"the {second} runs beside the {first}")
+        for first, second in itertools.pairwise(attempts):
             if first.how_ended in COUNTED_ENDINGS:
                 yield from _check_policy(judge, first, second)
 

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from simulator.laws import keeping
 from simulator.model import Model
 
 
@@ -207,7 +208,7 @@ class Judge:
         """Return how many attempts at a transactional step may have failed between the times ``begin`` and ``end``.
 
         This counts only the failures that ``self.witness`` cannot record, because they happen outside the step's own
-        code: database errors, lost sessions and timeouts.
+        code: database errors, attempts that are lost with their workers, and timeouts.
         """
         if step not in self.program.transactional:
             return 0
@@ -221,30 +222,44 @@ class Judge:
             min(session.ended_at, session.lost_at)
             for session in sessions
             if not session.client.process.has_left or session.is_forced
+            if not keeping.must_keep(self.stage, session.client.process, begin) or self.program.steps[step].get("limit")
         ]
+        session_loss_times += [term.given_away_at for term in self.stage.presence.terms]
         failures = sum(begin <= time <= end for time in (*self.stage.app_database.failures, *session_loss_times))
         return failures + (end - begin) // self.program.steps[step].get("timeout", 600)
 
     def may_have_lost_result(self, attempt, until):
-        """Return whether something has happened to an attempt's own worker, session or commit before ``until``."""
-        process, session, stage = attempt.process, attempt.session, self.stage
-        # If all workers stop together, even a finished attempt may be repeated: no worker is left to store its result.
-        left_at = min(process.died_at, session.ended_at) if session is not None else process.died_at
-        have_all_workers_stopped = (
-            process.has_left and attempt.how_ended != "canceled" and not stage.had_serving_worker(left_at)
+        """Return whether something has happened before ``until`` that may cost an attempt or its outcome."""
+        process = attempt.process
+        if keeping.must_keep(self.stage, process, attempt.began):
+            is_discarded = keeping.may_be_discarded(self, attempt, until)
+        else:
+            is_discarded = self._has_lost_session_or_commit(attempt, until)
+        return (
+            is_discarded
+            or self._has_stopped_alone(attempt)
+            or min(process.died_at, until) >= process.stop_began + self.story.stop_seconds
+            or (attempt.transaction is not None and self._may_have_lost_error(attempt, until))
         )
+
+    def _has_stopped_alone(self, attempt):
+        """If all workers stop together, even a finished attempt may be repeated: nobody is left to store its result."""
+        process, stage = attempt.process, self.stage
+        if not process.has_left or attempt.how_ended == "canceled":
+            return False
+        left_at = min(process.died_at, stage.presence.terms_of(process)[-1].left_at)
+        if keeping.must_keep(stage, process, attempt.began) and keeping.is_in_outage(stage, process.died_at):
+            return not any(one.ready_at < left_at < min(one.stop_began, one.died_at) for one in stage.workers)
+        return not stage.had_serving_worker(left_at)
+
+    def _has_lost_session_or_commit(self, attempt, until):
+        process, session = attempt.process, attempt.session
         has_lost_session = not attempt.has_session(until) and (
             not process.has_left or session.is_forced or min(session.lost_at, session.expired_at) < process.died_at
         )
-        return (
-            have_all_workers_stopped
-            or has_lost_session
-            or min(process.died_at, until) >= process.stop_began + self.story.stop_seconds
-            or any(
-                attempt.began <= time <= until and failed is process and key == attempt.history.name
-                for time, failed, key in stage.store_errors
-            )
-            or (attempt.transaction is not None and self._may_have_lost_error(attempt, until))
+        return has_lost_session or any(
+            attempt.began <= time <= until and failed is process and key == attempt.history.name
+            for time, failed, key in self.stage.store_errors
         )
 
     def _may_have_lost_error(self, attempt, until):

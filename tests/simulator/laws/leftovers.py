@@ -24,7 +24,12 @@ def find_in_store(judge):
         if kinds and component != "Branch":
             text = f"{component}/{key.decode()} still has rows: {', '.join(sorted(kinds))}"
             violations.append(Violation(LAW, "no row stays", text))
-    return violations
+    workers = list(judge.stage.presence.process_rows.values())
+    return violations + [
+        Violation(LAW, "no row of a process stays", f"{worker.name} has left one")
+        for worker in workers
+        if worker.is_dead or workers.count(worker) > 1
+    ]
 
 
 def find_in_workers(judge):

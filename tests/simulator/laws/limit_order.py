@@ -5,7 +5,7 @@ As in ``queues.py``, the law holds only while it is calm, and not for work that 
 
 from typing import NamedTuple
 
-from simulator.laws import permits, queues
+from simulator.laws import blame, permits, queues
 from simulator.laws.judge import Violation
 
 
@@ -73,7 +73,9 @@ def _has_passed(judge, other, wait, executions):
         return False
     # After a fault, an attempt may keep its permit while it waits among the suspects.
     span = min(wait.since, other.history.since), attempt.began
-    if judge.stage.had_fault(*span) or queues.is_paused_or_moving(judge, attempt.step, *span):
+    faults = blame.faults_between(judge.stage, *span)
+    is_disturbed = any(_may_delay(judge, fault, one, begin, span[1]) for fault in faults for one in (attempt, other))
+    if is_disturbed or queues.is_paused_or_moving(judge, attempt.step, *span):
         return False
     group = _record_of(attempt).group
     if judge.uses_pool(attempt) and "per_group" in judge.story.pool and _record_of(other).group != group:
@@ -84,6 +86,19 @@ def _has_passed(judge, other, wait, executions):
         queues.has_room(judge, worker, attempt.step, queues.tasks_in(judge, worker.name, executions, begin, end))
         for worker in judge.stage.workers
         if worker.ready_at < end and begin < worker.died_at
+    )
+
+
+def _may_delay(judge, fault, attempt, begin, end):
+    """Return whether a fault has hit an attempt's worker or owner, or, from ``begin`` on, the way to its permit."""
+    stage = judge.stage
+    if fault.process is attempt.process or blame.has_hit_owner(stage, fault, attempt.history, end):
+        return True
+    if fault.until < begin:
+        return False
+    servers = stage.placement.owners_of_slot(("limit:pool", 0), fault.since, end) if judge.uses_pool(attempt) else ()
+    return fault.process.name in servers or (
+        _is_task(judge, attempt) and queues.may_delay(judge, fault, attempt.history, begin, end)
     )
 
 

@@ -9,7 +9,8 @@ import itertools
 import math
 import re
 
-from simulator.laws import rows
+from quorate.errors import LimitExceeded
+from simulator.laws import keeping, rows
 from simulator.laws.judge import Violation
 
 LAW = "once"
@@ -44,7 +45,7 @@ def _check_repeated_attempts(judge):
         attempts_by_step[attempt.history.segment_at(attempt.began), attempt.step, attempt.at].append(attempt)
     for attempts in attempts_by_step.values():
         for first, second in itertools.pairwise(attempts):
-            if not (first.has_session(first.began) and second.has_session(second.began)):
+            if not (keeping.is_rightful(judge, first) and keeping.is_rightful(judge, second)):
                 continue
             # A step in a finally block first ran because the try block raised Bug. Once a deployment has fixed the bug,
             # the code reaches that step without an error, so it counts as a new step with a new id.
@@ -63,8 +64,11 @@ def _versions_differ(first, second):
 def _is_repeat_justified(judge, first, second):
     """Return whether there is a valid reason why the attempt ``second`` repeats the attempt ``first``."""
     is_unstorable = first.how_ended in ("return a huge result", "decline with a huge error")
+    # emit() waits for a session or a store that is away.
+    has_emit_given_up = first.emit_error is not None and not isinstance(first.emit_error, LimitExceeded)
+    has_emit_given_up = has_emit_given_up and keeping.must_keep(judge.stage, first.process, first.began)
     return (
-        first.how_ended in ENDINGS_THAT_ALLOW_RETRY
+        (first.how_ended in ENDINGS_THAT_ALLOW_RETRY and not has_emit_given_up)
         or (first.transaction is not None and first.transaction.has_failed)
         or judge.has_timed_out(first, second.began)
         or (is_unstorable and second.process is not first.process)

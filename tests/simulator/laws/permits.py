@@ -10,6 +10,7 @@ import math
 from typing import NamedTuple
 
 from simulator.laws.judge import Violation
+from simulator.laws.queues import hand_out_seconds
 
 LAW = "permits"
 
@@ -25,7 +26,8 @@ class Holder(NamedTuple):
 
 
 def check(judge):
-    for limit, holders in (("pool", holders_of_pool(judge)), ("gate", holders_of_gate(judge))):
+    admitted_runs = [holder for holder in holders_of_gate(judge) if not _has_met_undeclared_gate(judge, holder)]
+    for limit, holders in (("pool", holders_of_pool(judge)), ("gate", admitted_runs)):
         if holders:
             yield from _check_bounds(judge, limit, holders)
             yield from _check_pauses(judge, limit, holders)
@@ -109,6 +111,21 @@ def _was_always_declared(judge, limit):
         bool(workers_with_limit)
         and not any(worker.started_at > workers_with_limit[0].started_at for worker in workers_without_limit)
         and (not workers_without_limit or judge.declares_limit(judge.stage, limit))
+    )
+
+
+def _has_met_undeclared_gate(judge, holder):
+    """Return whether a run has been queued while only workers without its limit were in the app.
+
+    "Once no running worker declares a limit, that limit stops applying" (docs/reference/limits.md). That also happens
+    during the deployment that adds it, if the only new worker dies. The next one needs a moment to report the bounds.
+    """
+    presence, begin = judge.stage.presence, holder.requested_at - hand_out_seconds(judge.story)
+    changes = [time for term in presence.terms for time in (term.joined_at, term.left_at)]
+    return any(
+        {judge.declares_limit(worker, "gate") for worker in presence.joined_workers(time)} == {False}
+        for time in (begin, *changes)
+        if begin <= time <= holder.since
     )
 
 

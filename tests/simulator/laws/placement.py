@@ -10,6 +10,7 @@ import msgspec
 
 from quorate.ring import SlotMap
 from quorate.store.views import EventKind
+from simulator.laws import keeping
 from simulator.laws.judge import Violation
 from simulator.tenures import Tenures
 
@@ -51,7 +52,9 @@ class Placement:
     def owners_of(self, history, begin, end):
         """Return the names of the workers that have owned a run's slot, or were planned to."""
         definition = self._stage.globals_of(1)["app"].definitions[history.workflow]
-        slot_id = history.workflow, definition.slot_of(history.id.encode())
+        return self.owners_of_slot((history.workflow, definition.slot_of(history.id.encode())), begin, end)
+
+    def owners_of_slot(self, slot_id, begin, end):
         return self._claimed[slot_id].holders(begin, end) | self._planned[slot_id].holders(begin, end)
 
     def check_writer(self, component, key, process):
@@ -62,8 +65,11 @@ class Placement:
                 self._report("only the owner writes", f"{process.name} has written {component} {key}, not {owner}")
 
     def check_sessions(self):
-        for worker in self._stage.workers:
+        for worker in (stage := self._stage).workers:
             since = max(worker.stop_noticed_at, worker.ready_at) + 1
+            has_attempts = stage.program.transactional or any(one.process is worker for one in stage.witness.attempts)
+            if has_attempts and keeping.may_keep(stage, worker, worker.died_at):
+                since += stage.story.stop_seconds  # it needs a session to hand their outcomes over
             if any(session.is_worker_session and session.opened_at > since for session in worker.connection.sessions):
                 self._report("a stopping worker does not join again", f"{worker.name} has opened a new session")
 

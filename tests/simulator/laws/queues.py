@@ -123,16 +123,17 @@ def is_paused_or_moving(judge, task, begin, end):
 def is_calm(judge, wait, begin, end):
     """Return whether nothing has disturbed the workers that have a part in handing out a waiting task."""
     faults = blame.faults_between(judge.stage, begin, end)
-    is_disturbed = any(_may_delay(judge, fault, wait, begin, end) for fault in faults)
+    is_disturbed = any(may_delay(judge, fault, wait.history, begin, end) for fault in faults)
     return not (is_disturbed or is_paused_or_moving(judge, wait.task, begin, end))
 
 
-def _may_delay(judge, fault, wait, begin, end):
-    stage, queue = judge.stage, queue_of(judge, wait.task)
-    if blame.has_hit_owner(stage, fault, wait.history, end) or blame.has_hit_dispatcher(stage, fault, queue, end):
+def may_delay(judge, fault, history, begin, end):
+    """Return whether a fault has hit a worker that has a part in handing out the task of a run."""
+    stage, queue = judge.stage, queue_of(judge, history.workflow)
+    if blame.has_hit_owner(stage, fault, history, end) or blame.has_hit_dispatcher(stage, fault, queue, end):
         return True
     worker = fault.process
-    if worker in stage.workers and has_room(judge, worker, wait.task, []) and worker.died_at >= wait.history.since:
+    if worker in stage.workers and has_room(judge, worker, history.workflow, []) and worker.died_at >= history.since:
         return True  # it may hold the task's offer
     # An executor keeps a place for another task while it waits for that task's owner.
     return any(

@@ -94,11 +94,15 @@ def _check_stored_items(judge, model):
             for attempt in judge.witness.attempts
             if attempt.history is history and (attempt.step, attempt.at) == (operation.name, operation.arguments[0])
         ]
+        outcome = f"{operation.entry.value}{operation.entry.error}"
+        has_author = any(attempt.token in outcome for attempt in attempts)
         for attempt in attempts:
+            # After a fault, an error that names no attempt may be that of an earlier one than the last.
             had_fault = judge.stage.had_fault(attempt.began, operation.entry.stored_at)
-            if attempt.token in f"{operation.entry.value}{operation.entry.error}" and attempt.how_ended != "canceled":
+            may_be_author = not has_author and (attempt is attempts[-1] or had_fault)
+            if attempt.token in outcome and attempt.how_ended != "canceled":
                 required_items.update(attempt.items)
-            elif operation.entry.error is not None and (operation.is_abandoned or attempt is attempts[-1] or had_fault):
+            elif operation.entry.error is not None and (operation.is_abandoned or may_be_author):
                 optional_items.update(attempt.items)
     if missing := required_items - kept_items:
         yield Violation(LAW, "no item is lost", f"{history.name} lacks {sorted(missing)}")

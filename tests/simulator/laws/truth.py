@@ -18,6 +18,7 @@ from quorate.errors import (
     StepFailed,
     WaitTimeout,
 )
+from simulator.laws import keeping
 from simulator.laws.judge import Violation
 from simulator.library import Declined
 
@@ -215,6 +216,9 @@ def _may_have_killed(judge, attempt, outcome):
         session is None or session.is_forced or min(session.lost_at, session.expired_at) < process.died_at
     )
     if attempt.has_session(outcome.stored_at) or (process.has_left and not has_lost_session):
+        return False
+    is_kept = keeping.must_keep(judge.stage, process, attempt.began) and process.died_at > outcome.stored_at
+    if is_kept and not keeping.was_given_away(judge, attempt, outcome.stored_at):
         return False
     if process.died_at > outcome.stored_at:  # the worker only lost its session, but to other workers it looks dead
         return len(judge.stage.workers) > 1
