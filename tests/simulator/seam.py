@@ -18,7 +18,7 @@ import traceback
 import types
 
 from quorate.app.runtime import watchdog
-from quorate.app.transport import life_signs, server
+from quorate.app.transport import machines, server
 from simulator.network import Listener
 from simulator.world import EPOCH
 
@@ -33,20 +33,10 @@ def install(world):
     time.time = lambda: world.now + EPOCH if world.current is None else world.current.wall_time()
     os.urandom = lambda count: (default_entropy if world.current is None else world.current.entropy).randbytes(count)
     server.Listener = Listener
-    _use_simulated_machines(world)
+    machines.identify_network = lambda: world.current.machine
     idle_thread = types.SimpleNamespace(start=lambda: None, join=lambda: None)
     watchdog.threading = types.SimpleNamespace(**vars(watchdog.threading) | {"Thread": lambda **_: idle_thread})
     gc.disable()  # the collector would run finalizers at times that depend on what the parent process did earlier
-
-
-def _use_simulated_machines(world):
-    initialize = life_signs.LifeSigns.__init__
-
-    def initialize_on_machine(signs, *arguments, **options):
-        initialize(signs, *arguments, **options)
-        signs.machine = world.current.machine
-
-    life_signs.LifeSigns.__init__ = initialize_on_machine
 
 
 def isolated(function, *arguments):
