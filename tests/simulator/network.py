@@ -177,7 +177,7 @@ class Listener:
         return port
 
     def close(self):
-        self.is_open = False
+        self.is_open, self.process.port_closed_at = False, self.process.world.now
 
     def admit(self, visitor):
         pass

@@ -137,6 +137,8 @@ class StoreHistory:
         """The current rows: ``rows[component, key][kind, name]`` is the stored value."""
         self.token_stored_at = {}
         """For each token, such as ``[s3.17]``, the time at which it first appeared in a stored row."""
+        self.item_stored_at = {}
+        """The same for each item of an output."""
         self.histories = []
         self.effects = []
         """An ``Effect`` for each write that a call or message has stored in an account, in order."""
@@ -245,6 +247,7 @@ class StoreHistory:
         for name, batch in _read_map(rows, head, "outputs").items():
             for number, item in enumerate(batch[1], batch[0]) if name != "." else ():
                 segment.items.setdefault(number, tuple(item) if isinstance(item, list) else _decode(item))
+                self.item_stored_at.setdefault(segment.items[number], world.now)
         if previous is None or previous.status != write.status:
             reason = f" at {record.line}" * bool(record.line) + f": {record.reason[:200]}" * bool(record.reason)
             world.note(f"stores {history.name} as {write.status}{reason}", process)

@@ -92,7 +92,7 @@ class Process:
         self.entropy = world.rng(f"entropy of {name}")
         self.loop = Loop(self)
         self.clock_error = 0.0
-        self.died_at = math.inf
+        self.died_at = self.port_closed_at = math.inf
         self.is_dead = self.is_machine_dead = False
         self.paused_until = 0.0
         """Until this time, no thread of the process runs, as after SIGSTOP."""

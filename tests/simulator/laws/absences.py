@@ -59,7 +59,7 @@ def _end_of_patience(judge, term, observer, frozen_seconds):
         if fault.process in (None, observer.worker) and fault.since <= due:
             since = max(since, fault.active_until + NOTICE_SECONDS)
             due = _due_time(judge, term, observer.worker, since, frozen_seconds)
-    return due if due < min(observer.left_at, observer.worker.stop_began) else math.inf
+    return due if due < min(observer.left_at, observer.worker.stop_began, observer.worker.died_at) else math.inf
 
 
 def _due_time(judge, term, observer, steady_since, frozen_seconds):

@@ -1,5 +1,6 @@
 """Helpers for the simulator's checks: they query what happened in a story, and build the reference models."""
 
+import math
 from typing import NamedTuple
 
 from simulator.laws import keeping
@@ -273,15 +274,24 @@ class Judge:
         epoch = [write.record.epoch for write in writes if write.at <= attempt.began][-1]
         return has_raised and writes[-1].record.epoch != epoch
 
+    def finished_at(self, attempt):
+        """Return when an attempt's code and transaction have ended, and its worker knows that its items are stored."""
+        end = attempt.ended if attempt.transaction is None else attempt.transaction.left_at
+        if not attempt.items or attempt.how_ended == "canceled":
+            return end
+        stored_at = self.store_history.item_stored_at.get(attempt.items[-1], math.inf)
+        answer_seconds = 10 * (self.story.latency + self.story.commit_latency)
+        return max(end, self.stage.first_calm(stored_at, answer_seconds) + answer_seconds)
+
     def has_timed_out(self, attempt, until):
         """Return whether an attempt may have reached its step's ``timeout`` before the time ``until``.
 
         If the step emits output items, the time to commit them also counts toward the timeout. So does the time to
         retract the items of earlier attempts.
         """
-        options, seconds = self.program.steps[attempt.step], min(attempt.until, until) - attempt.began
-        if attempt.transaction is not None:  # the time limit covers the whole transaction
-            seconds = min(attempt.transaction.left_at, attempt.process.died_at, until) - attempt.transaction.began
+        options = self.program.steps[attempt.step]
+        began = (attempt.transaction or attempt).began  # the time limit covers the whole transaction
+        seconds = min(self.finished_at(attempt), attempt.process.died_at, until) - began
         if "emits" in options and "timeout" in options:
             if attempt.how_ended == "canceled":
                 return True

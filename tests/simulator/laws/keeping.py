@@ -62,7 +62,7 @@ def was_given_away(judge, attempt, until):
     began = attempt.transaction.began if attempt.transaction else attempt.began
     time_limit = began + judge.program.steps[attempt.step].get("timeout", 600)
     return any(
-        (term.given_away_at <= min(until, worker.died_at) and may_give_away(stage, term))
+        (term.given_away_at <= min(until, worker.port_closed_at) and may_give_away(stage, term))
         or _is_outside_of_outages(stage, max(time_limit, term.left_at), min(term.back_at + SIGN_SECONDS, until))
         for term in stage.presence.terms_of(worker)
         if began < term.back_at and term.left_at <= until and term.has_process_row
@@ -75,7 +75,7 @@ def may_give_away(stage, term):
     Any earlier moment of the absence counts, because the write that follows from the decision may be delayed.
     """
     worker, end = term.worker, term.given_away_at
-    if worker.died_at <= end:
+    if min(worker.died_at, worker.port_closed_at) <= end:
         return True
     reasons = [(_after_seconds_of_service(stage, term.left_at, worker.frozen_seconds), end)]
     reasons += [
@@ -122,5 +122,5 @@ def permit_of(judge, attempt):
 def _has_lost_permit(judge, attempt, until):
     if (work := permit_of(judge, attempt)) is None:
         return False
-    released_at = attempt.transaction.left_at if work is attempt and attempt.transaction else work.ended
+    released_at = judge.finished_at(attempt) if work is attempt else work.ended
     return not work.has_session(min(released_at + 10 * judge.story.pass_seconds, until))
