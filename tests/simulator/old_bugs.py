@@ -345,7 +345,11 @@ SLOT_MOVE_BUGS = (
         "stopping-worker-joins-again",
         "Runs and messages wait for a worker that has gone, because it opened a new session while it was stopping.",
         "e66afeb2",
-        (Edit("quorate.app.placement.membership", "if self._is_stopping and not self._keeps_attempts():", "if False:"),),
+        (
+            Edit(
+                "quorate.app.placement.membership", "if self._is_stopping and not self._keeps_attempts():", "if False:"
+            ),
+        ),
         WORKFLOW_TESTS + "test_moves.py::test_stopping_worker_that_loses_its_session_does_not_come_back",
     ),
 )

@@ -76,7 +76,6 @@ def play(story):
     counts |= {"scheduled runs": len(stage.store_history.schedules.runs)}
     transactions = [attempt.transaction for attempt in stage.witness.attempts if attempt.transaction]
     counts |= {"commits of steps": sum(transaction.committed_at < math.inf for transaction in transactions)}
-    counts |= {"given away": sum(term.given_away_at < math.inf for term in stage.presence.terms)}
     counts |= {"troubles": len(stage.fault_intervals), "passes": stage.world.passes}
     return Verdict(violations, transcript, director.missed, dict(counts))
 

@@ -7,10 +7,12 @@ catch their bug. An outdated seed fails no test.
 
 import functools
 import json
+import math
 from pathlib import Path
 
 from simulator import enqueuing, hosting, outbox, policies, queues, schedules, search, tasks
 from simulator.generator import generate
+from simulator.laws.keeping import LEASE_SECONDS
 
 _EXTENSIONS = (schedules, outbox, tasks, policies, queues, enqueuing, hosting)
 ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
@@ -18,6 +20,10 @@ CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
 """For bugs of ``old_bugs.py``, a seed that catches each."""
 OPTIONS_WITH_KINDS = ("cue", "dialect", "fate", "frozen_seconds", "how", "machines", "method", "on_exhausted", "store")
 """The options of which each value is a feature of its own."""
+CAUSES_OF_ABSENCE = {"outage": {"outage", "promote"}, "freeze": {"pause", "block", "cut_off"}}
+DECISIVE_ACTIONS = {"kill", "stop", "deploy", "cancel", "end", "isolate"}
+DECISIVE_OPTIONS = {"timeout", "limit", "acquires", "emits_late", "transaction"}
+"""The events, and the options of steps, that change what becomes of the attempts of an absent worker."""
 
 
 def read_catching_seeds():
@@ -38,7 +44,23 @@ def features_of(story):
         features |= {kind, *((kind, name) for name in options)}
         features |= {(name, options[name]) for name in OPTIONS_WITH_KINDS if name in options}
         features |= {("plan", word) for word in options.get("plan", ())}
-    return features
+    return features | (_pairs_in_incident(story) if story.seed in hosting.SEEDS else set())
+
+
+def _pairs_in_incident(story):
+    """Return what meets in a small story whose workers keep attempts: each event and option, with tasks and steps."""
+    if 0 in story.frozen_seconds or "placement.membership.NEW_APP_FORMAT" in story.knobs:
+        return set()
+    actions = {event.action for event in story.events if event.options.get("seconds", math.inf) > LEASE_SECONDS}
+    causes = {cause for cause, names in CAUSES_OF_ABSENCE.items() if actions & names}
+    pairs = {(cause, action) for cause in causes for action in actions & DECISIVE_ACTIONS}
+    for workflow in story.workflows.values():
+        options = {name for node in workflow.walk() if node.kind == "step" for name in node.options}
+        pairs |= {(workflow.kind, action) for action in actions}
+        if story.workers > 1:
+            pairs |= {(workflow.kind, cause, name) for cause in causes for name in options & DECISIVE_OPTIONS}
+            pairs |= {(workflow.kind, cause, story.frozen_seconds) for cause in causes}
+    return pairs
 
 
 @functools.cache

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from simulator import search, selection
+from simulator import hosting, search, selection
 from simulator.generator import generate
 from simulator.old_bugs import OLD_BUGS
 from simulator.play import judge
@@ -41,7 +41,9 @@ def test_stories_include_completed_failed_and_canceled_runs():
     counts = collections.Counter()
     for seed in range(10):
         counts.update(judge(generate(seed)).counts)
-    assert min(counts[name] for name in ("completed", "failed", "canceled", "attempts", "effects", "troubles")) >= 5
+        if min(counts[name] for name in ("completed", "failed", "canceled", "attempts", "effects", "troubles")) >= 5:
+            return
+    pytest.fail(f"ten stories have only {counts}")
 
 
 def digests_in_new_process(seeds, hash_seed):
@@ -57,8 +59,8 @@ def digests_in_new_process(seeds, hash_seed):
 @pytest.mark.parametrize(
     "seeds",
     [
-        range(4),
-        pytest.param(range(4, 8), marks=pytest.mark.repetition),
+        [0, 1, hosting.SEEDS[5]],
+        pytest.param(range(2, 8), marks=pytest.mark.repetition),
         pytest.param(range(8, 500), marks=pytest.mark.long),
     ],
 )

@@ -113,7 +113,8 @@ async def _compare_limits(judge, caller):
         if judge.declares_limit(judge.stage, limit):
             reported_holders, reported_count = await caller.look_at_limit(limit)
             holders = [holder.name for holder in find_holders(judge) if holder.until > judge.world.now]
-            if len(reported_holders) != len(holders):
+            kept_count = permits.count_kept_at_rate(judge) if limit == "pool" else 0
+            if not len(holders) <= len(reported_holders) <= len(holders) + kept_count:
                 text = f"{limit} has {reported_holders}, but it is held by {holders}"
                 yield Violation("permits", "every holder is alive", text)
             stored_queue = [

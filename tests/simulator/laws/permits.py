@@ -9,6 +9,7 @@ import itertools
 import math
 from typing import NamedTuple
 
+from simulator.laws import keeping
 from simulator.laws.judge import Violation
 from simulator.laws.queues import hand_out_seconds
 
@@ -81,6 +82,17 @@ def holders_of_pool(judge):
     ]
     blocks = (block for block in judge.witness.acquire_blocks if block.has_session(block.began))
     return holders + [Holder("a block of acquire()", block.group, block.began, until(block), 0.0) for block in blocks]
+
+
+def count_kept_at_rate(judge):
+    """Return how many running attempts have outlasted the session of their permit, because "pool" has only a rate."""
+    now = judge.world.now
+    works = [
+        attempt if judge.uses_pool(attempt) else attempt.acquire_block
+        for attempt in judge.witness.attempts
+        if keeping.permit_of(judge, attempt) is None
+    ]
+    return sum(work is not None and work.until > now and not work.has_session(now) for work in works)
 
 
 def holders_of_gate(judge):
