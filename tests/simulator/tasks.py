@@ -64,6 +64,7 @@ def add_to(story):
     settings = {"outbox": (story.outbox or {}) | {"dialect": dialect}, "knobs": story.knobs | knobs}
     settings |= {"pool": story.pool or {"concurrency": 2}} if step.options.get("limit") else {}
     settings |= {} if story.schedules is None else {"schedules": story.schedules | {"is_task": True}}
+    settings |= rng.maybe(0.3, frozen_seconds=[(0,)])  # a worker that keeps its attempts rarely needs their marks
     return Story(workflows, sorted(events, key=lambda event: event.at), **story.settings | settings)
 
 

@@ -12,6 +12,7 @@ BOOK = Node("step", transaction=True)  # a step that inserts a row into the tabl
 LOST_ANSWER = Event(0, "spoil_commit", cue="sql commit")  # the SQL commit succeeds, but its reply is lost
 CANCEL = Event(0, "cancel", run="A/r1", cue="sql commit")
 CUT_OFF = Event(0, "cut_off", cue="sql commit", seconds=7.0)
+NOT_KEPT = {"frozen_seconds": (0,)}  # a lost session then ends the attempt, and only its mark prevents a second commit
 OUTCOME = "an outcome says whether its SQL has happened"
 ONCE = "the SQL of a step commits at most once"
 
@@ -29,7 +30,8 @@ BUGS = {
         Edit("quorate.app.workflows.attempts.transaction", "await site.store_entry(attempt)", "True"),
         ONCE,
         story(
-            [BOOK], Event(0, "end_session", cue="sql begin"), Event(0, "pause", cue="sql begin", seconds=2.2), workers=2
+            [BOOK], Event(0, "end_session", cue="sql begin"), Event(0, "pause", cue="sql begin", seconds=2.2),
+            workers=2, **NOT_KEPT,
         ),
     ),
     "a cancel does not look at the mark": (
@@ -47,12 +49,12 @@ BUGS = {
         Edit(MARKS_MODULE, "return await self._run_async(transaction, code)",
              "return [await self._run_async(transaction, code), self.remove(transaction.mark.step)][0]"),
         ONCE,
-        story([BOOK], CUT_OFF, dialect="sqlite"),
+        story([BOOK], CUT_OFF, dialect="sqlite", **NOT_KEPT),
     ),
     "marks are swept by age": (
         Edit(MARKS_MODULE, " and not await is_needed(mark)", ""),
         ONCE,
-        story([BOOK], CUT_OFF, knobs={"database.relay.SWEEP_SECONDS": 1.0}),
+        story([BOOK], CUT_OFF, knobs={"database.relay.SWEEP_SECONDS": 1.0}, **NOT_KEPT),
     ),
     "marks are not swept": (
         Edit(MARKS_MODULE, "if unneeded:", "if False:"),
