@@ -13,8 +13,8 @@ from simulator.network import KEEPALIVE_SECONDS
 
 NOTICE_SECONDS = 1.0
 """A worker whose event loop runs notices within this time that it has lost its session."""
-DROP_SECONDS = NOTICE_SECONDS + 1.0
-"""By then it has also dropped its slots, whose work gets a second to end."""
+DROP_SECONDS = NOTICE_SECONDS + 2.0
+"""By then it has also closed its slots, whose attempts get up to two seconds to end."""
 RESUME_SECONDS = 3.0
 """How long a run may take to go on, besides its messages and commits. This includes the first pause of a retry."""
 _IDLE_STAGES = ("waiting", "retrying")
