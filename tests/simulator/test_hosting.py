@@ -57,8 +57,9 @@ def test_worker_that_is_back_interrupts_what_was_canceled(kind, action):
 
 
 @pytest.mark.parametrize(("pool", "attempts"), [({"concurrency": 1}, 2), ({"per_group": 1}, 2), ({"rate": (1, 1)}, 1)])
-def test_only_a_permit_that_is_held_ends_with_its_session(pool, attempts):
-    assert len(play("workflow", [hit("end_session")], {"seconds": 3, "limit": True}, pool=pool)[0]) == attempts
+@pytest.mark.parametrize("option", ["limit", "acquires"])
+def test_only_a_permit_that_is_held_ends_with_its_session(option, pool, attempts):
+    assert len(play("workflow", [hit("end_session")], {"seconds": 3, option: True}, pool=pool)[0]) == attempts
 
 
 @each_kind

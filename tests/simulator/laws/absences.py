@@ -14,7 +14,7 @@ from simulator.network import KEEPALIVE_SECONDS
 NOTICE_SECONDS = 1.0
 """A worker whose event loop runs notices within this time that it has lost its session."""
 DROP_SECONDS = NOTICE_SECONDS + 2.0
-"""By then it has also closed its slots, whose attempts get up to two seconds to end."""
+"""A worker that keeps nothing ends its attempts by closing their slots, which may take two more seconds."""
 RESUME_SECONDS = 3.0
 """How long a run may take to go on, besides its messages and commits. This includes the first pause of a retry."""
 _IDLE_STAGES = ("waiting", "retrying")
@@ -97,10 +97,11 @@ def _check_end_with_session(judge, attempt):
     if not keeping.may_keep(judge.stage, attempt.process, attempt.until):
         work, law, rule = attempt, "alone", "an attempt that is not kept ends with its session"
     if work is not None:
-        due = max(work.session.lost_at, work.began) + DROP_SECONDS
+        seconds = NOTICE_SECONDS if keeping.must_keep(judge.stage, attempt.process, attempt.began) else DROP_SECONDS
+        due = max(work.session.lost_at, work.began) + seconds
         for since, until in attempt.process.stalls:
             if since <= due:
-                due = max(due, until + DROP_SECONDS)
+                due = max(due, until + seconds)
         if min(work.until, attempt.interrupted_at, judge.world.now) > due:
             yield Violation(law, rule, f"the {attempt} has gone on")
 
