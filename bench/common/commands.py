@@ -60,6 +60,7 @@ SUBJECTS = {
         "postgres-alone": ("peers.postgres_alone:main", "PostgreSQL alone, next to asyncpg, etcd, nodes and DBOS"),
         "limits": ("limits:main", "contended limits, long queues and outputs, next to a queue of DBOS"),
         "tasks": ("components.tasks:main", "tasks next to five other queues; the outbox; schedules"),
+        "hosting": ("hosting.parts:main", "repeated and lost tasks in outages, next to Procrastinate and Celery"),
         "threads": ("components.threads:main", "plain tasks in threads and in processes, and calls beside them"),
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },

@@ -26,8 +26,8 @@ class RedisServer(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def start_redis(folder: Path, fsync: str) -> AsyncIterator[RedisServer]:
-    port = free_port()
+async def start_redis(folder: Path, fsync: str, port: int | None = None) -> AsyncIterator[RedisServer]:
+    port = port or free_port()
     settings = {"bind": "127.0.0.1", "port": port, "dir": folder, "save": "", "appendonly": "yes", "appendfsync": fsync}
     command = [str(part) for name, value in settings.items() for part in (f"--{name}", value)]
     with process("redis-server", *command), redis.Redis("127.0.0.1", port) as client:

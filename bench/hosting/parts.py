@@ -1,0 +1,32 @@
+"""Tasks where teams really run them: `python -m bench hosting`.
+
+    events   repeated and lost tasks, and waits, when the database or a worker fails
+
+It needs PostgreSQL and asyncpg. The peers need more:
+
+    --procrastinate   `pip install procrastinate 'psycopg[binary]'`
+    --celery          redis-server 7 or later on PATH, and `pip install 'celery[redis]'`
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+
+from common.output import machine
+from hosting import comparison
+
+PARTS = {"events": comparison}
+"""Each module has ``add_options(parser)``, and ``async measure(options)``, which prints Markdown."""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
+    for part in PARTS.values():
+        part.add_options(parser)
+    options = parser.parse_args()
+    print(machine())
+    for name in options.only:
+        print(flush=True)
+        asyncio.run(PARTS[name].measure(options))
