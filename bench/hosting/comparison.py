@@ -5,13 +5,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import os
-import shutil
 import sys
 import tempfile
 import time
 from pathlib import Path
 
+from common.pythons import comparable_python
 from hosting import databases
 from hosting.deployment import System
 from hosting.events import EVENTS
@@ -30,8 +29,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("the part events")
     for peer in PEERS:
         group.add_argument(f"--{peer}", action="store_true")
-    group.add_argument("--before", type=_program, metavar="PYTHON", help="also measure the Quorate in this Python")
-    group.add_argument("--others-only", action="store_true", help="leave out the Quorate in this Python")
+    group.add_argument("--before", type=comparable_python, metavar="PYTHON", help="also measure the Quorate in it")
+    group.add_argument("--others-only", action="store_true", help="measure only the peers and --before")
     group.add_argument("--events", nargs="+", choices=EVENTS, default=list(EVENTS))
     group.add_argument("--at-once", type=int, default=6, metavar="N", help="how many scenarios run side by side")
     group.add_argument("--long-seconds", type=float, default=30.0, help="the length of the long tasks")
@@ -41,13 +40,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         metavar="FOLDER",
         help="keep all logs here, and reuse the scenarios that are complete there",
     )
-
-
-def _program(name: str) -> str:
-    """Return the path of a program. The speed of a Python's libraries hardly matters here, so they may differ."""
-    if (path := shutil.which(name)) is None:
-        raise argparse.ArgumentTypeError(f"{name!r} is not a program: expected a Python in which Quorate is installed")
-    return os.path.abspath(path)
 
 
 async def measure(options: argparse.Namespace) -> None:

@@ -45,8 +45,10 @@ async def hold_gil(deployment: Deployment) -> None:
     await deployment.ask_sender("enqueue", "with_gil", "gil", 8.0)
 
 
-async def promote(deployment: Deployment) -> None:
+async def promote(deployment: Deployment, seconds: float = 0) -> None:
+    """Stop the primary, and promote its standby after a delay. Only a long delay outlasts Quorate's leases."""
     async with _database_down(deployment):
+        await asyncio.sleep(seconds)
         await deployment.database.promote()
 
 
@@ -81,7 +83,10 @@ EVENTS = {
     "nothing": Event("nothing", do_nothing),
     "outage": Event("the database is away for 15 s", functools.partial(restart_database, seconds=15)),
     "gil": Event("a task holds the GIL for 8 s", hold_gil),
-    "promotion": Event("a planned promotion", promote, needs_standby=True),
+    "promotion": Event(
+        "a planned promotion that takes 10 s", functools.partial(promote, seconds=10), needs_standby=True
+    ),
+    "quick-promotion": Event("a planned promotion that takes about 1 s", promote, needs_standby=True),
     "kill": Event("`kill -9` of a worker", kill_worker),
     "long-outage": Event("the database is away for 5 minutes", functools.partial(restart_database, seconds=300)),
     "deployment": Event("a deployment during an outage of 15 s", deploy_during_outage),
