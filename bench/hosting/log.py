@@ -67,7 +67,8 @@ class Log:
         """
         start, end, outages = self._event_time(), self.select("sent")[-1].time, self._outages()
         begun = [moment for moment in self.first_times("begun", "short").values() if moment > start]
-        return max(_seconds_outside(outages, *pair) for pair in itertools.pairwise(sorted([start, *begun, end])))
+        moments = [start, *sorted(begun), max([end, *begun])]
+        return max(_seconds_outside(outages, *pair) for pair in itertools.pairwise(moments))
 
     def seconds_to_last_repeat(self) -> float:
         """Return the time from the event until the last repeated attempt began."""

@@ -12,7 +12,7 @@ from hosting.log import URL
 from hosting.tasks import FUNCTIONS, PLACES, in_thread
 
 app = Celery("hosting", broker=os.environ[URL])
-app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_prefetch_multiplier=1)
+app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
 TASKS = {name: app.task(function, name=name) for name, function in {**FUNCTIONS, "on_loop": in_thread}.items()}
 
 
@@ -22,7 +22,7 @@ def work(name: str) -> None:
 
 def prepare() -> tuple[str, str]:
     settings = (
-        f"{PLACES} child processes, `task_acks_late`, `task_reject_on_worker_lost`, `worker_prefetch_multiplier=1`; "
+        f"{PLACES} child processes, `task_acks_late`, `task_reject_on_worker_lost`; "
         "the default `visibility_timeout` of an hour"
     )
     return f"Celery {version('celery')}", settings

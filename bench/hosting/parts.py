@@ -5,7 +5,8 @@
 It needs PostgreSQL and asyncpg. The peers need more:
 
     --procrastinate   `pip install procrastinate 'psycopg[binary]'`
-    --celery          redis-server 7 or later on PATH, and `pip install 'celery[redis]'`
+    --celery          redis-server 7 or later on PATH, and `pip install 'celery[redis]<5.7' 'kombu<5.7'`;
+                      the workers of 5.7.0 exit with an AttributeError when Redis stops
 """
 
 from __future__ import annotations
