@@ -32,7 +32,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--before", type=comparable_python, metavar="PYTHON", help="also measure the Quorate in it")
     group.add_argument("--others-only", action="store_true", help="measure only the peers and --before")
     group.add_argument("--events", nargs="+", choices=EVENTS, default=list(EVENTS))
-    group.add_argument("--at-once", type=int, default=6, metavar="N", help="how many scenarios run side by side")
+    group.add_argument("--at-once", type=int, default=3, metavar="N", help="how many scenarios run side by side")
     group.add_argument("--long-seconds", type=float, default=30.0, help="the length of the long tasks")
     group.add_argument(
         "--logs",

@@ -25,13 +25,24 @@ class Database(NamedTuple):
 
 
 @contextlib.asynccontextmanager
+async def closed_in_thread() -> AsyncIterator[contextlib.ExitStack]:
+    """Yield a stack for processes and folders. Removing them on the loop would hold up the other scenarios."""
+    stack = contextlib.ExitStack()
+    try:
+        yield stack
+    finally:
+        await asyncio.to_thread(stack.close)
+
+
+@contextlib.asynccontextmanager
 async def postgres(has_standby: bool) -> AsyncIterator[Database]:
     """Run PostgreSQL. With a standby, the URL names both hosts."""
     pair = PostgresPair(is_synchronous=False)
-    with contextlib.ExitStack() as stack:
+    async with closed_in_thread() as stack:
         await asyncio.to_thread(lambda: stack.enter_context(pair if has_standby else pair.primary))
+        version = await asyncio.to_thread(pair.primary.sql, "SHOW server_version")
         yield Database(
-            f"PostgreSQL {pair.primary.sql('SHOW server_version').split()[0]}",
+            f"PostgreSQL {version.split()[0]}",
             pair.with_both_hosts(pair.primary.url) if has_standby else pair.primary.url,
             stop=lambda: asyncio.to_thread(pair.primary.stop),
             restart=lambda: asyncio.to_thread(pair.primary.restart),

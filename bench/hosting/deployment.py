@@ -28,9 +28,9 @@ class System(NamedTuple):
 
 
 class Deployment:
-    """Starts processes, which are killed when ``stack`` is closed."""
+    """Starts the processes. The workers are killed when ``stack`` is closed."""
 
-    def __init__(self, system: System, database: Database, log: Path, stack: contextlib.AsyncExitStack) -> None:
+    def __init__(self, system: System, database: Database, log: Path, stack: contextlib.ExitStack) -> None:
         self.database = database
         self.log = log
         self.workers: dict[str, subprocess.Popen[bytes]] = {}
@@ -58,7 +58,6 @@ class Deployment:
         self._sender = await asyncio.create_subprocess_exec(
             *self._command, "send", cwd=BENCH, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE
         )
-        self._stack.push_async_callback(self._kill_sender)
 
     async def ask_sender(self, *request: object) -> Any:
         """Return the reply to one of the requests in `program.py`."""
@@ -75,7 +74,7 @@ class Deployment:
         outputs = [f"{path.stem}: {path.read_text('utf-8')[-1000:]}" for path in sorted(self.log.parent.glob("*.log"))]
         return RuntimeError("\n".join([message, *outputs]))
 
-    async def _kill_sender(self) -> None:
+    async def kill_sender(self) -> None:
         with contextlib.suppress(ProcessLookupError):
             self._sender.kill()
         await self._sender.wait()

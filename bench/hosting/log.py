@@ -6,7 +6,6 @@ The tasks, their sender and the scenario append to one plain file, so no figure 
 from __future__ import annotations
 
 import collections
-import itertools
 import json
 import os
 import time
@@ -55,20 +54,23 @@ class Log:
         return self.first_times("accepted").keys() - self.first_times("done").keys()
 
     def waits(self) -> list[float]:
-        """Return the sorted waits of the short tasks that have begun since the event, without the outage."""
-        sent, begun, start = self.first_times("sent"), self.first_times("begun", "short"), self._event_time()
-        outages = self._outages()
-        return sorted(_seconds_outside(outages, sent[task], moment) for task, moment in begun.items() if moment > start)
+        """Return the sorted waits of the short tasks since the event, without the outage.
 
-    def longest_gap(self) -> float:
-        """Return the longest time in which no short task began, without the outage.
-
-        Unlike a wait, this also shows for how long the system accepted no task.
+        A task that is refused while the database is up waits until a later one begins, as if its sender had retried.
+        Otherwise a system would gain by refusing tasks.
         """
-        start, end, outages = self._event_time(), self.select("sent")[-1].time, self._outages()
-        begun = [moment for moment in self.first_times("begun", "short").values() if moment > start]
-        moments = [start, *sorted(begun), max([end, *begun])]
-        return max(_seconds_outside(outages, *pair) for pair in itertools.pairwise(moments))
+        begun, lost, start, outages = self.first_times("begun"), self.lost(), self._event_time(), self._outages()
+        waits = []
+        next_begin = next_send = self._entries[-1].time
+        for sent in reversed(self.select("sent", "short")):
+            returned, next_send = next_send, sent.time
+            if sent.task in begun:
+                next_begin = begun[sent.task]
+            elif sent.task in lost or any(down <= returned < up for down, up in outages):
+                continue
+            if next_begin > start:
+                waits.append(_seconds_outside(outages, sent.time, next_begin))
+        return sorted(waits)
 
     def seconds_to_last_repeat(self) -> float:
         """Return the time from the event until the last repeated attempt began."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 from common.output import table
@@ -10,17 +11,17 @@ from hosting.scenario import PATIENCE_SECONDS, Summary
 
 DETAILS = (
     "event", "system", "accepted", "repeated", "most attempts", "last repeat, s", "done twice", "lost", "left open",
-    "wait: median / ninth decile / longest, s", "longest gap, s", "restarts", "load",
+    "wait: median / ninth decile / longest, s", "restarts", "load",
 )  # fmt: skip
 LEGEND = f"""\
-Each scenario is played once. The first table has the longest wait or gap, whichever is longer.
+Each scenario is played once.
 
 - *Accepted* tasks are those whose enqueue returned. One thread sends them, and does not repeat an enqueue that fails.
 - A *repeated* task began more than once. The *last repeat* counts from the start of the event.
 - A *lost* task was accepted, and was not done {PATIENCE_SECONDS:g} s after the event.
 - *Left open* is the system's own count of tasks that had not ended by then. It may still run or repeat them.
-- A *wait* lasts from the call of enqueue to the first line of a short task. In a *gap*, no short task began.
-  Neither includes the time for which the database was away.
+- A *wait* lasts from the call of enqueue to the first line of a short task, without the time for which the database
+  was away. If the enqueue fails although the database is back, the wait lasts until a later task begins.
 - *Restarts* counts the workers that exited, and were replaced within a second.
 - The *load* is that of the whole machine, in the minute before the last task was sent."""
 
@@ -48,7 +49,7 @@ def print_tables(results: list[Result]) -> None:
 
 
 def _brief(log: Log) -> str:
-    return f"{len(log.repeated('begun'))} / {len(log.lost())}; {max([log.longest_gap(), *log.waits()]):.1f} s"
+    return f"{len(log.repeated('begun'))} / {len(log.lost())}; {max(log.waits(), default=math.inf):.1f} s"
 
 
 def _details(result: Result) -> list[str]:
@@ -65,7 +66,6 @@ def _details(result: Result) -> list[str]:
         str(len(log.lost())),
         "no answer" if summary.open_tasks is None else str(summary.open_tasks),
         " / ".join(f"{waits[round(share * (len(waits) - 1))]:.3f}" for share in (0.5, 0.9, 1)) if waits else "–",
-        f"{log.longest_gap():.1f}",
         str(summary.restarts),
         f"{summary.load:.1f}",
     ]

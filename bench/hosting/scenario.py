@@ -15,6 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from hosting.databases import closed_in_thread
 from hosting.deployment import WORKERS, Deployment, System
 from hosting.events import Event
 from hosting.log import Log, note
@@ -42,15 +43,17 @@ async def play(system: System, event: Event, log: Path, long_seconds: float, sta
     """Play a scenario. Only its start needs much processor time, so scenarios take turns for that."""
     log.write_bytes(b"")
     traffic_ends = asyncio.Event()
-    async with contextlib.AsyncExitStack() as stack, contextlib.AsyncExitStack() as background:
+    async with contextlib.AsyncExitStack() as stack:
         async with starting:
             database = await stack.enter_async_context(system.database(event.needs_standby))
-            deployment = Deployment(system, database, log, stack)
+            deployment = Deployment(system, database, log, await stack.enter_async_context(closed_in_thread()))
+            await deployment.start_sender()
+            stack.push_async_callback(deployment.kill_sender)
             name, settings = await _start(deployment)
             traffic = asyncio.create_task(_send_short_tasks(deployment, traffic_ends))
-            background.callback(traffic.cancel)
+            stack.callback(traffic.cancel)
             await _expect(deployment, _have_all_workers_begun, "some workers run no tasks")
-        background.callback(asyncio.create_task(deployment.supervise()).cancel)
+        stack.callback(asyncio.create_task(deployment.supervise()).cancel)
         await asyncio.sleep(long_seconds / 10)
         await _begin_long_tasks(deployment, long_seconds)
         await asyncio.sleep(long_seconds / 10)
@@ -74,7 +77,6 @@ async def play(system: System, event: Event, log: Path, long_seconds: float, sta
 
 
 async def _start(deployment: Deployment) -> list[str]:
-    await deployment.start_sender()
     description: list[str] | None = await deployment.ask_sender("prepare")
     if description is None:
         raise deployment.failure("the sender cannot prepare the database")

@@ -36,17 +36,17 @@ def test_only_an_accepted_task_can_be_lost(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("story", "waits", "gap"),
+    ("story", "waits"),
     [
-        ("5 sent short-1, 22 begun short-1, 40 begun short-1", [2], 2),  # without the outage and the repeat
-        ("21 sent short-1, 50 sent short-2, 80 begun short-1, 81 begun short-2", [31, 59], 60),
-        ("21 sent short-1, 50 sent short-2, 51 begun short-2", [1], 31),  # the first one was refused
-        ("21 sent short-1, 22 begun short-1, 50 sent short-2", [1], 28),
+        ("5 sent short-1, 22 begun short-1, 40 begun short-1", [2]),  # without the outage and the repeat
+        ("21 sent short-1, 50 sent short-2, 80 begun short-1, 81 begun short-2", [31, 59]),
+        ("21 sent short-1, 50 sent short-2, 51 begun short-2", [1, 30]),  # the first one was refused
+        ("5 sent short-1, 6 sent short-2, 36 sent short-3, 37 begun short-3", [1, 17]),  # the second one hung
     ],
 )
-def test_waits_and_gaps_count_from_the_return_of_the_database(tmp_path, story, waits, gap):
+def test_waits_count_from_the_return_of_the_database(tmp_path, story, waits):
     log = read_log(tmp_path, f"0 sent short-0, 1 begun short-0, 2 event, 2 down, 20 up, {story}")
-    assert (log.waits(), log.longest_gap()) == (waits, gap)
+    assert log.waits() == waits
 
 
 @pytest.mark.slow
