@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from quorate.postgres.database import Database
 
-__all__ = ["warn_of_readers", "without_public_rights"]
+__all__ = ["warn_of_readers", "with_rights_of", "without_public_rights"]
 
 # `grantee` is a column of aclexplode(), where 0 stands for PUBLIC.
 _GRANTEE: Final = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END"
@@ -51,6 +51,37 @@ BEGIN
 END;
 """
 
+# The default privileges of the creator may name roles that have no rights on the model. A creator that may not give the
+# table away stays its owner.
+_WITH_RIGHTS_OF: Final = f"""
+DECLARE
+    _model regclass := '{{schema}}.{{model}}';
+    _table regclass := '{{schema}}.{{table}}';
+    _owner regrole;
+    _change text;
+BEGIN
+    BEGIN
+        SELECT relowner::regrole INTO _owner FROM pg_class WHERE oid = _model;
+        EXECUTE format('ALTER TABLE %s OWNER TO %s', _table, _owner);
+    EXCEPTION WHEN insufficient_privilege THEN
+        NULL;
+    END;
+    FOR _change IN
+        SELECT format('REVOKE ALL ON %s FROM %s', _table, {_GRANTEE}) FROM pg_class, aclexplode(relacl)
+        WHERE oid = _table AND grantee <> relowner
+    LOOP
+        EXECUTE _change;
+    END LOOP;
+    FOR _change IN
+        SELECT format('GRANT %s ON %s TO %s', privilege_type, _table, {_GRANTEE})
+            || CASE WHEN is_grantable OR grantee = relowner THEN ' WITH GRANT OPTION' ELSE '' END
+        FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner))) WHERE oid = _model AND NOT {_IS_PUBLIC}
+    LOOP
+        EXECUTE _change;
+    END LOOP;
+END;
+"""
+
 # Lists the roles that can read the tables, except their owner and this worker's role. A worker that does not own the
 # tables may get its rights through a group, so its groups are then left out too.
 _OTHER_READERS: Final = f"""
@@ -73,6 +104,11 @@ def without_public_rights(statements: str, tables: Sequence[str]) -> str:
     """
     names = ", ".join(f"'{table}'" for table in tables)
     return _WITHOUT_PUBLIC_RIGHTS.replace("{names}", names).replace("{statements}", statements)
+
+
+def with_rights_of(model: str, table: str) -> str:
+    """Return a block of PL/pgSQL that gives a new table the owner and the rights of ``model``, except public ones."""
+    return _WITH_RIGHTS_OF.replace("{model}", model).replace("{table}", table)
 
 
 async def warn_of_readers(database: Database, tables: Sequence[str]) -> None:

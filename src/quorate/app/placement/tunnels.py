@@ -1,0 +1,63 @@
+"""Connects the tunnel to an app, and tells operators which workers need it.
+
+A worker that reaches its neighbor through the tunnel, or cannot use the tunnel, says so in the row
+``tunnels/<worker>``. That row belongs to its session, and is not a part of the table.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import AsyncExitStack, closing
+from typing import Final
+
+import msgspec
+
+from quorate.aio import Client
+from quorate.app.placement.table import Table
+from quorate.app.stores.binding import Binding, postgres_of
+from quorate.app.tunnel.service import TunnelService
+from quorate.app.tunnel.tunnel import Tunnel
+
+__all__ = ["TUNNELS", "TunnelNote", "is_sweeper", "new_tunnel", "new_tunnel_service", "read_tunnel_notes"]
+
+TUNNELS: Final = "tunnels/"
+
+
+class TunnelNote(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The row of a worker under ``TUNNELS``."""
+
+    neighbor: str = ""
+    """A worker that this one reaches only through the tunnel."""
+    obstacle: str = ""
+    """Why this worker cannot use the tunnel, with the SQL that helps."""
+
+
+def new_tunnel(client: Client) -> Tunnel | None:
+    """Return a tunnel through the client's database, or None if its service is not PostgreSQL."""
+    service = postgres_of(client)
+    # The URL's timeout is also that of calls, and may be too short for a statement that all streams depend on.
+    return service and Tunnel(dataclasses.replace(service.database, timeout=max(service.database.timeout, 10.0)))
+
+
+def new_tunnel_service(tunnel: Tunnel, binding: Binding, stack: AsyncExitStack) -> TunnelService:
+    """Return the service of a worker, which shares the connections of the state if that is in the same schema."""
+    from quorate.postgres.database import Database
+
+    if binding.is_alone and binding.catalog is not None:
+        database = binding.catalog._database
+    else:
+        database = stack.enter_context(closing(Database(dataclasses.replace(tunnel.url, connections=1), "database")))
+    return stack.enter_context(closing(TunnelService(tunnel, database)))
+
+
+def is_sweeper(table: Table, name: str) -> bool:
+    """Return whether a worker cleans up the tunnel's table: it is the oldest one that knows the tunnel."""
+    workers = (worker for worker in table.workers.values() if worker.id)
+    oldest = min(workers, key=lambda worker: worker.joined, default=None)
+    return oldest is None or oldest.name == name
+
+
+async def read_tunnel_notes(client: Client) -> dict[str, TunnelNote]:
+    """Return the notes of an app's workers, by worker."""
+    rows = [] if postgres_of(client) is None else await client.range(prefix=TUNNELS)
+    return {row.key.decode().removeprefix(TUNNELS): msgspec.json.decode(row.value, type=TunnelNote) for row in rows}

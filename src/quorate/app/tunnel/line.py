@@ -1,0 +1,96 @@
+"""The tunnel's own connection to the database, on which it exchanges rows, listens, and shows a sign of life."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import os
+import socket
+import weakref
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Final, final
+
+from quorate._forks import after_fork
+from quorate.app.tunnel.signs import show_sign
+from quorate.app.tunnel.table import CHANNEL, EXCHANGE
+from quorate.client.waiting import wait_for
+from quorate.postgres.url import DatabaseUrl
+
+if TYPE_CHECKING:
+    from quorate.postgres.pool import PooledConnection
+
+__all__ = ["Line"]
+
+_NOTHING_READ: Final = "1:1:"
+"""A snapshot of PostgreSQL in which no transaction has ended."""
+
+_listeners: Final[weakref.WeakSet[PooledConnection]] = weakref.WeakSet()
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class Line:
+    """Connects at its first use, and again after a failure. It calls ``wake`` when rows may have arrived."""
+
+    def __init__(self, url: DatabaseUrl, process: str, wake: Callable[[], None]) -> None:
+        from quorate.postgres.database import Database
+
+        self._database = Database(dataclasses.replace(url, connections=1), "database")
+        self.is_notified = False
+        """Whether notifications arrive. Otherwise the tunnel has to poll."""
+        self._process = process
+        self._wake = wake
+        self._snapshot = _NOTHING_READ
+        self._connection: PooledConnection | None = None
+        """The last connection that has tried to listen."""
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._database.close()
+
+    async def exchange(self, rows: Mapping[str, bytes], woken: Collection[str]) -> list[bytes]:
+        """Store a row for each receiver, notify those in ``woken``, and take this process's rows in their order.
+
+        Raises QuorateError, after which rows of both directions may be lost.
+        """
+        previous, self._snapshot = self._snapshot, _NOTHING_READ  # after a crash, ids of transactions may go back
+        [(taken, self._snapshot, notifies)] = await self._database.fetch(
+            EXCHANGE, self._process, list(rows), list(woken), list(rows.values()), previous
+        )
+        if self._connection is None or self._connection.driver.is_closed():
+            try:
+                await wait_for(self._listen(), self._database.url.timeout)
+            except Exception as error:
+                _log.debug("the tunnel polls, because it cannot listen: %r", error)
+        self.is_notified = notifies and self._connection is not None and self._connection.is_listening
+        return taken or []
+
+    async def _listen(self) -> None:
+        pool, self._snapshot = self._database.pool, _NOTHING_READ
+        connection = self._connection = await pool.acquire()
+        try:
+            # Behind a pooler, the notifications and the sign of life would stay with a connection of other clients.
+            if await connection.is_direct(self._database.url.timeout):
+                _listeners.add(connection)
+                connection.driver.add_termination_listener(lambda _: self._wake())
+                await connection.driver.add_listener(CHANNEL + self._process, lambda *_: self._wake())
+                connection.is_listening = True
+                self._wake()  # for the rows from before it listened
+                await connection.driver.execute(show_sign(self._process))
+        finally:
+            pool.release(connection, is_reusable=True)  # the next exchange notices if it is broken
+
+
+def _leave_connections_to_parent() -> None:
+    """In a fork, let go of the connections. If one outlived the worker, the worker would seem to be frozen."""
+    for connection in list(_listeners):
+        if not connection.driver.is_closed() and (inherited := connection.driver._transport.get_extra_info("socket")):
+            # The number stays taken, because the parent's transport still refers to it.
+            with contextlib.suppress(OSError), socket.socket(inherited.family) as placeholder:
+                os.dup2(placeholder.fileno(), inherited.fileno(), inheritable=False)
+    _listeners.clear()
+
+
+after_fork(_leave_connections_to_parent)

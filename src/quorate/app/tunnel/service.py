@@ -1,0 +1,97 @@
+"""What only a worker does for the tunnel: it creates the table, looks for callers, and cleans up after dead processes.
+
+All of that uses the connections of the app's state, so a worker that nobody calls through the tunnel has no further
+one. It polls, because each further listener would slow down every notification in the database.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, final
+
+from quorate.app.tunnel.signs import DatabaseSigns
+from quorate.app.tunnel.table import CREATE, FIND_ROW, INSPECT, SWEEP, TABLE
+from quorate.app.tunnel.tunnel import SILENT_SECONDS, Tunnel
+from quorate.errors import ConfigError, QuorateError, Unreachable
+
+if TYPE_CHECKING:
+    from quorate.postgres.database import Database
+
+__all__ = ["TunnelService"]
+
+LOOK_SECONDS: Final = 0.5
+RETRY_SECONDS: Final = 5.0
+SWEEP_SECONDS: Final = 60.0
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class TunnelService:
+    """Lets others reach a worker through a tunnel. ``database`` needs no more than one connection."""
+
+    def __init__(self, tunnel: Tunnel, database: Database) -> None:
+        self.signs: Final = DatabaseSigns(database.fetch)
+        self._tunnel = tunnel
+        self._database = database
+
+    async def start(self, accept: Callable[[socket.socket, str], None], *, has_port: bool) -> None:
+        """Pass new connections to ``accept``. Raises ConfigError if the worker has neither a port nor the table."""
+        tunnel = self._tunnel
+        tunnel.obstacle, tunnel.accept = await self._prepare(), accept
+        if tunnel.obstacle and not has_port:
+            raise ConfigError(f"cannot run with listen='none': {tunnel.obstacle}")
+        if tunnel.obstacle:
+            _log.warning("others can reach this worker only at its port: %s", tunnel.obstacle)
+        elif not has_port:
+            tunnel.log_use("this worker has no port")
+            tunnel.stays_open = True
+            tunnel.open()
+
+    def close(self) -> None:
+        """Refuse new connections."""
+        self._tunnel.accept = None
+
+    async def _prepare(self) -> str:
+        """Create the table if it is missing. Return why this worker cannot use it, or an empty text."""
+        try:
+            [(role, exists, may_create, may_use)] = await self._database.fetch(INSPECT)
+            if not exists and may_create:
+                # Above READ COMMITTED, the statement misses a table that another worker has just created.
+                try:
+                    await self._database.fetch(CREATE)
+                except QuorateError:
+                    await self._database.fetch(CREATE)
+                [(role, exists, may_create, may_use)] = await self._database.fetch(INSPECT)
+        except QuorateError as error:
+            return f"cannot create the table {TABLE}: {error}"
+        if exists and may_use:
+            return ""
+        rights = f"SELECT, INSERT, UPDATE, DELETE ON {{schema}}.{TABLE}" if exists else "CREATE ON SCHEMA {schema}"
+        return self._database.expand(
+            f"the role {role} may not {'use' if exists else 'create'} the table {TABLE}; have an administrator run: "
+            f"GRANT {rights} TO {role};"
+        )
+
+    async def look_for_callers(self) -> float:
+        """Open the tunnel if a row waits for this worker. Return the seconds until the next look."""
+        tunnel = self._tunnel
+        if tunnel.obstacle:  # a table that vanishes later is not created again, which would obstruct its restore
+            tunnel.obstacle = await self._prepare()
+            return RETRY_SECONDS if tunnel.obstacle else 0.0
+        try:
+            if not tunnel.is_open and (await self._database.fetch(FIND_ROW, tunnel.id))[0][0] is not None:
+                tunnel.open()
+        except QuorateError as error:
+            return LOOK_SECONDS if isinstance(error, Unreachable) else RETRY_SECONDS
+        return LOOK_SECONDS
+
+    async def sweep(self, is_responsible: bool) -> float:
+        """Delete the rows that nobody has read, which one worker of an app does. Return when to repeat that."""
+        if is_responsible and not self._tunnel.obstacle:
+            with contextlib.suppress(QuorateError):
+                await self._database.fetch(SWEEP, SILENT_SECONDS)
+        return SWEEP_SECONDS

@@ -1,0 +1,79 @@
+"""A sign of life that passes through the database, for workers whose port cannot be reached.
+
+The tunnel's connection holds an advisory lock that is named after its process. The kernel of a frozen process keeps
+that connection open, and closes it when the process dies. A missing lock proves nothing: a worker has none behind a
+pooler, or while nobody reaches it through the tunnel. So this sign is never "ended".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, TypeAlias, final
+
+from quorate.app.core.records.processes import Sign, WorkerProcess
+from quorate.errors import QuorateError
+
+__all__ = ["DatabaseSigns", "show_sign", "watch_all"]
+
+Watch: TypeAlias = Callable[[WorkerProcess, Callable[[Sign], None]], Awaitable[None]]
+
+LOOK_SECONDS: Final = 0.5
+_KEY_PREFIX: Final = 0x5154 << 48
+"""Sets these locks apart from those of other programs. The id of a process has 48 bits."""
+_PRECEDENCE: Final[tuple[Sign, ...]] = ("alive", "unknown", "ended", "silent")
+
+# Any role can take an advisory lock, so only those count that could be workers.
+_FIND_SIGN: Final = """
+SELECT FROM pg_locks JOIN pg_stat_activity USING (pid)
+WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = $1
+    AND datname = current_database() AND has_table_privilege(usesysid, '{schema}.quorate_kv_rows', 'INSERT')
+"""
+
+
+def _key_of(process: str) -> int:
+    return _KEY_PREFIX | int(process, 16)
+
+
+def show_sign(process: str) -> str:
+    """Return the statements with which a connection stands for a process.
+
+    With these settings, the server drops the connection of a vanished machine within a default lease, not after hours.
+    """
+    return f"""SET tcp_keepalives_idle = 1; SET tcp_keepalives_interval = 1; SET tcp_keepalives_count = 3;
+        SET tcp_user_timeout = 4000; SELECT pg_try_advisory_lock_shared({_key_of(process)})"""
+
+
+@final
+class DatabaseSigns:
+    """Watches the connections of workers that have no session. ``fetch`` runs a statement."""
+
+    def __init__(self, fetch: Callable[..., Awaitable[list[Any]]]) -> None:
+        self._fetch = fetch
+
+    async def watch(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
+        """Report each change in the signs of a process until this coroutine is canceled."""
+        latest: Sign = "unknown"
+        while True:
+            try:
+                is_alive = bool(await self._fetch(_FIND_SIGN, _key_of(process.id)))
+            except QuorateError:
+                is_alive = latest == "alive"
+            sign: Sign = "alive" if is_alive else "silent"
+            if sign != latest:
+                on_sign(latest := sign)
+            await asyncio.sleep(LOOK_SECONDS)
+
+
+async def watch_all(watches: Sequence[Watch], process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
+    """Report the signs of several sources. A process is alive if one says so, and gone only when all have looked."""
+    signs: list[Sign] = ["unknown" for _ in watches]
+
+    def report(source: int, sign: Sign) -> None:
+        before = min(signs, key=_PRECEDENCE.index)
+        signs[source] = sign
+        if (after := min(signs, key=_PRECEDENCE.index)) != before:
+            on_sign(after)
+
+    await asyncio.gather(*(watch(process, functools.partial(report, source)) for source, watch in enumerate(watches)))

@@ -1,0 +1,243 @@
+"""Moves the packets of all streams of a process through the database.
+
+One task, the *pump*, runs one statement at a time. Each statement stores what all streams have gathered since the
+previous one, and takes what has arrived. The pump and its connection exist only while there are streams.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import logging
+import os
+import secrets
+import socket
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Final, final
+
+import msgspec
+
+from quorate.app.core.records.processes import process_id
+from quorate.app.tunnel.line import Line
+from quorate.app.tunnel.stream import Packet, Stream, reset_packet
+from quorate.errors import QuorateError, Unreachable
+from quorate.postgres.url import DatabaseUrl
+
+__all__ = ["SILENT_SECONDS", "Tunnel"]
+
+VERSION: Final = 1
+"""A row is this number, the id of its sender, and a list of packets, in MessagePack."""
+STATEMENT_BYTES: Final = 4 << 20
+"""When a statement has this many bytes, further streams wait for the next one."""
+POLL_SECONDS: Final = (0.002, 0.2)
+"""Without notifications: the pause after a packet, and the longest one, to which it grows while nothing happens."""
+IDLE_SECONDS: Final = 2.0
+"""The longest pause with notifications."""
+KEEPALIVE_SECONDS: Final = 10.0
+"""At this interval, each stream sends a packet that wakes nobody. It also reveals a gap at the end of a stream."""
+SILENT_SECONDS: Final = 60.0
+"""A stream ends after this long without a packet. No kernel reports that the other process was killed."""
+LINGER_SECONDS: Final = 5.0
+"""How long the pump outlasts its last stream."""
+RETRY_SECONDS: Final = 0.2
+REFUSAL_SECONDS: Final = 2.0
+"""The pauses after an outage, and after another error, such as a missing right."""
+CLOSE_SECONDS: Final = 2.0
+"""How long a process that leaves waits for its last packets to be stored."""
+
+_decode_row: Final = msgspec.msgpack.Decoder(tuple[int, str, list[Packet]]).decode
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class Tunnel:
+    """The streams of one process. Creating it costs nothing."""
+
+    def __init__(self, url: DatabaseUrl) -> None:
+        self.url: Final = url
+        self.stamp_id: Final = os.urandom(16)
+        self.id: Final = process_id(self.stamp_id)
+        """The address of this process in the tunnel. A worker greets with the same id at its port."""
+        self.accept: Callable[[socket.socket, str], None] | None = None
+        """In a worker, takes over the socket of a new stream, with a text that describes its origin."""
+        self.stays_open = False
+        """Whether the pump goes on without streams."""
+        self.obstacle = ""
+        """Why this process cannot use the table, if it knows that."""
+        self._loop = asyncio.get_running_loop()
+        self._streams: dict[int, Stream] = {}
+        self._due: dict[Stream, bool] = {}
+        """The streams that have a packet to send, each with whether that has to wake its receiver."""
+        self._resets: dict[int, str] = {}
+        """The ids of broken streams, each with the process that does not know that yet."""
+        self._waiters: list[asyncio.Future[str]] = []
+        """Each gets the error of the next statement, or an empty text."""
+        self._refusal = ""
+        self._wake = asyncio.Event()
+        self._pump: asyncio.Task[None] | None = None
+        self._linger_seconds = LINGER_SECONDS
+        self._has_logged = False
+
+    async def connect(self, process: str) -> socket.socket:
+        """Return a socket that leads to a process, and stays silent if that is gone. Raises OSError."""
+        if reason := self.obstacle or self._refusal:
+            raise ConnectionError(reason)
+        stream, outer = self._add_stream(secrets.randbits(62) + 1, process)
+        self._note_news(stream)
+        self._waiters.append(stored := self._loop.create_future())
+        self.open()
+        try:
+            if reason := await stored:
+                raise ConnectionError(reason)
+        except BaseException:
+            outer.close()
+            raise
+        return outer
+
+    def log_use(self, reason: str) -> None:
+        """Say once that this process uses the tunnel."""
+        if not self._has_logged:
+            self._has_logged = True
+            _log.info("using the tunnel through the database %s, because %s", self.url.shown, reason)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the pump runs."""
+        return self._pump is not None
+
+    def open(self) -> None:
+        """Start the pump unless it runs."""
+        if self._pump is None:
+            # The pump outlives the call that has started it, and must not keep that call's context.
+            self._pump = contextvars.Context().run(self._loop.create_task, self._run())
+
+    async def close(self) -> None:
+        """Send what is left in the sockets that their users have closed, and disconnect."""
+        self.obstacle, self.stays_open, self._linger_seconds = "this process has left the app", False, 0.0
+        if (pump := self._pump) is None:
+            return
+        self._wake.set()
+        try:
+            if self._streams:
+                await asyncio.wait([pump], timeout=CLOSE_SECONDS)
+        finally:
+            pump.cancel()
+            await asyncio.wait([pump])
+
+    def _add_stream(self, id: int, process: str) -> tuple[Stream, socket.socket]:
+        inner, outer = socket.socketpair()
+        stream = self._streams[id] = Stream(id, process, inner, self._note_news)
+        return stream, outer
+
+    def _note_news(self, stream: Stream) -> None:
+        self._due[stream] = True
+        self._wake.set()
+
+    # The pump
+
+    async def _run(self) -> None:
+        line = Line(self.url, self.id, self._wake.set)
+        shortest, longest = POLL_SECONDS
+        pause, used_at, checked_at = shortest, self._loop.time(), self._loop.time()
+        try:
+            while True:
+                self._wake.clear()
+                was_needed, started_at = self._is_needed, self._loop.time()
+                try:
+                    pause = shortest if await self._exchange(line) else min(1.5 * pause, longest)
+                except QuorateError as error:
+                    await self._recover(error)
+                if started_at >= checked_at + KEEPALIVE_SECONDS:
+                    checked_at = started_at
+                    self._keep_alive(started_at)
+                used_at = self._loop.time() if was_needed else used_at
+                if not self._is_needed and self._loop.time() >= used_at + self._linger_seconds:
+                    return
+                if not (self._due or self._resets or self._wake.is_set()):
+                    alarm = self._loop.call_later(IDLE_SECONDS if line.is_notified else pause, self._wake.set)
+                    await self._wake.wait()
+                    alarm.cancel()
+        finally:
+            self._pump = None
+            self._break_streams("the tunnel is closed")
+            line.close()
+
+    @property
+    def _is_needed(self) -> bool:
+        return bool(self.stays_open or self._streams or self._resets)
+
+    async def _exchange(self, line: Line) -> bool:
+        """Run one statement, and return whether it has carried more than keepalives."""
+        packets: dict[str, list[Packet]] = defaultdict(list)
+        resets, waiter_count, size = dict(self._resets), len(self._waiters), 0
+        for id, process in resets.items():
+            packets[process].append(reset_packet(id))
+        woken, ended = set(packets), []
+        while self._due and size < STATEMENT_BYTES:
+            is_urgent = self._due.pop(stream := next(iter(self._due)))
+            if stream.is_closed:
+                ended.append(stream)
+            if (packet := stream.take_packet()) is not None:
+                packets[stream.process].append(packet)
+                size += len(packet.data)
+                if is_urgent:
+                    woken.add(stream.process)
+        rows = {process: msgspec.msgpack.encode((VERSION, self.id, own)) for process, own in packets.items()}
+        taken = await line.exchange(rows, woken)
+        for id in resets:
+            del self._resets[id]
+        for stream in ended:
+            del self._streams[stream.id]
+        self._answer_waiters(waiter_count, "")
+        return sum(map(self._receive, taken)) > 0 or bool(woken)
+
+    def _receive(self, row: bytes) -> int:
+        """Pass the packets of a row to their streams, and return how many bytes they had."""
+        try:
+            version, sender, packets = _decode_row(row)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return 0
+        for packet in packets if version == VERSION else ():
+            stream = self._streams.get(packet.stream)
+            if stream is None and packet.stream < 0 and packet.number == 0 and self.accept is not None:
+                with contextlib.suppress(OSError):  # there are no free descriptors
+                    stream, outer = self._add_stream(packet.stream, sender)
+                    self.accept(outer, f"{sender} in the tunnel")
+            if stream is not None:
+                stream.receive(packet)
+            elif not packet.is_last:
+                self._resets[packet.stream] = sender
+        return sum(len(packet.data) for packet in packets)
+
+    def _keep_alive(self, read_at: float) -> None:
+        for stream in self._streams.values():
+            self._due.setdefault(stream, False)
+            if stream.heard_at + SILENT_SECONDS < read_at:
+                stream.close()
+
+    async def _recover(self, error: QuorateError) -> None:
+        """End all streams, because any of them may have lost a packet, and pause."""
+        _log.debug("the connections through the tunnel have ended: %s", error)
+        self._break_streams(str(error))
+        self._refusal = "" if isinstance(error, Unreachable) else str(error)
+        await asyncio.sleep(REFUSAL_SECONDS if self._refusal else RETRY_SECONDS)
+        self._refusal = ""
+        self._wake.set()
+
+    def _break_streams(self, reason: str) -> None:
+        for stream in self._streams.values():
+            stream.close()
+            if stream.received_packets:  # so the attempts during an outage leave nothing behind
+                self._resets[stream.id] = stream.process
+        self._streams.clear()
+        self._due.clear()
+        self._answer_waiters(len(self._waiters), reason)
+
+    def _answer_waiters(self, count: int, error: str) -> None:
+        for waiter in self._waiters[:count]:
+            if not waiter.done():
+                waiter.set_result(error)
+        del self._waiters[:count]
