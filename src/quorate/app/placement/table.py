@@ -32,6 +32,7 @@ import msgspec
 
 from quorate.api import op
 from quorate.app.core.records.processes import WorkerProcess
+from quorate.app.core.records.routes import join_route
 from quorate.app.core.records.slots import CLAIMS, Claim, Declaration, Offer, Slot
 from quorate.errors import InvalidArgument
 from quorate.ring import SlotMap
@@ -153,6 +154,13 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the worker is one of a Django project, which another command starts."""
     process: str = ""
     """The id of the worker's row under ``PROCESSES``. Empty if its attempts end with its session."""
+    id: str = ""
+    """The id with which the worker's process greets, and its address in the tunnel. Empty before Quorate 0.7."""
+
+    @property
+    def route(self) -> str:
+        """How to reach the worker; see ``core/records/routes.py``."""
+        return join_route(self.address, self.id)
 
     def restrict(self, offer: Offer, *, is_internal: bool) -> Offer:
         """Return the offer that this worker announces for a component.
