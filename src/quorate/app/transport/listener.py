@@ -118,6 +118,14 @@ class Listener:
             with self._sockets.pop() as listening:
                 asyncio.get_running_loop().remove_reader(listening.fileno())
 
+    def adopt(self, connected: socket.socket, peer: str) -> None:
+        """Treat a socket of the tunnel as an accepted one. Only a role with rights on the tables can open those."""
+        if len(self._admitted) + self._stranger_count < (connections_max := _limits()[0]):
+            self._add(Visitor(connected, peer, peer, asyncio.get_running_loop().time()))
+        else:
+            connected.close()
+            self._log_refusal(peer, f"this worker has its maximum of {connections_max} connections; see `ulimit -n`")
+
     def admit(self, visitor: Visitor) -> None:
         """Note that a stranger has proved the secret."""
         self.release(visitor)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import os
+import socket
 import ssl
 from collections.abc import Callable
 from typing import Final, Protocol, final
@@ -70,6 +71,13 @@ class Server:
             raise ConfigError(
                 f"cannot listen at {address!r}: {error}; give listen='host:port' of this machine"
             ) from None
+
+    def adopt(self, connected: socket.socket, peer: str) -> None:
+        """Serve a connection that has arrived through the tunnel."""
+        if self._disconnected is None:
+            self._listener.adopt(connected, peer)
+        else:
+            connected.close()
 
     def _accept(self, visitor: Visitor) -> None:
         has_transport = False
