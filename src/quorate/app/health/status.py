@@ -19,8 +19,8 @@ from quorate.app.stats.traffic import RecentCalls, kind_of_error
 
 __all__ = [
     "CLOCK_OFF_SECONDS", "STATUSES", "AwaitedWorker", "Backlog", "Filling", "Forecast", "Health", "LimitLoad",
-    "QueueLoad", "Reason", "Report", "RunningCall", "StageLoad", "StuckGroup", "WorkCount", "describe_clock", "judge",
-    "unowned_slots",
+    "QueueLoad", "Reason", "Report", "RunningCall", "StageLoad", "StuckGroup", "WorkCount", "describe_clock",
+    "describe_unreachable", "judge", "unowned_slots",
 ]  # fmt: skip
 
 FAILING_SHARE: Final = 0.05
@@ -232,10 +232,12 @@ def judge(
     queues: Sequence[QueueLoad] | str = (),
     *,
     is_django: bool = False,
+    stored: Sequence[Reason] = (),
 ) -> Health:
     """Return the verdict on an app.
 
     ``reports`` has the report of each worker, or the reason why there is none. ``queues`` may be such a reason too.
+    ``stored`` has further reasons, which workers have written to the cluster.
     """
     known = {name: report for name, report in sorted(reports.items()) if isinstance(report, Report)}
     backlog = next((report.backlog for report in known.values() if report.backlog is not None), None)
@@ -246,6 +248,7 @@ def judge(
     ]
     if not table.workers:
         reasons.append(Reason("no_worker", "", f"no worker runs; {advise_worker(is_django=is_django)}"))
+    reasons += stored
     reasons += _judge_store(known)
     if not isinstance(queues, str):
         reasons += _judge_queues(queues)
@@ -310,7 +313,7 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
         if not report.is_connected:
             yield Reason("cut_off", "", f"the worker {name} has lost contact with the cluster; see `quorate status`")
         for other in report.unreachable:
-            yield Reason("unreachable", "", f"the worker {name} cannot reach the address of {other}")
+            yield Reason("unreachable", "", describe_unreachable(name, other))
         for component, error in report.unhealthy.items():
             yield Reason("keys_unhealthy", component, error)
         for component, text in report.overdue_threads.items():
@@ -360,6 +363,13 @@ def describe_clock(worker: str, offset: float, others: str) -> str:
     """Return the text for a worker whose clock is ``offset`` seconds ahead."""
     difference = f"{_duration(abs(offset))} {'ahead of' if offset > 0 else 'behind'}"
     return f"the clock of {worker} is {difference} that of {others}: check the time synchronization of their machines"
+
+
+def describe_unreachable(worker: str, other: str) -> str:
+    """Return the text for a worker that cannot connect to another one, or to itself."""
+    text = f"the worker {worker} cannot reach the address of {other}"
+    advice = "so tasks and calls that need both of them wait: let workers reach each other's ports, or set --advertise"
+    return text if worker == other else f"{text}, {advice}"
 
 
 def _describe_errors(by_worker: Iterable[RecentCalls]) -> str:
