@@ -13,6 +13,7 @@ from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
 from quorate.app.stores.postgres.schema import CREATE, REWRITE, TABLES, UPGRADE, UPGRADES, VERSION
 from quorate.app.stores.postgres.store import PostgresStore
+from quorate.app.tunnel.table import TABLE as TUNNEL_TABLE
 from quorate.backends.postgres.schema import TABLES as COORDINATION_TABLES
 from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected, Unreachable, Unsupported
 from quorate.postgres.copies import refuse_empty_copy
@@ -71,7 +72,7 @@ class Catalog:
     async def warn_of_readers(self) -> None:
         """Log a warning if Quorate's tables are in the schema ``public``, and other database roles can read them."""
         with contextlib.suppress(Unreachable):  # a failed check must not keep a worker from starting
-            await warn_of_readers(self._database, TABLES + COORDINATION_TABLES)
+            await warn_of_readers(self._database, (*TABLES, *COORDINATION_TABLES, TUNNEL_TABLE))
 
     async def _has_table(self, name: str) -> bool:
         query = "SELECT 1 FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = $2"
