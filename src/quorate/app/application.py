@@ -710,7 +710,7 @@ class App:
           schedules run here only while no other worker can take them.
         * ``listen``, ``advertise``: the address at which the worker listens, and the address that other workers use if
           it is a different one. By default the worker listens at the address from which this machine reaches the
-          cluster.
+          cluster. On PostgreSQL alone, ``listen="none"`` opens no port, and connections pass through the database.
         * ``provide``: resources for components, jobs and subscriptions: a dict by name, or a list by type.
         * ``ttl``: seconds without contact after which the cluster gives the worker's slots to others. The default is 5,
           or the shortest lease that the service behind the URL accepts.

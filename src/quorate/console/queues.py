@@ -145,6 +145,7 @@ def _is_of_django(task: Document, queue: Document) -> bool:
 def _describe(queue: Document) -> Document:
     """Return what is wrong with a queue, its chart, and the task that makes up most of its depth."""
     states = {"paused": queue["is_paused"], "no worker": queue["no_worker"], "behind": queue["is_behind"]}
+    states["workers unreachable"] = queue["unreachable"]
     largest = max(queue["tasks"], key=lambda task: task["incoming"] + task["waiting"])
     has_majority = 2 * (largest["incoming"] + largest["waiting"]) > queue["depth"] and len(queue["tasks"]) > 1
     return {

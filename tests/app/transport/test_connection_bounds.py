@@ -88,9 +88,12 @@ class Port:
     def idle(self, host="127.0.0.1"):
         return self.stack.enter_context(socket.create_connection(self.target, PATIENCE, (host, 0)))
 
+    async def open_streams(self, tls):
+        return await asyncio.open_connection(*self.target, ssl=tls)
+
     async def raw(self, *, greets):
         """Return the streams of a connection that has read the challenge."""
-        reader, writer = await asyncio.open_connection(*self.target, ssl=self.encryption and self.encryption.connecting)
+        reader, writer = await self.open_streams(self.encryption and self.encryption.connecting)
         self.stack.callback(lambda: writer.transport.abort())  # keeps the writer, which would close when collected
         body = await reader.readexactly(int.from_bytes(await reader.readexactly(4), "little"))
         if greets:

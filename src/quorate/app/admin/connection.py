@@ -24,6 +24,7 @@ from quorate.app.jobs.control import JobControl
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.copies import ClusterStamps
 from quorate.app.placement.table import FORMAT, SECRET, Worker
+from quorate.app.placement.tunnels import new_tunnel
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import CLUSTER, StoreRecord, postgres_of
 from quorate.app.transport.encryption import Encryption
@@ -84,6 +85,7 @@ class Admin:
         self.table: Final = self.watcher.table
         self.timeout: Final[float] = cluster._core.timeout
         self._secret = secret
+        self._tunnel = new_tunnel(cluster)
         self._peers: dict[tuple[bool, bool], Peers] = {}
         self._callers: dict[Peers, Caller] = {}
         self._store_name: tuple[StoreRecord, str] | None = None
@@ -93,10 +95,11 @@ class Admin:
 
     async def close(self) -> None:
         """Stop watching the table, and disconnect from the workers."""
-        try:
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(self.watcher.stop)
+            if self._tunnel is not None:
+                stack.push_async_callback(self._tunnel.close)
             await asyncio.gather(*(peers.close() for peers in self._peers.values()))
-        finally:
-            await self.watcher.stop()
 
     async def is_current(self) -> bool:
         """Return False if the app has been removed since. Raises if the cluster does not answer."""
@@ -182,7 +185,7 @@ class Admin:
         if worker.format < FORMAT:
             raise Unsupported(f"the worker {worker.name} runs Quorate 0.1, which cannot do this: upgrade or drain it")
         call = Call(0, ADMIN, b"", 0, 0, seconds, msgspec.msgpack.encode(request))
-        peer = await self._peers_for(worker.encrypted, checks_stamp).connect(worker.name, worker.address, call.seconds)
+        peer = await self._peers_for(worker.encrypted, checks_stamp).connect(worker.name, worker.route, call.seconds)
         answer = await peer.ask(call, time.monotonic() + call.seconds)
         if isinstance(answer, Reply):
             return msgspec.msgpack.decode(answer.value, type=result)
@@ -201,8 +204,10 @@ class Admin:
             encryption = Encryption(self.table.certificates) if is_encrypted else None
             name, deadlines = f"operator {socket.gethostname()} {os.getpid()}", Deadlines(asyncio.get_running_loop())
             stamps = ClusterStamps(self.client, self.table) if checks_stamp else None
-            peers = Peers(self.name, name, self._secret, deadlines, encryption, stamps)
+            peers = Peers(self.name, name, self._secret, deadlines, encryption, stamps, self._tunnel)
             self._peers[is_encrypted, checks_stamp] = peers
+            if self._tunnel is not None:  # a caller ends the connections to dead workers, which the tunnel cannot see
+                self._callers[peers] = Caller(self.watcher, peers, Extensions())
         elif peers.encryption is not None:
             peers.encryption.update(self.table.certificates)
         return peers

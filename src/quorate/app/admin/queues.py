@@ -15,7 +15,9 @@ from quorate.app.admin.offline import known_programs
 from quorate.app.admin.state import Document
 from quorate.app.core.names import list_names
 from quorate.app.database.offline import measure_outbox_at
+from quorate.app.health.status import describe_unreachable
 from quorate.app.placement.table import QUEUES_FORMAT
+from quorate.app.stats.problems import find_unreachable, read_problems
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counter import QueueCounter
 from quorate.app.tasks.counts import COUNTED, CountQueues, Overview, QueueStatus, Trend, with_pauses
@@ -70,11 +72,14 @@ async def read_queues(
         await check_names(admin, queue, None)
     overview = await read_overview(admin, CountQueues(queue, wants_fresh), store, database)
     queues = [with_pauses(status, admin.table) for status in overview.queues]
+    # Any worker may own a task or dispatch a queue, so this concerns all queues.
+    pairs = find_unreachable(await read_problems(admin.client), admin.table.workers) if queues else {}
+    unreachable = describe_unreachable(*min(pairs.items())) if pairs else None
     return {
         "counted_at": timestamp(overview.at),
         "age": overview.age,
         "notes": overview.gaps + (_describe_unknown_pauses(admin, queues) if queue is None else []),
-        "queues": [_describe_queue(status, overview.trends[status.name]) for status in queues],
+        "queues": [_describe_queue(status, overview.trends[status.name], unreachable) for status in queues],
         "attempts": [
             {"task": attempt.task, "id": attempt.id, "queue": attempt.queue, "worker": attempt.worker,
              "started": timestamp(attempt.started), "seconds": max(overview.at + overview.age - attempt.started, 0.0)}
@@ -90,7 +95,7 @@ def _describe_unknown_pauses(admin: Admin, queues: list[QueueStatus]) -> list[st
     return [f"the {pause.replace('/', ' ', 1)} is paused, but no worker has declared it" for pause in unknown]
 
 
-def _describe_queue(status: QueueStatus, trend: Trend) -> Document:
+def _describe_queue(status: QueueStatus, trend: Trend, unreachable: str | None) -> Document:
     return {
         "name": status.name,
         **{field: getattr(status, field) for field in COUNTED},
@@ -101,6 +106,7 @@ def _describe_queue(status: QueueStatus, trend: Trend) -> Document:
         "paused_tasks": list(status.paused_tasks),
         "workers": list(status.workers),
         "no_worker": status.no_worker or None,
+        "unreachable": unreachable,
         "depth": status.incoming + status.waiting,
         "history": [{"at": timestamp(at), "depth": depth} for at, depth in trend.depths],
         "arrivals_per_second": trend.arrivals_per_second,

@@ -15,11 +15,13 @@ from quorate.app.admin.offline import known_programs
 from quorate.app.admin.queues import read_overview
 from quorate.app.admin.requests import Examine, Measure
 from quorate.app.admin.state import Document
+from quorate.app.core.records.routes import NO_ADDRESS
 from quorate.app.health.monitor import RUNNING_MAX
-from quorate.app.health.status import Backlog, QueueLoad, Report, judge
+from quorate.app.health.status import Backlog, QueueLoad, Reason, Report, describe_unreachable, judge
 from quorate.app.placement.history import History
 from quorate.app.placement.table import Table, Worker
-from quorate.app.stats.problems import read_problems
+from quorate.app.placement.tunnels import read_tunnel_notes
+from quorate.app.stats.problems import find_unreachable, read_problems
 from quorate.app.stats.traffic import Tally, Traffic
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counting import count_enqueued
@@ -39,9 +41,13 @@ async def read_status(admin: Admin) -> Document:
     problems, table = await read_problems(admin.client), admin.table
     owned = Counter(claim.worker for claims in table.claims.values() for claim in claims.values())
     unreachable = {problem.subject for reported in problems.values() for problem in reported if not problem.component}
+    notes = await read_tunnel_notes(admin.client)
+    tunneled = {note.neighbor for note in notes.values()}
     workers = [
         {
-            "name": worker.name, "node": worker.node, "zone": worker.zone, "address": worker.address,
+            "name": worker.name, "node": worker.node, "zone": worker.zone,
+            "address": "none" if worker.address == NO_ADDRESS else worker.address,
+            "tunnel": worker.address == NO_ADDRESS or worker.name in tunneled,
             "labels": list(worker.labels), "slots": owned[worker.name], "version": worker.version or None,
             "state": "unreachable" if worker.name in unreachable else _state(table, worker.name),
         }
@@ -71,6 +77,7 @@ async def read_status(admin: Admin) -> Document:
     return {
         "name": admin.name, "workers": workers, "components": components, "failing": failing,
         "finalized": table.is_finalized, "finalize_waits_for": waits_for, "rolls_back_to": table.rolls_back_to,
+        "no_tunnel": max((note.obstacle for note in notes.values()), default="") or None,
     }  # fmt: skip
 
 
@@ -85,7 +92,7 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
         shown = await admin.store_name()
     answers, queues = await asyncio.gather(_examine(admin, seconds), _read_queue_loads(admin, seconds, store))
     is_django = not admin.table.workers and (await known_programs(admin)).is_django
-    verdict = judge(admin.table, answers, queues, is_django=is_django)
+    verdict = judge(admin.table, answers, queues, is_django=is_django, stored=await _judge_routes(admin, answers))
     reports = {name: report for name, report in answers.items() if isinstance(report, Report)}
     probes = {report.is_store_up for report in reports.values()}
     running: list[Document] = [
@@ -110,6 +117,23 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
             for event in reversed(events)
         ],
     }  # fmt: skip
+
+
+async def _judge_routes(admin: Admin, answers: dict[str, Report | str]) -> list[Reason]:
+    """Return what workers have stored about their connections, because their reports need a connection too."""
+    if all(isinstance(answer, Report) and not answer.unreachable for answer in answers.values()):
+        return []
+    try:
+        problems, notes = await read_problems(admin.client), await read_tunnel_notes(admin.client)
+    except QuorateError:
+        return []
+    reasons = [
+        Reason("unreachable", "", describe_unreachable(name, other))
+        for name, other in find_unreachable(problems, admin.table.workers).items()
+        if not isinstance(answers.get(name), Report)
+    ]
+    obstacles = sorted({note.obstacle for note in notes.values() if note.obstacle})
+    return reasons + [Reason("unreachable", "", f"there is no tunnel: {obstacle}") for obstacle in obstacles]
 
 
 async def _describe_backlog(admin: Admin, backlog: dict[str, Backlog] | None) -> list[Document] | None:

@@ -94,10 +94,10 @@ class Caller(BaseCaller):
     def _check_peers(self) -> None:
         if self._checked_changes != self._table.placement_changes:
             self._checked_changes = self._table.placement_changes
-            self._peers.check(self._addresses)
+            self._peers.check(self._routes)
 
-    def _addresses(self) -> set[str]:
-        return {worker.address for worker in self._table.workers.values()}
+    def _routes(self) -> set[str]:
+        return {worker.route for worker in self._table.workers.values()}
 
     # Calls
 
@@ -345,13 +345,13 @@ class Caller(BaseCaller):
     def is_silent(self, name: str) -> bool:
         """Return whether a worker is in the table, but is not connected or answers no pings."""
         worker = self._table.workers.get(name)
-        return worker is not None and not self._peers.is_answering(worker.name, worker.address)
+        return worker is not None and not self._peers.is_answering(worker.name, worker.route)
 
     def _awaits_owner(self, reference: Reference, claim: Claim | None) -> bool:
         """Return whether a slot awaits an owner: its owner is unreachable, or it has none but a worker can claim it."""
         if claim is not None:
             owner = self._table.workers.get(claim.worker)
-            return owner is None or not self._peers.is_answering(owner.name, owner.address)
+            return owner is None or not self._peers.is_answering(owner.name, owner.route)
         return any(
             self._table.may_host(worker, offer)
             for worker in self._table.workers.values()
@@ -396,7 +396,7 @@ class Caller(BaseCaller):
                 f"cannot call the worker {name}: {encrypts} encrypts connections between workers, and {does_not} does "
                 "not. Start all processes of the app with a secret of the cluster, or all of them without one"
             )
-        return await self._peers.connect(worker.name, worker.address, timeout)
+        return await self._peers.connect(worker.name, worker.route, timeout)
 
     # Streams
 

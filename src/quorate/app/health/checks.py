@@ -3,18 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final, final
 
+import msgspec
+
+from quorate.app.health.status import describe_unreachable
 from quorate.app.model.component import Component
 from quorate.app.placement.table import Table, Worker
+from quorate.app.placement.tunnels import TUNNELS, TunnelNote
+from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.standalone import run_standalone
 from quorate.app.stats.problems import Problems, describe_error
 from quorate.app.transport.peers import Peers
-from quorate.errors import CallFailed, Unreachable
+from quorate.errors import CallFailed, QuorateError, Unreachable
 
 __all__ = ["KeyChecks", "ReachabilityProbe", "warn_undeclared"]
 
@@ -92,30 +99,59 @@ class ReachabilityProbe:
     """Finds workers that hold their slots although no caller can reach them.
 
     Each worker tries the address of the next one in the order of their names, so the work does not grow with their
-    number. A single worker tries its own address.
+    number. A single worker tries its own address, unless it has the tunnel.
     """
 
-    def __init__(self, table: Table, peers: Peers, problems: Problems) -> None:
-        self._table = table
+    def __init__(
+        self, watcher: TableWatcher, peers: Peers, problems: Problems,
+        publish: Callable[[str, bytes | None], Awaitable[None]],
+    ) -> None:  # fmt: skip
+        self._watcher = watcher
+        self._table = watcher.table
         self._peers = peers
         self._problems = problems
+        self._publish = publish
         self._suspect: Worker | None = None
+        self._suspected_at = 0.0
+        self._has_logged = False
+        self._published: dict[int, TunnelNote] = {}
+        """The last note, by the session that owns its row."""
 
     async def probe(self, own_name: str) -> float:
         """Try to reach the next worker. Return the seconds until the next check."""
-        is_encrypted = self._peers.encryption is not None
+        is_encrypted, tunnel = self._peers.encryption is not None, self._peers.tunnel
         workers = [worker for worker in self._table.workers.values() if worker.encrypted == is_encrypted]
+        tunneled = ""
         if neighbor := min(workers, key=lambda worker: (worker.name <= own_name, worker.name), default=None):
+            is_needless = neighbor.name == own_name and tunnel is not None and not tunnel.obstacle
             try:
-                await self._peers.probe(neighbor.name, neighbor.address)
+                if not is_needless and await self._peers.probe(neighbor.name, neighbor.route):
+                    tunneled = neighbor.name
+                    await self._peers.connect(neighbor.name, neighbor.route)  # which serves the next probes
             except Unreachable as error:
-                if self._suspect == neighbor:  # one failure may be a worker that is just leaving
-                    self._problems.set_unreachable(neighbor.name, str(error))
-                self._suspect = neighbor
+                self._note_failure(own_name, neighbor, error)
             else:
-                self._suspect = None
+                self._suspect, self._has_logged = None, False
                 self._problems.set_unreachable(None)
+        if tunnel is not None and (own := self._table.workers.get(own_name)) is not None:
+            await self._publish_note(own.session, TunnelNote(tunneled, tunnel.obstacle))
         return PROBE_SECONDS
+
+    def _note_failure(self, own_name: str, neighbor: Worker, error: Unreachable) -> None:
+        if self._suspect != neighbor:  # one failure may be a worker that is just leaving
+            self._suspect, self._suspected_at = neighbor, time.monotonic()
+            return
+        self._problems.set_unreachable(neighbor.name, str(error))
+        has_outlived_lease = time.monotonic() > self._suspected_at + self._watcher.replacement_seconds
+        if has_outlived_lease and neighbor.name != own_name and not (self._has_logged or self._watcher.outdated_by):
+            self._has_logged = True
+            _log.error("%s", describe_unreachable(own_name, neighbor.name))
+
+    async def _publish_note(self, session: int, note: TunnelNote) -> None:
+        if note != self._published.get(session, TunnelNote()):
+            with contextlib.suppress(QuorateError):  # the next probe tries again
+                await self._publish(TUNNELS, None if note == TunnelNote() else msgspec.json.encode(note))
+                self._published = {session: note}
 
 
 def warn_undeclared(app: str, table: Table, known: set[str]) -> float:

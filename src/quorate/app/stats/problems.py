@@ -15,7 +15,7 @@ import logging
 import math
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from typing import Final, NamedTuple, Protocol, TypeAlias, final
 
 import msgspec
@@ -33,6 +33,7 @@ __all__ = [
     "Problem",
     "Problems",
     "describe_error",
+    "find_unreachable",
     "first_line",
     "read_problems",
 ]
@@ -252,6 +253,16 @@ def first_line(error: str, length_max: int = ERROR_MAX) -> str:
     """
     line = error.partition("\n")[0].removesuffix(": ").encode(errors="backslashreplace").decode()
     return line if len(line) <= length_max else f"{line[: length_max - 1]}…"
+
+
+def find_unreachable(problems: Mapping[str, list[Problem]], workers: Container[str]) -> dict[str, str]:
+    """Return, by worker, another one of ``workers`` that it cannot reach."""
+    return {
+        name: problem.subject
+        for name, reported in problems.items()
+        for problem in reported
+        if not problem.component and problem.subject in workers and problem.subject != name
+    }
 
 
 async def read_problems(client: Client) -> dict[str, list[Problem]]:

@@ -14,9 +14,23 @@ from quorate.client.urls import parse_url
 from quorate.engine.addresses import parse_address
 from quorate.errors import AccessDenied, ConfigError, Unsupported
 
-__all__ = ["advertised_address", "choose_addresses", "split_advertised"]
+__all__ = ["advertised_address", "choose_addresses", "split_advertised", "wants_port"]
 
 DISCARD_PORT = 9
+
+
+def wants_port(listen: str | None, advertise: str | None, *, has_tunnel: bool) -> bool:
+    """Return False for ``listen="none"``. Raises ConfigError if the worker cannot do without a port."""
+    if listen != "none":
+        return True
+    if not has_tunnel:
+        raise ConfigError(
+            "listen='none' needs a postgresql:// URL, because only there can workers reach each other without ports: "
+            "remove it, or give listen='host:port'"
+        )
+    if advertise:
+        raise ConfigError(f"cannot advertise {advertise!r} with listen='none', which opens no port: remove one of them")
+    return False
 
 
 async def choose_addresses(

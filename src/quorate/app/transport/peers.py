@@ -3,6 +3,8 @@
 After a network outage, TCP may take many seconds to retransmit on an old connection. So a connection that is in use and
 silent gets a ping, and if that has no answer, a second connection is tried. The old one is given up only when the
 worker answers there and stays silent here: a worker that is merely busy keeps its calls.
+
+A connection through the tunnel is replaced when the worker's port answers. It stays open until its calls have ended.
 """
 
 from __future__ import annotations
@@ -13,10 +15,14 @@ import copy
 import itertools
 import math
 import os
-from collections.abc import Callable
-from typing import Final, TypeAlias, final
+import socket
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeAlias, final
 
 from quorate.app.core._core import BasePeer, Deadlines
+from quorate.app.core.records.processes import process_id
+from quorate.app.core.records.routes import NO_ADDRESS, split_route
 from quorate.app.core.records.wire import (
     PING,
     VERSION,
@@ -34,13 +40,19 @@ from quorate.app.core.records.wire import (
 from quorate.app.transport.budget import Budget
 from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
+from quorate.app.transport.routes import Router
 from quorate.app.transport.stamps import OtherCopy, StampChecker, StampSource, Unchecked
 from quorate.app.transport.waiting import wait_for
+from quorate.app.tunnel.tunnel import Tunnel
 from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
 
 __all__ = ["Answer", "Peer", "Peers"]
 
 CONNECT_SECONDS: Final = 2.0
+TUNNEL_SECONDS: Final = 3.0
+"""How long a worker may take to greet through the tunnel, for which it may have to connect to the database."""
+DIRECT_SECONDS: Final = 10.0
+"""How often the port of a worker is tried while the tunnel leads to it."""
 STAMP_SECONDS: Final = 5.0
 """How long a worker's write of its stamp and the caller's read may take together."""
 GONE_SECONDS: Final = 0.5
@@ -58,10 +70,12 @@ Answer: TypeAlias = "Message | QuorateError | None"
 class Peer(BasePeer):
     """A worker as its callers see it, with the calls in flight on it."""
 
-    def __init__(self, name: str, address: str, deadlines: Deadlines) -> None:
+    def __init__(self, name: str, route: str, deadlines: Deadlines, *, is_tunneled: bool = False) -> None:
         super().__init__(deadlines)
         self.name: Final = name
-        self.address: Final = address
+        self.route: Final = route
+        self.address, self.process = split_route(route)
+        self.is_tunneled: Final = is_tunneled
         self._streams: dict[int, Callable[[Answer], None]] = {}
         self.silent_ticks = 0
         self._has_told = False
@@ -73,7 +87,7 @@ class Peer(BasePeer):
         assert isinstance(self.channel, Connection), "the worker in this process needs no ping"
         if self.channel.has_heard:
             self.channel.has_heard, self.silent_ticks = False, 0
-        elif self.silent_ticks or self._calls or self._streams or self._has_told:
+        elif self.silent_ticks or self.is_in_use or self._has_told:
             self._has_told = False
             self.silent_ticks += 1
             if self.silent_ticks == PING_TICKS:
@@ -84,6 +98,11 @@ class Peer(BasePeer):
     def is_silent(self) -> bool:
         """Whether the worker has not answered a ping."""
         return self.silent_ticks >= SILENT_TICKS and not getattr(self.channel, "has_heard", True)
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a call or a stream is open."""
+        return bool(self._calls or self._streams)
 
     def tell(self, message: Message) -> None:
         """Send a message that has no answer. Raises an error only if it was not sent."""
@@ -164,19 +183,87 @@ class Peer(BasePeer):
 
 
 @final
+class _Attempt:
+    """A new connection to a worker's port, or through a ``tunnel``, until the worker has greeted."""
+
+    def __init__(
+        self, peer: Peer, tunnel: Tunnel | None, encryption: Encryption | None, budget: Budget,
+        opened: Callable[[Connection], None], closed: Callable[[Connection], None],
+    ) -> None:  # fmt: skip
+        challenge: asyncio.Future[Challenge] = asyncio.get_running_loop().create_future()
+
+        def greeted(connection: Connection, greeting: Greeting) -> None:
+            if isinstance(greeting, Challenge) and not challenge.done():
+                challenge.set_result(greeting)
+
+        def ended(connection: Connection) -> None:
+            if not challenge.done():
+                challenge.set_exception(ConnectionError("it closed the connection"))
+                challenge.exception()  # a cancelled handshake does not retrieve it
+            closed(connection)
+
+        self.peer: Final = peer
+        self.challenge: Final = challenge
+        self.connection: Final = Connection(greeted, peer.received, ended, opened, budget)
+        self._tunnel = tunnel
+        self._tls = None if encryption is None else encryption.connecting
+
+    @property
+    def is_accepted(self) -> bool:
+        return self.connection.open
+
+    def close(self) -> None:
+        self.connection.close()
+
+    async def greet(self) -> None:
+        seconds = CONNECT_SECONDS if self._tunnel is None else TUNNEL_SECONDS
+        try:
+            with contextlib.ExitStack() as unused:
+                stream = self._tunnel and unused.enter_context(await self._tunnel.connect(self.peer.process))
+                challenge = await wait_for(self._connect(stream, unused), seconds)
+            if self.peer.process not in ("", process_id(challenge.stamp)):
+                raise ConnectionError("another worker answers at that address")
+        except BaseException as error:
+            self.close()  # a cancellation may arrive together with the challenge
+            if not isinstance(error, (OSError, asyncio.TimeoutError)):
+                raise
+            why = str(error) or f"no answer within {seconds:g} s"
+            raise Unreachable(why if self._tunnel is None else f"through the tunnel: {why}") from None
+
+    async def _connect(self, stream: socket.socket | None, unused: contextlib.ExitStack) -> Challenge:
+        loop, (host, _, port) = asyncio.get_running_loop(), self.peer.address.rpartition(":")
+        if stream is None:
+            await loop.create_connection(lambda: self.connection, host.strip("[]"), int(port), ssl=self._tls)
+        else:
+            unused.pop_all()  # the transport closes the socket from now on
+            name = None if self._tls is None else "tunnel"
+            await loop.create_unix_connection(lambda: self.connection, sock=stream, ssl=self._tls, server_hostname=name)
+        return await self.challenge
+
+
+def _describe(name: str, route: str) -> str:
+    address, _ = split_route(route)
+    return name if address == NO_ADDRESS else f"{name} at {address}"
+
+
+@final
 class Peers:
-    """The connections to other workers. ``here`` is the worker in this process."""
+    """The connections to other workers, by their routes. ``here`` is the worker in this process."""
 
     def __init__(
         self, app: str, name: str, secret: bytes, deadlines: Deadlines, encryption: Encryption | None = None,
-        stamps: StampSource | None = None,
+        stamps: StampSource | None = None, tunnel: Tunnel | None = None,
     ) -> None:  # fmt: skip
         self._checker = None if stamps is None else StampChecker(stamps)
         self.encryption: Final = encryption
+        self.tunnel: Final = tunnel
+        self._router = Router()
         self._app = app
         self._name = name
         self._secret = secret
         self._id = os.urandom(16)
+        self._ids: dict[str, bytes] = {}
+        """Takes the place of ``_id`` for the routes that have returned from the tunnel."""
         self._numbers = itertools.count(1)
         self._deadlines = deadlines
         self._budget = Budget()
@@ -184,12 +271,14 @@ class Peers:
         self.by_worker: Final[dict[str, Peer]] = {}
         """The connected peers by the names of their workers."""
         self._peers: dict[str, Peer] = {}
+        self._replaced: set[Peer] = set()
+        """The peers in the tunnel that only finish their calls."""
         self._opening: dict[str, asyncio.Task[Peer]] = {}
         self._connections: dict[Connection, asyncio.Future[None]] = {}
         """All connections that have a socket, each with a future for its end."""
         self._stamping: set[str] = set()
-        """The addresses of the workers whose stamps are being checked."""
-        self._gone: set[str] = set()
+        """The routes of the workers whose stamps are being checked."""
+        self._gone: set[Peer] = set()
         self._checking: list[asyncio.Task[None]] = []
         self._ticker = deadlines.loop.call_later(TICK_SECONDS, self._tick)
 
@@ -201,10 +290,13 @@ class Peers:
             if peer.is_silent and peer.silent_ticks % PING_TICKS == 0:  # sooner than TCP repeats a lost SYN
                 self.by_worker.pop(peer.name, None)
                 self._checking.append(self._deadlines.loop.create_task(self._replace_if_stuck(peer)))
+        for peer in self._replaced:
+            if not peer.is_in_use and peer.channel is not None:
+                peer.channel.close()
 
     async def _replace_if_stuck(self, peer: Peer) -> None:
         try:
-            await self.probe(peer.name, peer.address)
+            await self.probe(peer.name, peer.route)
         except Unreachable:
             return  # a later tick tries again
         for _ in range(PING_TICKS):
@@ -212,105 +304,151 @@ class Peers:
         if peer.is_silent and isinstance(peer.channel, Connection) and peer.channel.open:
             peer.channel.abort("it answers no ping there, but accepts new connections")
 
-    def is_answering(self, name: str, address: str) -> bool:
+    def is_answering(self, name: str, route: str) -> bool:
         """Return whether a worker is connected, and answers pings."""
-        peer = self._find(name, address)
+        peer = self._find(name, route)
         return peer is not None and not peer.is_silent
 
-    def _find(self, name: str, address: str) -> Peer | None:
-        peer = self.here if self.here is not None and self.here.name == name else self._peers.get(address)
+    def _find(self, name: str, route: str) -> Peer | None:
+        peer = self.here if self.here is not None and self.here.name == name else self._peers.get(route)
         return peer if peer is not None and peer.channel is not None and peer.channel.open else None
 
-    async def probe(self, name: str, address: str) -> None:
-        """Check that a worker accepts a new connection. Raises Unreachable."""
-        (await self._handshake(Peer(name, address, self._deadlines), b"")).close()
+    async def probe(self, name: str, route: str) -> bool:
+        """Check that a worker accepts a new connection, and return whether that needs the tunnel. Raises Unreachable.
 
-    async def connect(self, name: str, address: str, timeout: float | None = None) -> Peer:
+        A new connection through the tunnel costs the database several commits, so one that works counts instead.
+        """
+        if (peer := self._find(name, route)) is not None and peer.is_tunneled and not peer.is_silent:
+            return True
+        attempt = await self._reach(name, route)
+        (await self._introduce(attempt, b"")).close()
+        return attempt.peer.is_tunneled
+
+    async def connect(self, name: str, route: str, timeout: float | None = None) -> Peer:
         """Return a connected peer; waits if the connection is being opened already. Raises Unreachable."""
-        if (peer := self._find(name, address)) is not None:
+        if (peer := self._find(name, route)) is not None:
             if peer.is_silent:
-                raise Unreachable(f"the worker {name} at {address} answers no ping; see `quorate app status`")
+                raise Unreachable(f"the worker {_describe(name, route)} answers no ping; see `quorate app status`")
             self.by_worker[name] = peer
             return peer
-        task = self._opening.get(address)
-        if task is None:
-            task = asyncio.get_running_loop().create_task(self._open(name, address))
-            self._opening[address] = task
-            task.add_done_callback(lambda done: self._opened(address, done))
+        task = self._opening.get(route) or self._start_opening(route, self._open(name, route))
         await asyncio.wait([task], timeout=timeout)  # continues for other callers if this one is cancelled
         if not task.done():
-            if address in self._stamping:
-                raise Unchecked(f"cannot check in time that the worker {name} at {address} uses this cluster")
-            raise Unreachable(f"cannot reach the worker {name} at {address}: no answer in time")
+            if route in self._stamping:
+                raise Unchecked(f"cannot check in time that the worker {_describe(name, route)} uses this cluster")
+            raise Unreachable(f"cannot reach the worker {_describe(name, route)}: no answer in time")
         if task.cancelled():
             raise Unreachable(f"this process left the app before it reached the worker {name}")
         if isinstance(error := task.exception(), Unreachable):  # each caller adds its key to the message
             raise copy.copy(error)
         return task.result()
 
-    def _opened(self, address: str, task: asyncio.Task[Peer]) -> None:
-        del self._opening[address]
+    def _start_opening(self, route: str, opening: Coroutine[Any, Any, Peer]) -> asyncio.Task[Peer]:
+        task = self._opening[route] = asyncio.get_running_loop().create_task(opening)
+        task.add_done_callback(lambda done: self._opened(route, done))
+        return task
+
+    def _opened(self, route: str, task: asyncio.Task[Peer]) -> None:
+        del self._opening[route]
         if not task.cancelled():
             task.exception()  # marks the error as retrieved; the callers that wait raise it
 
-    async def _open(self, name: str, address: str) -> Peer:
-        peer = Peer(name, address, self._deadlines)
-        peer.channel = await self._handshake(peer, self._id)
+    async def _open(self, name: str, route: str) -> Peer:
+        attempt = await self._reach(name, route)
+        peer = attempt.peer
+        peer.channel = await self._introduce(attempt, self._ids.get(route, self._id))
         if peer.channel.open:
-            self._peers[address] = peer
+            self._peers[route] = peer
+        if peer.is_tunneled and self.tunnel is not None:
+            self.tunnel.log_use(f"this process reaches no port of the worker {_describe(name, route)}")
+            if peer.address != NO_ADDRESS:
+                self._checking.append(self._deadlines.loop.create_task(self._return_to_port(peer)))
         return peer
 
-    async def _handshake(self, peer: Peer, caller: bytes) -> Connection:
-        loop, name, address = asyncio.get_running_loop(), peer.name, peer.address
-        challenged: asyncio.Future[Challenge] = loop.create_future()
+    async def _return_to_port(self, tunneled: Peer) -> None:
+        """Replace a connection through the tunnel as soon as the worker's port answers."""
+        name, route = tunneled.name, tunneled.route
+        await asyncio.sleep(DIRECT_SECONDS)
+        while self._peers.get(route) is tunneled:
+            attempt, caller = self._new_attempt(name, route), os.urandom(16)
+            with contextlib.suppress(Unreachable):
+                await attempt.greet()
+                # With the same id, the worker would end the former connection, and its calls.
+                attempt.peer.channel = await self._introduce(attempt, caller)
+                if self._find(name, route) is tunneled and route not in self._opening:
+                    await self._start_opening(route, self._switch(tunneled, attempt.peer))
+            if self._peers.get(route) is attempt.peer:
+                self._ids[route] = caller
+                return
+            attempt.close()
+            await asyncio.sleep(DIRECT_SECONDS)
 
-        def greeted(connection: Connection, greeting: Greeting) -> None:
-            if isinstance(greeting, Challenge) and not challenged.done():
-                challenged.set_result(greeting)
+    async def _switch(self, former: Peer, direct: Peer) -> Peer:
+        """Return the peer to use from now on. New calls wait meanwhile, so that they overtake no earlier ones."""
+        assert isinstance(former.channel, Connection), "it leads to another process"
+        self._peers.pop(former.route, None)
+        self.by_worker.pop(former.name, None)
+        answer: Answer = None
+        if not former.channel._long_bytes:  # a ping would overtake a long message
+            with contextlib.suppress(QuorateError):
+                answer = await former.ask(Call(0, PING, b"", 0, 0, 0.0, b""), time.monotonic() + CONNECT_SECONDS)
+        if answer is not None and not (former.has_ended or direct.has_ended):
+            self._replaced.add(former)
+            self._peers[direct.route] = direct
+            return direct
+        if not former.has_ended:
+            self._peers[former.route] = former
+        return former
 
+    async def _reach(self, name: str, route: str) -> _Attempt:
+        """Return a new connection on which the worker has greeted. Raises Unreachable."""
+        direct = self._new_attempt(name, route)
+        has_tunnel = self.tunnel is not None and direct.peer.process
+        try:
+            if has_tunnel:
+                return await self._router.reach(route, direct, lambda: self._new_attempt(name, route, self.tunnel))
+            await direct.greet()
+        except Unreachable as error:
+            advice = "" if has_tunnel else "; if it runs in a container, set advertise="
+            raise Unreachable(
+                f"cannot reach the worker {_describe(name, route)}: {error}. If it has died, its keys move when its "
+                f"lease ends{advice}"
+            ) from None
+        return direct
+
+    def _new_attempt(self, name: str, route: str, tunnel: Tunnel | None = None) -> _Attempt:
         def opened(connection: Connection) -> None:
-            self._connections[connection] = loop.create_future()
+            self._connections[connection] = self._deadlines.loop.create_future()
 
         def closed(connection: Connection) -> None:
             if (ended := self._connections.pop(connection, None)) is not None:
                 ended.set_result(None)
-            if not challenged.done():
-                challenged.set_exception(ConnectionError("it closed the connection"))
-                challenged.exception()  # a cancelled handshake does not retrieve it
-            if self._peers.get(address) is peer:
-                del self._peers[address]
+            if self._peers.get(route) is peer:
+                del self._peers[route]
             if self.by_worker.get(name) is peer:
                 del self.by_worker[name]
+            self._replaced.discard(peer)
             peer.lost()
 
-        async def greeting() -> Challenge:
-            host, _, port = address.rpartition(":")
-            tls = None if self.encryption is None else self.encryption.connecting
-            await loop.create_connection(lambda: connection, host.strip("[]"), int(port), ssl=tls)
-            return await challenged
+        peer = Peer(name, route, self._deadlines, is_tunneled=tunnel is not None)
+        return _Attempt(peer, tunnel, self.encryption, self._budget, opened, closed)
 
-        connection = Connection(greeted, peer.received, closed, opened, self._budget)
-        try:
-            challenge = await wait_for(greeting(), CONNECT_SECONDS)
-        except BaseException as error:
-            connection.close()  # a cancellation may arrive together with the challenge
-            if not isinstance(error, (OSError, asyncio.TimeoutError)):
-                raise
-            why = str(error) or f"no answer within {CONNECT_SECONDS:g} s"
-            raise Unreachable(
-                f"cannot reach the worker {name} at {address}: {why}. If it has died, its keys move when its lease "
-                "ends; if it runs in a container, set advertise="
-            ) from None
-        connection.peer = f"{name} at {address}"
+    async def _introduce(self, attempt: _Attempt, caller: bytes) -> Connection:
+        """Answer the greeting of a worker. ``caller`` is empty for a probe. Raises Unreachable."""
+        peer, connection, challenge = attempt.peer, attempt.connection, attempt.challenge.result()
+        connection.peer = _describe(peer.name, peer.route)
+        if not connection.open:
+            raise peer._ended()
         if challenge.version != VERSION:
             connection.close()
             raise Unreachable(
-                f"the worker {name} at {address} speaks version {challenge.version} of the protocol, this process "
+                f"the worker {connection.peer} speaks version {challenge.version} of the protocol, this process "
                 f"{VERSION}: run the same version of quorate"
             )
         connection.trusted = True
         proof = compute_proof(self._secret, challenge.nonce, self._app)
-        checker = self._checker if caller else None  # a probe sends no requests
+        # A probe sends no requests, and the tunnel leads only to workers that use this very database.
+        checker = self._checker if caller and not peer.is_tunneled else None
         wants_stamp = checker is not None and checker.needs(challenge.stamp)
         connection.greet(Hello(self._app, self._name, proof, caller, next(self._numbers), wants_stamp))
         if checker is not None:
@@ -324,7 +462,7 @@ class Peers:
     async def _check_stamp(self, checker: StampChecker, peer: Peer, stamp: bytes, was_asked: bool) -> None:
         """Raise Unreachable unless a worker uses the cluster of this process."""
         answer = peer.stamp_answer if was_asked else None
-        self._stamping.add(peer.address)
+        self._stamping.add(peer.route)
         try:
             has_passed = await wait_for(checker.passes(peer.name, stamp, answer), STAMP_SECONDS)
         except (QuorateError, asyncio.TimeoutError) as error:
@@ -333,7 +471,7 @@ class Peers:
                 f"cannot check that the worker {peer.name} at {peer.address} uses this cluster: {why}"
             ) from None
         finally:
-            self._stamping.discard(peer.address)
+            self._stamping.discard(peer.route)
         if peer.has_ended:
             raise peer._ended()
         if not has_passed:
@@ -344,22 +482,24 @@ class Peers:
             refusal.stamp = stamp
             raise refusal
 
-    def check(self, addresses: Callable[[], set[str]]) -> None:
+    def check(self, routes: Callable[[], set[str]]) -> None:
         """Close the connections to workers that have left the table, unless they return to it or close first.
 
         The session of such a worker has ended. It may be paused or cut off, and its connection would stay open for a
         long time.
         """
         self.by_worker.clear()
-        current = addresses()
-        for address, peer in self._peers.items():
-            if address not in current and address not in self._gone:
-                self._gone.add(address)
-                asyncio.get_running_loop().call_later(GONE_SECONDS, self._give_up, address, peer, addresses)
+        current = routes()
+        self._router.keep_only(current)
+        self._ids = {route: id for route, id in self._ids.items() if route in current or route in self._peers}
+        for peer in (*self._peers.values(), *self._replaced):
+            if peer.route not in current and peer not in self._gone:
+                self._gone.add(peer)
+                asyncio.get_running_loop().call_later(GONE_SECONDS, self._give_up, peer, routes)
 
-    def _give_up(self, address: str, peer: Peer, addresses: Callable[[], set[str]]) -> None:
-        self._gone.discard(address)
-        if address not in addresses() and isinstance(peer.channel, Connection) and peer.channel.open:
+    def _give_up(self, peer: Peer, routes: Callable[[], set[str]]) -> None:
+        self._gone.discard(peer)
+        if peer.route not in routes() and isinstance(peer.channel, Connection) and peer.channel.open:
             peer.channel.abort("its session has ended")
 
     async def drain(self) -> None:

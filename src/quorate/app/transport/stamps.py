@@ -63,8 +63,8 @@ class StampSource(Protocol):
 class Stamper:
     """The worker's side. ``write`` stores a stamp, and returns the worker's name, or None in a full cluster."""
 
-    def __init__(self, write: Callable[[bytes], Awaitable[str | None]]) -> None:
-        self.id: Final = os.urandom(ID_BYTES)
+    def __init__(self, write: Callable[[bytes], Awaitable[str | None]], id: bytes | None = None) -> None:
+        self.id: Final = id or os.urandom(ID_BYTES)
         self._write = write
         self._writing = asyncio.Lock()
         self._number = 1

@@ -102,6 +102,10 @@ def _show_status(document: dict[str, Any]) -> None:
         out.print(f"  {visible(text)}")
     out.print(f"store: {visible(document['store']['name'])} ({document['store']['state']})")
     out.print(f"finalized: {visible(_finalized(document))}")
+    if document["no_tunnel"]:
+        out.print(f"tunnel: not available; {visible(document['no_tunnel'])}")
+    elif tunneled := sum(row["tunnel"] for row in document["workers"]):
+        out.print(f"tunnel: in use for {tunneled} of {len(document['workers'])} workers")
     rows = [
         [
             visible(row["name"]), visible(row["node"]), visible(row["zone"] or ""), visible(row["address"]),

@@ -128,6 +128,7 @@ def _show_queues(document: Document) -> None:
     spare = ("in/s", "out/s", "stuck", "workers", "empty in", "delayed", "retrying")
     out.print(fitted(out, columns, rows, left=2, spare=spare) if rows else "no queues")
     notes = [queue["no_worker"] for queue in document["queues"] if queue["no_worker"]] + document["notes"]
+    notes += {queue["unreachable"] for queue in document["queues"] if queue["unreachable"]}
     if rows and document["age"] > FRESH_SECONDS:
         notes.append(f"counted {_duration(document['age'])} ago")
     for note in notes:
@@ -150,7 +151,7 @@ def _describe_state(queue: Document) -> str:
     """Return the state as one word, so that the columns of a row stay in their positions for awk."""
     states = {
         "paused": queue["is_paused"], "partly-paused": queue["paused_tasks"] and not queue["is_paused"],
-        "no-worker": queue["no_worker"], "behind": queue["is_behind"],
+        "no-worker": queue["no_worker"], "unreachable": queue["unreachable"], "behind": queue["is_behind"],
     }  # fmt: skip
     return ",".join(state for state, applies in states.items() if applies) or "ok"
 
