@@ -28,6 +28,7 @@ from quorate.app.core._core import THREADS, Deadlines
 from quorate.app.core.django_tests import inherited_url
 from quorate.app.core.forks import resetting_signals_in_forks
 from quorate.app.core.records.processes import WorkerProcess, process_id
+from quorate.app.core.records.routes import NO_ADDRESS
 from quorate.app.core.records.wire import End, HandOver, SendAnswer
 from quorate.app.core.signals import wait_for_stop_signal
 from quorate.app.database.database import Database
@@ -68,6 +69,7 @@ from quorate.app.placement.membership import Membership
 from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.signals import DeclaredSignals
 from quorate.app.placement.table import (
+    HOSTING_FORMAT,
     NEWEST_FORMAT,
     QUEUES_FORMAT,
     RUNS_FORMAT,
@@ -77,6 +79,7 @@ from quorate.app.placement.table import (
     Worker,
     declarations_for_catalog,
 )
+from quorate.app.placement.tunnels import is_sweeper, new_tunnel, new_tunnel_service
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.endpoint import Endpoint, Recipients, RemoteEndpoint
 from quorate.app.runtime.environment import Environment
@@ -105,7 +108,7 @@ from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
 from quorate.app.tasks.undeclared import add_undeclared_runs
 from quorate.app.tasks.worker_counts import WorkerCounts
-from quorate.app.transport.addresses import advertised_address, choose_addresses
+from quorate.app.transport.addresses import advertised_address, choose_addresses, wants_port
 from quorate.app.transport.life_signs import LifeSigns
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
@@ -236,7 +239,9 @@ class Running:
             if uses_secret(client) if self.app.encrypt is None else self.app.encrypt:
                 encryption = await load_encryption(self.client, self.watcher)
             name, stamps = f"{socket.gethostname()} {os.getpid()}", ClusterStamps(self.client, self.watcher.table)
-            peers = Peers(self.app.name, name, secret, self.deadlines, encryption, stamps)
+            if (tunnel := new_tunnel(client)) is not None:
+                stack.push_async_callback(tunnel.close)
+            peers = Peers(self.app.name, name, secret, self.deadlines, encryption, stamps, tunnel)
             stack.push_async_callback(peers.close)
             stack.push_async_callback(peers.drain)
             self.caller = Caller(self.watcher, peers, self.app.extensions)
@@ -368,7 +373,7 @@ class Running:
         self.resources.add({LimitClients: clients})
         if self.app._schedules:
             self.resources.add({Table: table})
-        stamper = Stamper(self._write_stamp)
+        stamper = Stamper(self._write_stamp, peers.tunnel and peers.tunnel.stamp_id)
         signs = LifeSigns(self._target, peers.encryption, is_forwarded=bool(options.advertise))
         if programs := programs_of(definitions):
             own_id = process_id(stamper.id) if options.frozen_seconds else ""
@@ -434,9 +439,14 @@ class Running:
         recipients = Recipients(host, topics, handler.receive, self._take_over)
         accept = functools.partial(RemoteEndpoint, recipients, watchdog)
         self.server = server = Server(self.app.name, secret, accept, peers.encryption, stamper)
-        listen, advertise = await choose_addresses(self._target, options.listen, options.advertise)
-        address = await server.start(listen)
+        address, advertise = NO_ADDRESS, None
+        if has_port := wants_port(options.listen, options.advertise, has_tunnel=peers.tunnel is not None):
+            listen, advertise = await choose_addresses(self._target, options.listen, options.advertise)
+            address = await server.start(listen)
         stack.push_async_callback(server.stop)
+        if tunnel_service := peers.tunnel and new_tunnel_service(peers.tunnel, binding, stack):
+            await tunnel_service.start(server.adopt, has_port=has_port)
+            stack.callback(tasks.repeat(tunnel_service.look_for_callers).cancel)
         offers = {definition.name: definition.offer() for definition in definitions.values()}
         if self.scheduler is not None:
             offers["jobs"] = self.scheduler.offer()
@@ -452,6 +462,7 @@ class Running:
             options.worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
             encrypted=peers.encryption is not None, takes_over=True, format=NEWEST_FORMAT, orders_messages=True,
             process="" if self.engine is None else self.engine.process,
+            id=process_id(stamper.id),
         )  # fmt: skip
         user = StoreUser(stamper.id, worker.address, worker.encrypted)
         await stack.enter_async_context(listed_in_store(binding, user))
@@ -519,7 +530,8 @@ class Running:
             stack.callback(self.engine.stop)
         stack.callback(monitor.close)
         metrics_file = stack.enter_context(closing(MetricsFile(self.app.name)))
-        probe, known = checks.ReachabilityProbe(table, peers, problems), {"jobs", *definitions}
+        probe = checks.ReachabilityProbe(self.watcher, peers, problems, self.membership.publish)
+        known = {"jobs", *definitions}
         orphans = OrphanFinder(self.client, self.watcher, self.store, definitions.values())
         reconsider = self.membership.reconsider
         for task in (
@@ -539,7 +551,12 @@ class Running:
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
-        if any(queue.concurrency for queue in self.app.queues.values()):
+        if tunnel_service is not None:
+            sweep = tunnel_service.sweep
+            stack.callback(tasks.repeat(lambda: sweep(is_sweeper(table, self.name))).cancel)
+        if not has_port:  # earlier workers could not reach this one
+            await guard.finalize(HOSTING_FORMAT)
+        elif any(queue.concurrency for queue in self.app.queues.values()):
             await guard.finalize(QUEUES_FORMAT)
         elif self.app.databases:  # shut out workers of Quorate 0.4, which would repeat a committed step
             await guard.finalize(TASKS_FORMAT)

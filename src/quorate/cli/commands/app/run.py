@@ -54,7 +54,9 @@ __all__ = ["run"]
     help="Name of the worker; several workers get numbered names.  [default: host name and number]",
 )
 @click.option(
-    "--listen", metavar="HOST:PORT", help="Address where the worker listens; several workers use consecutive ports."
+    "--listen",
+    metavar="HOST:PORT",
+    help="Address where the worker listens; several workers use consecutive ports. On PostgreSQL, none opens no port.",
 )
 @click.option(
     "--advertise",
