@@ -14,6 +14,30 @@ spec:
     matchLabels:
       app: auction
 ---
+# Only workers, and pods with the label calls-auction, may connect to the workers' ports.
+# Other pods reach them more slowly, through the database.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: auction
+spec:
+  podSelector:
+    matchLabels:
+      app: auction
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              app: auction
+        - podSelector:
+            matchLabels:
+              calls-auction: "true"
+      ports:
+        - port: calls
+    - ports:
+        - port: http  # probes and metrics
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -6,6 +6,7 @@ import configparser
 from pathlib import Path
 from typing import Any
 
+import pytest
 import yaml
 
 from cli.running import Command, fetch
@@ -23,6 +24,16 @@ def test_kubernetes_starts_all_pods_together_and_publishes_their_addresses() -> 
     manifests = documents()
     assert manifests["StatefulSet"]["podManagementPolicy"] == "Parallel"
     assert manifests["Service"]["publishNotReadyAddresses"] is True
+
+
+@pytest.mark.parametrize("name", ["kubernetes-workers.yaml", "kubernetes-postgres.yaml"])
+def test_network_policy_lets_workers_reach_each_other(name: str) -> None:
+    manifests = {document["kind"]: document["spec"] for document in yaml.safe_load_all((DEPLOY / name).read_text())}
+    policy, deployment = manifests["NetworkPolicy"], manifests["Deployment"]
+    sources = {port["port"]: rule.get("from") for rule in policy["ingress"] for port in rule["ports"]}
+    assert sources.keys() == {port["name"] for port in deployment["template"]["spec"]["containers"][0]["ports"]}
+    assert policy["podSelector"] == deployment["selector"]
+    assert {"podSelector": deployment["selector"]} in sources["calls"]
 
 
 def test_kubernetes_settings_start_a_node_that_answers_its_probes(tmp_path: Path) -> None:
