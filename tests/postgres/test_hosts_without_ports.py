@@ -126,7 +126,9 @@ def check_console(host):
             return response.read().decode()
 
     read(link)
-    until(lambda: " · tunnel" in (page := read(urljoin(link, "/app?app=hosted"))) and "healthy" in page.lower(), PATIENCE)
+    until(
+        lambda: " · tunnel" in (page := read(urljoin(link, "/app?app=hosted"))) and "healthy" in page.lower(), PATIENCE
+    )
     console.kill()
 
 

@@ -465,5 +465,6 @@ def test_process_is_alive_if_any_source_says_so(at_port, in_database, reported):
         on_sign(sign)
 
     seen = []
-    asyncio.run(signs.watch_all([functools.partial(say, sign) for sign in (at_port, in_database)], None, seen.append))
+    both = signs.AnySign(functools.partial(say, at_port), functools.partial(say, in_database))
+    asyncio.run(both.watch(None, seen.append))
     assert seen == reported

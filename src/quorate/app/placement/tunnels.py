@@ -47,7 +47,7 @@ def new_tunnel_service(tunnel: Tunnel, binding: Binding, stack: AsyncExitStack) 
         database = binding.catalog._database
     else:
         database = stack.enter_context(closing(Database(dataclasses.replace(tunnel.url, connections=1), "database")))
-    return stack.enter_context(closing(TunnelService(tunnel, database)))
+    return TunnelService(tunnel, database)
 
 
 def is_sweeper(table: Table, name: str) -> bool:

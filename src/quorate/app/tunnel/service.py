@@ -51,10 +51,6 @@ class TunnelService:
             tunnel.stays_open = True
             tunnel.open()
 
-    def close(self) -> None:
-        """Refuse new connections."""
-        self._tunnel.accept = None
-
     async def _prepare(self) -> str:
         """Create the table if it is missing. Return why this worker cannot use it, or an empty text."""
         try:

@@ -9,17 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias, final
 
 from quorate.app.core.records.processes import Sign, WorkerProcess
-from quorate.errors import QuorateError
+from quorate.errors import QuorateError, Unreachable
 
-__all__ = ["DatabaseSigns", "show_sign", "watch_all"]
+__all__ = ["AnySign", "DatabaseSigns", "show_sign"]
 
 Watch: TypeAlias = Callable[[WorkerProcess, Callable[[Sign], None]], Awaitable[None]]
 
 LOOK_SECONDS: Final = 0.5
+FAILURES_MAX: Final = 10
+"""A single report of "silent" may give attempts away, so it takes this many failed looks in a row."""
 _KEY_PREFIX: Final = 0x5154 << 48
 """Sets these locks apart from those of other programs. The id of a process has 48 bits."""
 _PRECEDENCE: Final[tuple[Sign, ...]] = ("alive", "unknown", "ended", "silent")
@@ -55,25 +57,36 @@ class DatabaseSigns:
     async def watch(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
         """Report each change in the signs of a process until this coroutine is canceled."""
         latest: Sign = "unknown"
+        failures = 0
         while True:
             try:
-                is_alive = bool(await self._fetch(_FIND_SIGN, _key_of(process.id)))
-            except QuorateError:
-                is_alive = latest == "alive"
-            sign: Sign = "alive" if is_alive else "silent"
+                sign: Sign = "alive" if await self._fetch(_FIND_SIGN, _key_of(process.id)) else "silent"
+                failures = 0
+            except Unreachable:
+                failures += 1
+                sign = latest if failures < FAILURES_MAX else "silent"
+            except QuorateError:  # the server hides its locks
+                sign = "silent"
             if sign != latest:
                 on_sign(latest := sign)
             await asyncio.sleep(LOOK_SECONDS)
 
 
-async def watch_all(watches: Sequence[Watch], process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
-    """Report the signs of several sources. A process is alive if one says so, and gone only when all have looked."""
-    signs: list[Sign] = ["unknown" for _ in watches]
+@final
+class AnySign:
+    """Joins several sources of signs. A process is alive if one says so, and gone only when all have looked."""
 
-    def report(source: int, sign: Sign) -> None:
-        before = min(signs, key=_PRECEDENCE.index)
-        signs[source] = sign
-        if (after := min(signs, key=_PRECEDENCE.index)) != before:
-            on_sign(after)
+    def __init__(self, *watches: Watch) -> None:
+        self._watches = watches
 
-    await asyncio.gather(*(watch(process, functools.partial(report, source)) for source, watch in enumerate(watches)))
+    async def watch(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
+        """Report each change in the signs of a process until this coroutine is canceled."""
+        signs: dict[Watch, Sign] = dict.fromkeys(self._watches, "unknown")
+
+        def report(source: Watch, sign: Sign) -> None:
+            before = min(signs.values(), key=_PRECEDENCE.index)
+            signs[source] = sign
+            if (after := min(signs.values(), key=_PRECEDENCE.index)) != before:
+                on_sign(after)
+
+        await asyncio.gather(*(watch(process, functools.partial(report, watch)) for watch in self._watches))
