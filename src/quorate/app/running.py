@@ -113,6 +113,7 @@ from quorate.app.transport.life_signs import LifeSigns
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
 from quorate.app.transport.stamps import Stamper
+from quorate.app.tunnel.signs import AnySign
 from quorate.app.workflows.attempts.engine import Engine, programs_of
 from quorate.app.workflows.attempts.inquiries import Inquiries
 from quorate.app.workflows.operations.awaited import find_awaited
@@ -374,7 +375,10 @@ class Running:
         if self.app._schedules:
             self.resources.add({Table: table})
         stamper = Stamper(self._write_stamp, peers.tunnel and peers.tunnel.stamp_id)
-        signs = LifeSigns(self._target, peers.encryption, is_forwarded=bool(options.advertise))
+        has_port = wants_port(options.listen, options.advertise, has_tunnel=peers.tunnel is not None)
+        tunnel_service = peers.tunnel and new_tunnel_service(peers.tunnel, binding, stack)
+        signs = LifeSigns(self._target, peers.encryption, is_forwarded=bool(options.advertise) or not has_port)
+        all_signs = signs if tunnel_service is None else AnySign(signs.watch, tunnel_service.signs.watch)
         if programs := programs_of(definitions):
             own_id = process_id(stamper.id) if options.frozen_seconds else ""
             read_store = functools.partial(self.store.load, Address(programs[0].name, 0, b"any"))
@@ -388,7 +392,7 @@ class Running:
                 lambda: self.name,
                 self.limit_clients,
                 {} if self.databases is None else self.databases.marks,
-                Absences(self.client, self.watcher, own_id, signs, read_store),
+                Absences(self.client, self.watcher, own_id, all_signs, read_store),
                 own_id,
             )
             for program in process_programs:
@@ -440,11 +444,11 @@ class Running:
         accept = functools.partial(RemoteEndpoint, recipients, watchdog)
         self.server = server = Server(self.app.name, secret, accept, peers.encryption, stamper)
         address, advertise = NO_ADDRESS, None
-        if has_port := wants_port(options.listen, options.advertise, has_tunnel=peers.tunnel is not None):
+        if has_port:
             listen, advertise = await choose_addresses(self._target, options.listen, options.advertise)
             address = await server.start(listen)
         stack.push_async_callback(server.stop)
-        if tunnel_service := peers.tunnel and new_tunnel_service(peers.tunnel, binding, stack):
+        if tunnel_service is not None:
             await tunnel_service.start(server.adopt, has_port=has_port)
             stack.callback(tasks.repeat(tunnel_service.look_for_callers).cancel)
         offers = {definition.name: definition.offer() for definition in definitions.values()}
