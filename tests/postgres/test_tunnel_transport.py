@@ -213,7 +213,6 @@ async def test_stalled_reader_holds_up_no_other_stream_of_its_processes(port):
 @with_port
 async def test_rows_for_a_killed_process_are_bounded_and_swept(port, monkeypatch):
     caller = port.caller()
-    caller._ticker.cancel()  # its probes would add a few rows
     peer = await caller.connect("worker", port.address)
     assert await is_echoed(peer, b"1")
     await kill(port.tunnel)
@@ -232,6 +231,19 @@ async def test_rows_for_a_killed_process_are_bounded_and_swept(port, monkeypatch
     monkeypatch.setattr(service, "SILENT_SECONDS", 0.0)
     await port.service.sweep(True)
     assert await port.stored_bytes() == 0
+
+
+@with_port
+async def test_slow_worker_keeps_its_connection(port, monkeypatch):
+    monkeypatch.setattr(peers, "TICK_SECONDS", 0.005)
+    peer = await port.connect()
+    assert await is_echoed(peer, b"1")
+    [accepted] = port.server._connections
+    accepted.set_reading(False)
+    answer = echo(peer, b"2")
+    await until(lambda: peer.silent_ticks > 10 * peers.SILENT_TICKS or answer.done())
+    accepted.set_reading(True)
+    assert isinstance(await answer, Reply)
 
 
 @with_port

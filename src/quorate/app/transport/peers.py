@@ -289,7 +289,8 @@ class Peers:
             peer.tick()
             if peer.is_silent and peer.silent_ticks % PING_TICKS == 0:  # sooner than TCP repeats a lost SYN
                 self.by_worker.pop(peer.name, None)
-                self._checking.append(self._deadlines.loop.create_task(self._replace_if_stuck(peer)))
+                if not peer.is_tunneled:  # a second connection would take the same way, and the tunnel finds its gaps
+                    self._checking.append(self._deadlines.loop.create_task(self._replace_if_stuck(peer)))
         for peer in self._replaced:
             if not peer.is_in_use and peer.channel is not None:
                 peer.channel.close()
