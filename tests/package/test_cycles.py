@@ -64,9 +64,9 @@ def test_modules_have_no_import_cycle(folder: str) -> None:
 
 
 def test_folders_of_the_framework_use_only_those_below_them() -> None:
-    folders = ["core", "values", "model", "transport", "state", "stores", "placement", "calling", "stats", "runtime"]
-    folders += ["delivery", "cleanup", "indexes", "health", "limits", "jobs", "workflows", "tasks", "database"]
-    folders += ["schedules", "admin"]
+    folders = ["core", "values", "model", "tunnel", "transport", "state", "stores", "placement", "calling", "stats"]
+    folders += ["runtime", "delivery", "cleanup", "indexes", "health", "limits", "jobs", "workflows", "tasks"]
+    folders += ["database", "schedules", "admin"]
 
     def level(module: str) -> int:
         folder = module.removeprefix("quorate.app.").partition(".")[0]

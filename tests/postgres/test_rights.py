@@ -97,11 +97,12 @@ def test_new_tables_give_open_roles_no_rights(project, caplog):
 
 def test_lists_of_tables_are_complete(project):
     from quorate.app.stores.postgres import schema as store
+    from quorate.app.tunnel import table as tunnel
     from quorate.backends.postgres import schema as coordination
 
     deposit(project.url(), "cluster")
     tables = project.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'public'").split()
-    assert sorted(tables) == sorted(store.TABLES + coordination.TABLES)
+    assert sorted(tables) == sorted([*store.TABLES, *coordination.TABLES, tunnel.TABLE])
 
 
 def test_role_with_default_rights_on_tables_may_call_the_routines(project, caplog):

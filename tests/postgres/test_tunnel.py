@@ -24,6 +24,10 @@ from quorate.app.tunnel.tunnel import Tunnel
 from quorate.testing.processes import reserve_port
 
 
+def slow(value):
+    return pytest.param(value, marks=pytest.mark.slow)
+
+
 @pytest.fixture(autouse=True)
 def prompt(monkeypatch):
     monkeypatch.delenv("QUORATE_APP_STORE", raising=False)
@@ -64,7 +68,7 @@ async def transfer_between_all(account):
     await until(account("bank").balance, len(KEYS))
 
 
-@pytest.mark.parametrize("way", ["no port", "closed port", "pgbouncer", "other store"])
+@pytest.mark.parametrize("way", ["no port", "closed port", "pgbouncer", slow("other store")])
 @in_event_loop
 async def test_calls_messages_and_commands_need_no_port(way, postgres, pgbouncer, closed_port, caplog):
     caplog.set_level(logging.INFO, "quorate.app")
@@ -93,7 +97,7 @@ async def test_workers_that_reach_each_other_open_no_tunnel(postgres, monkeypatc
         assert (await unreachable_reasons(admin), await tunneled_workers(admin), opened) == ([], [], [])
 
 
-@pytest.mark.parametrize("lacks", ["the table", "its rights"])
+@pytest.mark.parametrize("lacks", ["the table", slow("its rights")])
 def test_health_gives_the_sql_if_the_role_cannot_have_the_tunnel(postgres, closed_port, lacks):
     (app, account), url = make_app(), postgres.limited_url()
     role = role_of(url)

@@ -222,7 +222,7 @@ class _Attempt:
                 stream = self._tunnel and unused.enter_context(await self._tunnel.connect(self.peer.process))
                 challenge = await wait_for(self._connect(stream, unused), seconds)
             if self.peer.process not in ("", process_id(challenge.stamp)):
-                raise ConnectionError("another worker answers at that address")
+                raise ConnectionError("another worker, or another copy of the app, answers at that address")
         except BaseException as error:
             self.close()  # a cancellation may arrive together with the challenge
             if not isinstance(error, (OSError, asyncio.TimeoutError)):

@@ -27,7 +27,7 @@ FAILING_SECONDS: Final = 10.0
 ROUTES_MAX: Final = 4096
 
 
-class Attempt(Protocol):
+class ConnectionAttempt(Protocol):
     """One attempt to connect."""
 
     @property
@@ -41,7 +41,7 @@ class Attempt(Protocol):
         """Close the socket, if there is one."""
 
 
-A = TypeVar("A", bound=Attempt)
+A = TypeVar("A", bound=ConnectionAttempt)
 
 
 @final

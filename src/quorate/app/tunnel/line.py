@@ -20,7 +20,7 @@ from quorate.postgres.url import DatabaseUrl
 if TYPE_CHECKING:
     from quorate.postgres.pool import PooledConnection
 
-__all__ = ["Line"]
+__all__ = ["TunnelLine"]
 
 _NOTHING_READ: Final = "1:1:"
 """A snapshot of PostgreSQL in which no transaction has ended."""
@@ -31,7 +31,7 @@ _log = logging.getLogger("quorate.app")
 
 
 @final
-class Line:
+class TunnelLine:
     """Connects at its first use, and again after a failure. It calls ``wake`` when rows may have arrived."""
 
     def __init__(self, url: DatabaseUrl, process: str, wake: Callable[[], None]) -> None:

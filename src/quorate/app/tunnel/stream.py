@@ -16,7 +16,7 @@ from typing import Final, final
 
 import msgspec
 
-__all__ = ["Packet", "Stream", "reset_packet"]
+__all__ = ["Packet", "TunnelStream", "reset_packet"]
 
 WINDOW_BYTES: Final = 512 << 10
 READ_BYTES: Final = 64 << 10
@@ -40,10 +40,10 @@ def reset_packet(own_id: int) -> Packet:
 
 
 @final
-class Stream:
+class TunnelStream:
     """Owns ``local``, and calls ``on_news`` whenever :meth:`take_packet` is due. ``process`` has the other end."""
 
-    def __init__(self, id: int, process: str, local: socket.socket, on_news: Callable[[Stream], None]) -> None:
+    def __init__(self, id: int, process: str, local: socket.socket, on_news: Callable[[TunnelStream], None]) -> None:
         self.id: Final = id
         self.process: Final = process
         self._loop = asyncio.get_running_loop()

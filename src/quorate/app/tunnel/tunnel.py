@@ -20,8 +20,8 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.core.records.processes import process_id
-from quorate.app.tunnel.line import Line
-from quorate.app.tunnel.stream import Packet, Stream, reset_packet
+from quorate.app.tunnel.line import TunnelLine
+from quorate.app.tunnel.stream import Packet, TunnelStream, reset_packet
 from quorate.errors import QuorateError, Unreachable
 from quorate.postgres.url import DatabaseUrl
 
@@ -68,8 +68,8 @@ class Tunnel:
         self.obstacle = ""
         """Why this process cannot use the table, if it knows that."""
         self._loop = asyncio.get_running_loop()
-        self._streams: dict[int, Stream] = {}
-        self._due: dict[Stream, bool] = {}
+        self._streams: dict[int, TunnelStream] = {}
+        self._due: dict[TunnelStream, bool] = {}
         """The streams that have a packet to send, each with whether that has to wake its receiver."""
         self._resets: dict[int, str] = {}
         """The ids of broken streams, each with the process that does not know that yet."""
@@ -127,19 +127,19 @@ class Tunnel:
             pump.cancel()
             await asyncio.wait([pump])
 
-    def _add_stream(self, id: int, process: str) -> tuple[Stream, socket.socket]:
+    def _add_stream(self, id: int, process: str) -> tuple[TunnelStream, socket.socket]:
         inner, outer = socket.socketpair()
-        stream = self._streams[id] = Stream(id, process, inner, self._note_news)
+        stream = self._streams[id] = TunnelStream(id, process, inner, self._note_news)
         return stream, outer
 
-    def _note_news(self, stream: Stream) -> None:
+    def _note_news(self, stream: TunnelStream) -> None:
         self._due[stream] = True
         self._wake.set()
 
     # The pump
 
     async def _run(self) -> None:
-        line = Line(self.url, self.id, self._wake.set)
+        line = TunnelLine(self.url, self.id, self._wake.set)
         shortest, longest = POLL_SECONDS
         pause, used_at, checked_at = shortest, self._loop.time(), self._loop.time()
         try:
@@ -169,7 +169,7 @@ class Tunnel:
     def _is_needed(self) -> bool:
         return bool(self.stays_open or self._streams or self._resets)
 
-    async def _exchange(self, line: Line) -> bool:
+    async def _exchange(self, line: TunnelLine) -> bool:
         """Run one statement, and return whether it has carried more than keepalives."""
         packets: dict[str, list[Packet]] = defaultdict(list)
         resets, waiter_count, size = dict(self._resets), len(self._waiters), 0
