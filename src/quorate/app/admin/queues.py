@@ -25,7 +25,7 @@ from quorate.app.tasks.offline import count_without_workers
 from quorate.app.tasks.queue import check_finalized, check_queue_name, store_pause
 from quorate.app.tasks.roster import counters_of, pause_name
 from quorate.app.values.json import timestamp
-from quorate.errors import ConfigError, Indeterminate, InvalidArgument, Moved, Unreachable
+from quorate.errors import ConfigError, Indeterminate, InvalidArgument, Moved, QuorateError, Unreachable
 
 __all__ = ["check_names", "pause_queue", "read_overview", "read_queues", "resume_queue"]
 
@@ -72,9 +72,7 @@ async def read_queues(
         await check_names(admin, queue, None)
     overview = await read_overview(admin, CountQueues(queue, wants_fresh), store, database)
     queues = [with_pauses(status, admin.table) for status in overview.queues]
-    # Any worker may own a task or dispatch a queue, so this concerns all queues.
-    pairs = find_unreachable(await read_problems(admin.client), admin.table.workers) if queues else {}
-    unreachable = describe_unreachable(*min(pairs.items())) if pairs else None
+    unreachable = await _describe_unreachable_workers(admin) if queues else None
     return {
         "counted_at": timestamp(overview.at),
         "age": overview.age,
@@ -86,6 +84,15 @@ async def read_queues(
             for attempt in overview.attempts
         ],
     }  # fmt: skip
+
+
+async def _describe_unreachable_workers(admin: Admin) -> str | None:
+    """Name two workers that have no connection. That concerns all queues, because any worker may own a task."""
+    if len(admin.table.workers) > 1 and not admin.watcher.outdated_by:
+        with contextlib.suppress(QuorateError):  # a worker's counts are of use also during an outage
+            if pairs := find_unreachable(await read_problems(admin.client), admin.table.workers):
+                return describe_unreachable(*min(pairs.items()))
+    return None
 
 
 def _describe_unknown_pauses(admin: Admin, queues: list[QueueStatus]) -> list[str]:

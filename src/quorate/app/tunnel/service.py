@@ -41,7 +41,7 @@ class TunnelService:
     async def start(self, accept: Callable[[socket.socket, str], None], *, has_port: bool) -> None:
         """Pass new connections to ``accept``. Raises ConfigError if the worker has neither a port nor the table."""
         tunnel = self._tunnel
-        tunnel.obstacle, tunnel.accept = await self._prepare(), accept
+        tunnel.obstacle, tunnel.accept = await self._prepare(raises_outage=not has_port), accept
         if tunnel.obstacle and not has_port:
             raise ConfigError(f"cannot run with listen='none': {tunnel.obstacle}")
         if tunnel.obstacle:
@@ -51,7 +51,7 @@ class TunnelService:
             tunnel.stays_open = True
             tunnel.open()
 
-    async def _prepare(self) -> str:
+    async def _prepare(self, *, raises_outage: bool = False) -> str:
         """Create the table if it is missing. Return why this worker cannot use it, or an empty text."""
         try:
             [(role, exists, may_create, may_use)] = await self._database.fetch(INSPECT)
@@ -63,6 +63,8 @@ class TunnelService:
                     await self._database.fetch(CREATE)
                 [(role, exists, may_create, may_use)] = await self._database.fetch(INSPECT)
         except QuorateError as error:
+            if raises_outage and isinstance(error, Unreachable):
+                raise
             return f"cannot create the table {TABLE}: {error}"
         if exists and may_use:
             return ""
