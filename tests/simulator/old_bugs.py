@@ -350,7 +350,7 @@ SLOT_MOVE_BUGS = (
                 "quorate.app.placement.membership", "if self._is_stopping and not self._keeps_attempts():", "if False:"
             ),
         ),
-        WORKFLOW_TESTS + "test_moves.py::test_stopping_worker_that_loses_its_session_does_not_come_back",
+        WORKFLOW_TESTS + "test_moves.py::test_stopping_worker_without_attempts_does_not_come_back_after_a_lost_session",
     ),
 )
 

@@ -275,9 +275,9 @@ class Judge:
         return has_raised and writes[-1].record.epoch != epoch
 
     def finished_at(self, attempt):
-        """Return when an attempt's code and transaction have ended, and its worker knows that its items are stored."""
+        """Return when an attempt's code and transaction have ended. With ``frozen_seconds=0``, its items count too."""
         end = attempt.ended if attempt.transaction is None else attempt.transaction.left_at
-        if not attempt.items or attempt.how_ended == "canceled":
+        if not attempt.items or attempt.how_ended == "canceled" or attempt.process.frozen_seconds:
             return end
         stored_at = self.store_history.item_stored_at.get(attempt.items[-1], math.inf)
         answer_seconds = 10 * (self.story.latency + self.story.commit_latency)
@@ -286,8 +286,7 @@ class Judge:
     def has_timed_out(self, attempt, until):
         """Return whether an attempt may have reached its step's ``timeout`` before the time ``until``.
 
-        If the step emits output items, the time to commit them also counts toward the timeout. So does the time to
-        retract the items of earlier attempts.
+        The time to retract the output items of earlier attempts also counts toward the timeout.
         """
         options = self.program.steps[attempt.step]
         began = (attempt.transaction or attempt).began  # the time limit covers the whole transaction
