@@ -17,6 +17,7 @@ from api.faces import shared_node, url_of
 from app.support.event_loop import LONGEST_WAIT
 from app.support.interpreted import interpreted
 from app.support.paths import APPS
+from quorate.app import App
 from quorate.app.placement import membership
 from quorate.testing import ProcessCluster, apps
 
@@ -133,3 +134,9 @@ def driver_class() -> Iterator[type]:
     """The class ``Driver``, interpreted, so that a test can patch its methods."""
     with interpreted():
         yield importlib.import_module("quorate.app.workflows.operations.driver").Driver
+
+
+@pytest.fixture
+def attempts_end_with_sessions(monkeypatch):
+    """Run workers with ``frozen_seconds=0``, also those of rigs."""
+    monkeypatch.setitem(App.run.__kwdefaults__, "frozen_seconds", 0)

@@ -114,9 +114,9 @@ from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
 from quorate.app.transport.stamps import Stamper
 from quorate.app.tunnel.signs import AnySign
+from quorate.app.workflows.attempts.awaited import find_awaited
 from quorate.app.workflows.attempts.engine import Engine, programs_of
 from quorate.app.workflows.attempts.inquiries import Inquiries
-from quorate.app.workflows.operations.awaited import find_awaited
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs

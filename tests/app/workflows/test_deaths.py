@@ -32,6 +32,7 @@ async def replace_worker(world):
     await world.rig.start_worker()
 
 
+@pytest.mark.usefixtures("attempts_end_with_sessions")
 @in_world(workers=1)
 async def test_outages_count_no_attempt(world):
     world.scripts["step"] = lambda self: world.act("gate")
@@ -182,6 +183,7 @@ async def test_thread_that_the_system_refuses_counts_no_attempt(monkeypatch, cap
     assert "cannot start a thread" in caplog.text
 
 
+@pytest.mark.usefixtures("attempts_end_with_sessions")
 @in_world(workers=1)
 async def test_lost_session_counts_only_for_the_step_that_has_blocked_the_loop(world, monkeypatch):
     monkeypatch.setattr(watchdog, "BLOCKED_SECONDS", 0.2)

@@ -60,7 +60,7 @@ async def test_no_result_appears_before_the_commit_that_the_end_shares(world, ca
 @pytest.mark.parametrize("is_stored", [False, True])
 @pytest.mark.parametrize("is_last", [False, True])
 @in_world
-async def test_commit_in_doubt_repeats_the_step_only_if_it_was_not_stored(world, caplog, is_last, is_stored):
+async def test_commit_in_doubt_does_not_repeat_the_step(world, caplog, is_last, is_stored):
     async def script(self, input):
         await self.do("gate")
         log.warning("passed")
@@ -70,7 +70,7 @@ async def test_commit_in_doubt_repeats_the_step_only_if_it_was_not_stored(world,
     held.open()
     await world.rig.clock.advance(60)
     assert (await run.result(timeout=PATIENCE)).lower() == "end"
-    assert world.log.count("gate") == (1 if is_stored else 2)
+    assert world.log.count("gate") == 1
     assert caplog.messages.count("Flow 'run': passed") <= 1
 
 

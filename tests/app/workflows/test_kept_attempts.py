@@ -202,3 +202,19 @@ async def test_time_limit_does_not_discard_an_outcome_that_waits_for_its_items()
             worker.deadlines.move(*worker.engine.detached.attempts.values(), 0.0)
         assert [item async for _, item in run.events(Report.progress)] == [100]
     assert gate.arrivals == 1
+
+
+@in_world(workers=2)
+async def test_stopping_worker_keeps_its_outcome_for_an_owner_that_may_come_back(world, monkeypatch):
+    monkeypatch.setattr("quorate.app.workflows.attempts.engine.REJOIN_SECONDS", 0.01)
+    run, worker = await start_at_gate(world)
+    world.rig.workers.remove(worker)
+    stopping = asyncio.ensure_future(worker.__aexit__(None, None, None))
+    await until(lambda: worker.host.owned, {})
+    async with away(*world.rig.workers):
+        await until(lambda: bool(worker.engine.absences.describe()))
+        world.gates["gate"].open()
+        assert not (await asyncio.wait([stopping], timeout=0.3))[0]
+    await stopping
+    assert await run.result(timeout=PATIENCE) == "GATE"
+    assert world.log == ["gate"]

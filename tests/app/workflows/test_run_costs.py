@@ -196,6 +196,7 @@ async def test_execute_times_out_while_the_run_goes_on(world):
     assert await run.execute(None) == "p"
 
 
+@pytest.mark.usefixtures("attempts_end_with_sessions")
 @in_world
 async def test_execute_does_not_answer_with_an_outcome_whose_commit_fails(world, patient_answers):
     def fail_at_end(one):

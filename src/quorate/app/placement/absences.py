@@ -19,8 +19,8 @@ from typing import Final, Protocol, final
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core.records.processes import Sign, WorkerProcess
-from quorate.app.placement.patience import Evidence, Verdict, decide
-from quorate.app.placement.table import PROCESSES, WORKERS
+from quorate.app.placement.patience import Evidence, JoinableTime, Verdict, decide
+from quorate.app.placement.table import HOSTING_FORMAT, PROCESSES, WORKERS
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.transport.waiting import wait_for
@@ -47,6 +47,7 @@ class SignSource(Protocol):
 class _Absence:
     process: WorkerProcess
     since: float
+    joinable: JoinableTime
     sign: Sign = "unknown"
     changed: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     tasks: tuple[asyncio.Task[None], ...] = ()
@@ -102,7 +103,7 @@ class Absences:
 
     def explain(self, id: str) -> str:
         """Return why the attempts of a process are waited for, or an empty string."""
-        if (absence := self._by_process.get(id)) is None:
+        if (absence := self._by_process.get(id)) is None or self._table.format < HOSTING_FORMAT:
             return ""
         process, verdict = absence.process, self._decide(absence)
         if verdict == "frozen":
@@ -121,7 +122,7 @@ class Absences:
     # Watching
 
     def _follow_table(self) -> None:
-        table, loop = self._table, asyncio.get_running_loop()
+        table, loop, now = self._table, asyncio.get_running_loop(), time.monotonic()
         absent = {
             id: process
             for id, process in table.processes.items()
@@ -132,7 +133,7 @@ class Absences:
                 task.cancel()
         for id, process in absent.items():
             if id not in self._by_process:
-                absence = self._by_process[id] = _Absence(process, time.monotonic())
+                absence = self._by_process[id] = _Absence(process, now, JoinableTime(process.lease, now))
                 watching = self._signs.watch(process, absence.note_sign)
                 absence.tasks = loop.create_task(watching), loop.create_task(self._wait_for_return(absence))
 
@@ -140,7 +141,7 @@ class Absences:
         process, sign, now = absence.process, absence.sign, time.monotonic()
         if sign == "silent" and process.worker in self._table.workers:  # its replacement has taken its name
             sign = "ended"
-        joinable_seconds = min(self._contact_seconds(), now - self._store_failed_at)
+        joinable_seconds = min(absence.joinable.measure(now, self._contact_seconds()), now - self._store_failed_at)
         if self._client.capabilities.service == "consul":
             joinable_seconds -= CONSUL_NAME_LEASES * process.lease
         return decide(process, Evidence(sign, now - absence.since, joinable_seconds), time_limit)
@@ -154,9 +155,9 @@ class Absences:
             if verdict == "give away":
                 with contextlib.suppress(QuorateError):
                     await self._give_away(absence)
-            elif verdict != last_verdict and verdict != "unknown" and absence.sign != "unknown":
+            elif verdict != last_verdict and absence.sign != "unknown" and (text := self.explain(absence.process.id)):
                 level, last_verdict = logging.WARNING if verdict == "frozen" else logging.INFO, verdict
-                _log.log(level, "%s", self.explain(absence.process.id))
+                _log.log(level, "%s", text)
             with contextlib.suppress(asyncio.TimeoutError):
                 await wait_for(absence.changed.wait(), CHECK_SECONDS)
 
@@ -169,7 +170,7 @@ class Absences:
                 self._store_failed_at = time.monotonic()  # joining needs the store too
             if self._decide(absence) != "give away":
                 return
-        if absence.sign == "alive":
+        if absence.sign == "alive" and self._table.format >= HOSTING_FORMAT:
             _log.warning(
                 "the worker %s has not come back within %g s, so its tasks and steps are repeated; see frozen_seconds",
                 process.worker, process.frozen_seconds,

@@ -214,7 +214,7 @@ class Membership:
     async def _join(self) -> Session:
         """Open a session and register the worker with it."""
         if self._process is not None:
-            await self._process.check()  # also if the worker can never join again
+            await self._process.notice_deletion()  # also if the worker can never join again
         await self._check_app()
         session = await self._client.session(self._ttl, label=f"worker {self.worker.name or self.worker.node}")
         try:
@@ -277,7 +277,7 @@ class Membership:
                 return False
             if committed and is_last:
                 break
-            was_given_away = not committed and self._process is not None and await self._process.check()
+            was_given_away = not committed and self._process is not None and await self._process.notice_deletion()
             if not committed and committed.results[0] is not None:
                 return False
             # If another worker was faster, it may have declared only some of them.

@@ -37,7 +37,7 @@ class OwnProcess:
         self._on_given_away = on_given_away
 
     def conditions(self) -> list[op.Condition]:
-        """Return the conditions for joining. If the transaction fails, call :meth:`check`."""
+        """Return the conditions for joining. If the transaction fails, call :meth:`notice_deletion`."""
         return [op.exists(self._key)] if self.is_stored else []
 
     def write(self, worker: str) -> op.Operation[Any]:
@@ -46,7 +46,7 @@ class OwnProcess:
         self._may_be_stored = True
         return op.put(self._key, msgspec.json.encode(self._process))
 
-    async def check(self) -> bool:
+    async def notice_deletion(self) -> bool:
         """If the row is gone, interrupt all attempts and return True. The process then joins as a new one would."""
         if is_gone := self.is_stored and await self._client.get(self._key) is None:
             _log.warning(

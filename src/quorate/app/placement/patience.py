@@ -5,9 +5,9 @@ The first line that applies decides::
     sign of life    time                                                verdict
     ended           any                                                 give away
     any             less than two leases since joining became possible  rejoining
-    unknown         any                                                 unknown
     silent          any                                                 give away
-    alive           frozen_seconds have passed                          give away
+    any             frozen_seconds have passed                          give away
+    unknown         any                                                 unknown
     alive           the attempt's time limit has passed                 overdue
     alive           otherwise                                           frozen
 
@@ -17,13 +17,15 @@ The first line that applies decides::
 from __future__ import annotations
 
 import math
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias, final
 
 from quorate.app.core.records.processes import Sign, WorkerProcess
 
-__all__ = ["Evidence", "Verdict", "decide"]
+__all__ = ["Evidence", "JoinableTime", "Verdict", "decide"]
 
 RETURN_LEASES: Final = 2
+STALL_SECONDS: Final = 1.0
+"""A longer gap between two looks at an absent process shows that the watching worker has stood still itself."""
 
 Verdict: TypeAlias = Literal["rejoining", "unknown", "frozen", "overdue", "give away"]
 
@@ -38,16 +40,41 @@ class Evidence(NamedTuple):
     """For how long there has certainly been no outage. A worker knows nothing of the time before it joined."""
 
 
+@final
+class JoinableTime:
+    """Adds up the time in which an absent process could have joined, as far as the watching worker can tell.
+
+    An outage starts it over. A stall of the watching worker also breaks its contact with the cluster, but only pauses
+    this time. Otherwise a worker whose tasks often hold the GIL would never replace a dead one.
+    """
+
+    def __init__(self, lease: float, now: float) -> None:
+        self._lease = lease
+        self._seconds = 0.0
+        self._looked_at, self._stalled_at = now, -math.inf
+
+    def measure(self, now: float, contact_seconds: float) -> float:
+        """Return ``Evidence.joinable_seconds``, given for how long the watching worker has had unbroken contact."""
+        gap, self._looked_at = now - self._looked_at, now
+        if gap > STALL_SECONDS:
+            self._stalled_at = now
+        if contact_seconds > gap:
+            self._seconds += gap
+        elif now > self._stalled_at + self._lease:
+            self._seconds = 0.0
+        return max(self._seconds, contact_seconds) if contact_seconds else 0.0
+
+
 def decide(process: WorkerProcess, evidence: Evidence, time_limit: float = math.inf) -> Verdict:
     """Return the verdict on an absent process, or on one of its attempts that has this ``time_limit``."""
     if evidence.sign == "ended":
         return "give away"
     if evidence.joinable_seconds < RETURN_LEASES * process.lease:
         return "rejoining"
-    if evidence.sign == "unknown":
-        return "unknown"
     waited_seconds = min(evidence.absent_seconds, evidence.joinable_seconds)  # an outage counts against nobody
     if evidence.sign == "silent" or waited_seconds >= process.frozen_seconds:
         return "give away"
+    if evidence.sign == "unknown":
+        return "unknown"
     # The start of an attempt is not stored. But none begins without a session, so it is at least as old as the absence.
     return "overdue" if evidence.absent_seconds >= time_limit else "frozen"

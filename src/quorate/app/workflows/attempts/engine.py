@@ -268,7 +268,7 @@ class Engine:
         had_peers_at = time.monotonic()
         while self.waits_for_attempts and self.is_alive() and time.monotonic() < deadline:
             detached, has_peers = self.detached.attempts.values(), len(self.table.workers) > 1
-            if has_peers:
+            if has_peers or self.absences.describe():
                 had_peers_at = time.monotonic()
             # A detached attempt is one whose run is elsewhere. If there are other workers, or one may be rejoining,
             # wait until the run's owner has fetched the result. Do so too if this worker owns the run, but cannot

@@ -26,6 +26,7 @@ from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.values import flags
 from quorate.app.workflows.attempts.admission import AttemptPermit
+from quorate.app.workflows.attempts.awaited import explain_awaited
 from quorate.app.workflows.attempts.detached import Interest
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
@@ -275,7 +276,7 @@ class Runs(Component[str]):
         """Return why no worker takes a waiting task, or which absent worker the run awaits, or an empty string."""
         if (queues := self.engine.queues) is not None and record.stage == "waiting":
             return queues.explain_wait(self.__quorate_program__.name)
-        return next(filter(None, map(self.engine.absences.explain, self._driver.awaited_processes())), "")
+        return explain_awaited(self.engine, self._driver.run, self._driver.awaited_processes())
 
     def _describe_overdue_thread(self) -> str:
         """Describe a thread of this run that is still running past its time limit, or return an empty string."""

@@ -1,0 +1,32 @@
+"""Says which frozen or absent workers the runs of this worker wait for, for their status and the app's health."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from quorate.app.health.status import AwaitedWorker
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.machine.decision import FindKeptAttempts
+from quorate.app.workflows.machine.run import RunState
+
+__all__ = ["explain_awaited", "find_awaited"]
+
+
+def explain_awaited(engine: Engine, run: RunState, processes: list[str]) -> str:
+    """Return why a run has to wait for one of these processes, or an empty string."""
+    if reason := next(filter(None, map(engine.absences.explain, processes)), ""):
+        return reason
+    if isinstance(run.awaits, FindKeptAttempts) and (holder := engine.table.processes.get(run.awaits.holder[0])):
+        return f"its former worker {holder.worker} has not said yet what it is still executing"
+    return ""
+
+
+def find_awaited(engine: Engine) -> dict[str, AwaitedWorker]:
+    """Return the workers that have no session but are waited for, by the ids of their processes."""
+    awaited = {process: AwaitedWorker(text, {}) for process, text in engine.absences.describe().items()}
+    drivers: Any = engine.busy if awaited else ()
+    for driver in drivers:
+        for process in awaited.keys() & driver.awaited_processes():
+            runs, name = awaited[process].runs, driver.run.program.name
+            runs[name] = runs.get(name, 0) + 1
+    return awaited
