@@ -59,6 +59,7 @@ FIGURES = {
     "tasks": ["-m bench tasks --only peers steps"],
     "outbox": ["-m bench tasks --only outbox"],
     "enqueue": ["-m bench enqueue"],
+    "hosting": ["-m bench hosting --only events"],
     "http": ["-m bench http"],
     "postgres-alone": ["-m bench postgres-alone"],
     "postgres": [f"bench/app_stores.py {part} --rounds 9" for part in ("calls --seconds 1", "growth --keys 5000000")],
@@ -78,14 +79,14 @@ FIGURES = {
 }
 """The arguments of Python for each file in bench/results. The files that the manual quotes name their scripts."""
 OPTIONS = {
-    "before": {"call-cost", "run-cost"},
+    "before": {"call-cost", "run-cost", "hosting"},
     "restate": {"stored-state", "workflows", "deployed", "http"},
     "temporal": {"workflows"},
     "dbos": {"workflows", "deployed", "limits", "tasks"},
-    "celery": {"tasks", "size"},
+    "celery": {"tasks", "size", "hosting"},
     "dramatiq": {"tasks"},
     "pgqueuer": {"tasks"},
-    "procrastinate": {"tasks"},
+    "procrastinate": {"tasks", "hosting"},
     "etcd": {"postgres-alone"},
 }
 """The results to whose commands each option is passed on."""
@@ -179,7 +180,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="*", choices=FIGURES, help="measure only these; none just copies the results")
     parser.add_argument(
-        "--before", metavar="PYTHON", help="also measure the cost of calls and runs with the release in it"
+        "--before", metavar="PYTHON", help="also measure calls, runs and outages with the release in it"
     )
     parser.add_argument("--restate", metavar="PROGRAM", help="also measure this restate-server")
     parser.add_argument("--temporal", metavar="PROGRAM", help="also measure the development server of this temporal")

@@ -1,6 +1,7 @@
 """Tasks where teams really run them: `python -m bench hosting`.
 
     events   repeated and lost tasks, and waits, when the database or a worker fails
+    tunnel   workers without ports, next to workers with ports
 
 It needs PostgreSQL and asyncpg. The peers need more:
 
@@ -15,9 +16,9 @@ import argparse
 import asyncio
 
 from common.output import machine
-from hosting import comparison
+from hosting import comparison, tunnel
 
-PARTS = {"events": comparison}
+PARTS = {"events": comparison, "tunnel": tunnel}
 """Each module has ``add_options(parser)``, and ``async measure(options)``, which prints Markdown."""
 
 

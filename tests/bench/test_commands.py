@@ -55,7 +55,7 @@ def test_every_main_function_has_a_name():
 
 @pytest.mark.parametrize("name", [*FUNCTIONS, "call_cost", "call_cost.py"])
 def test_help_shows_the_command(name):
-    if library := {"app-stores": "asyncpg", "console": "httpx"}.get(name):
+    if library := {"app-stores": "asyncpg", "console": "httpx", "hosting": "asyncpg"}.get(name):
         pytest.importorskip(library)
     result = python("-m", "bench", name, "--help")
     assert result.returncode == 0, result.stderr
