@@ -11,10 +11,11 @@ import quorate.app as q
 from app.support.apps.scripted_workflow_app import in_world
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, TappedStore, end_session, until
+from quorate.app.core.records.runs import is_erasure
 from quorate.app.placement import plan
 from quorate.app.placement.table import PROCESSES
 from quorate.app.workflows.attempts import detached, inquiries
-from quorate.errors import Indeterminate
+from quorate.errors import Indeterminate, LimitExceeded, QuorateError
 
 pytestmark = pytest.mark.portable
 
@@ -216,5 +217,28 @@ async def test_stopping_worker_keeps_its_outcome_for_an_owner_that_may_come_back
         world.gates["gate"].open()
         assert not (await asyncio.wait([stopping], timeout=0.3))[0]
     await stopping
+    assert await run.result(timeout=PATIENCE) == "GATE"
+    assert world.log == ["gate"]
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+@in_world(workers=1)
+async def test_end_by_an_operator_that_is_not_stored_interrupts_nothing(world, has_token):
+    run, worker = await start_at_gate(world)
+    if has_token:
+        await end_session(worker)
+        await until(lambda: (len(worker.engine.detached.attempts), worker.engine.detached.list_doubts()), (1, []))
+
+    def refuse_end(one):
+        if any(is_erasure(entry.name) for entry in one.entries):
+            worker.store.commit = commit
+            raise LimitExceeded("the store is full")
+        return commit(one)
+
+    commit, worker.store.commit = worker.store.commit, refuse_end
+    with pytest.raises(QuorateError, match="full"):
+        await world.control.end("Flow", "run")
+    world.gates["gate"].open()
+    await world.rig.clock.advance(60)
     assert await run.result(timeout=PATIENCE) == "GATE"
     assert world.log == ["gate"]

@@ -69,7 +69,7 @@ from quorate.app.workflows.machine.run import (
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps, decide_setback, time_limit_of
 from quorate.app.workflows.replay.replay import Fault, Replay
 
-__all__: list[str] = []
+__all__ = ["unstored_results"]
 
 _INACTIVE_PHASES: Final[tuple[Phase, ...]] = ("absent", *QUEUED, "asleep", "stuck", *TERMINAL, "closed")
 """The phases that are not ``ACTIVE``."""
@@ -197,7 +197,7 @@ def _abort(run: RunState, event: Abort) -> None:
     for open_step in run.steps.in_state("finished", "storing") if run.record.holder is None else ():
         if open_step.entry.runner is not None and (open_step.state == "finished" or event.error is not None):
             run.actions.append(ForgetAttempt(open_step.entry.runner))
-    run.actions.append(KeepAttempts(_unstored_results(run)))
+    run.actions.append(KeepAttempts(unstored_results(run)))
     drop_steps(run)
     run.awaits, run.storing, run.outcomes, run.permits = None, [], [], ()
     leave(run, event.error, is_retried=event.is_retried)
@@ -373,7 +373,7 @@ def _note_permits(run: RunState, event: PermitsChanged) -> None:
 # does the record get a new holder. From there on, all is as after a planned move.
 
 
-def _unstored_results(run: RunState) -> list[AttemptResult]:
+def unstored_results(run: RunState) -> list[AttemptResult]:
     """Return the results of this worker's attempts at steps that the run has read, but may not have stored."""
     results = {}
     for open_step in (*run.storing, *run.steps.finished):

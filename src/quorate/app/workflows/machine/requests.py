@@ -28,6 +28,7 @@ from quorate.app.workflows.journal.records import (
 from quorate.app.workflows.machine.advancing import waits_of
 from quorate.app.workflows.machine.commits import (
     begin_to_wait,
+    drop_steps,
     end,
     enqueue,
     enter_backlog,
@@ -41,7 +42,7 @@ from quorate.app.workflows.machine.commits import (
     send_outcome,
     send_to_limit,
 )
-from quorate.app.workflows.machine.decision import CountDropped
+from quorate.app.workflows.machine.decision import CountDropped, KeepAttempts
 from quorate.app.workflows.machine.events import (
     Admit,
     CancelRequest,
@@ -59,6 +60,7 @@ from quorate.app.workflows.machine.events import (
     Terminate,
     TimePassed,
 )
+from quorate.app.workflows.machine.happenings import unstored_results
 from quorate.app.workflows.machine.run import (
     CLOSING,
     QUEUED,
@@ -412,7 +414,13 @@ def _cancel_at_deadline(run: RunState, event: DeadlinePassed) -> None:
 
 @on(Terminate, *QUEUED, "asleep", *WORKING, *STUCK)
 def _terminate(run: RunState, event: Terminate) -> None:
-    run.change(cancel="raised")
+    commit, steps = run.change(cancel="raised"), run.steps
+    if steps.running or steps.finished:
+        # This commit may fail, so the attempts go on until it is durable. Their workers are then told, or ask.
+        run.actions.append(KeepAttempts(unstored_results(run)))
+        run.storing += [step for step in steps.in_state("running", "stopping", "finished") if step.runner is not None]
+        drop_steps(run)
+        run.awaits = commit
     end(run, b"", Error("Canceled", f"{run.shown} was ended by an operator"))
 
 
