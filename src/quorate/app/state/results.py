@@ -28,6 +28,8 @@ async def find_result(state: KeyState, call_id: CallId) -> msgspec.Raw | None:
         entry = await state.get("result", _name(call_id))
         if entry is not None and entry.value:
             result = msgspec.msgpack.decode(entry.value, type=Result)
+    if result is not None and result.incarnation < head.incarnation and state.queue:
+        await state.slot.storage.read(state.queue[-1].wait())  # report an erasure only when it is durable
     return None if result is None else result.replay(call_id, head.incarnation)
 
 

@@ -63,6 +63,8 @@ cdef object find_result(BaseStateView state, CallId call_id):
     if not call_id.number or head.spilled_until:
         return state._find_stored(call_id)
     result = find_in_head(head, call_id)
+    if result is not None and result.incarnation < head.incarnation:  # it is erased
+        return state._find_stored(call_id)
     return None if result is None else result.replay(call_id, head.incarnation)
 
 
