@@ -60,6 +60,7 @@ FIGURES = {
     "outbox": ["-m bench tasks --only outbox"],
     "enqueue": ["-m bench enqueue"],
     "hosting": ["-m bench hosting --only events"],
+    "tunnel": ["-m bench hosting --only tunnel"],
     "http": ["-m bench http"],
     "postgres-alone": ["-m bench postgres-alone"],
     "postgres": [f"bench/app_stores.py {part} --rounds 9" for part in ("calls --seconds 1", "growth --keys 5000000")],
