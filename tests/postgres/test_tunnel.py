@@ -97,6 +97,14 @@ async def test_workers_that_reach_each_other_open_no_tunnel(postgres, monkeypatc
         assert (await unreachable_reasons(admin), await tunneled_workers(admin), opened) == ([], [], [])
 
 
+@in_event_loop
+async def test_worker_with_another_store_keeps_one_connection_for_coordination(postgres):
+    url = postgres.limited_url()
+    count = f"SELECT count(*) FROM pg_stat_activity WHERE usename = '{role_of(url)}'"
+    async with make_app()[0].run(url, store=postgres.limited_url()):
+        await until(lambda: asyncio.to_thread(postgres.sql, count), "1")
+
+
 @pytest.mark.parametrize("lacks", ["the table", slow("its rights")])
 def test_health_gives_the_sql_if_the_role_cannot_have_the_tunnel(postgres, closed_port, lacks):
     (app, account), url = make_app(), postgres.limited_url()

@@ -30,15 +30,19 @@ from app.transport.test_connection_bounds import (
 )
 from postgres.setups import connect, role_of
 from quorate import ConnectionLost, Moved, Unreachable
+from quorate._system import lease_clock
+from quorate.app.core import forks
 from quorate.app.core._core import Deadlines
 from quorate.app.core.records.processes import WorkerProcess
-from quorate.app.core.records.routes import NO_ADDRESS, join_route
+from quorate.app.core.records.routes import NO_ADDRESS, join_route, split_route
 from quorate.app.core.records.wire import Call, Reply
 from quorate.app.transport import peers, routes
+from quorate.app.transport.machines import describe_machine
 from quorate.app.transport.stamps import Stamper
-from quorate.app.tunnel import line, service, signs, stream, table, tunnel
+from quorate.app.tunnel import service, signs, stream, table, tunnel
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.postgres.database import Database
+from quorate.postgres.pool import PooledConnection
 from quorate.postgres.url import parse_url
 from quorate.testing.processes import reserve_port
 
@@ -67,7 +71,7 @@ class TunnelPort(bounds.Port):
     async def start(self):
         self.tunnel = self.new_tunnel()
         self.database = self.stack.enter_context(contextlib.closing(Database(self.tunnel.url)))
-        self.service = service.TunnelService(self.tunnel, self.database)
+        self.service = service.TunnelService(self.tunnel, self.database.fetch)
         self.server._stamper = Stamper(None, self.tunnel.stamp_id)
         await self.service.start(self.server.adopt, has_port=False)
         self.stack.push_async_callback(self.server.stop)
@@ -91,6 +95,13 @@ class TunnelPort(bounds.Port):
         """Return a route to this worker whose port refuses connections."""
         number = self.stack.enter_context(reserve_port()).getsockname()[1]
         return join_route(f"127.0.0.1:{number}", self.tunnel.id)
+
+    def fork(self):
+        if not (fork := os.fork()):
+            time.sleep(3600)
+            os._exit(0)
+        self.stack.callback(os.waitpid, fork, 0)
+        self.stack.callback(os.kill, fork, signal.SIGKILL)
 
     async def login(self, url):
         connection = await asyncpg.connect(url.partition("?")[0])
@@ -315,7 +326,47 @@ async def test_crash_of_the_database_ends_connections_and_new_ones_work(port, po
     await until(lambda: seen[-1], "alive")
 
 
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("who", ["tunnel", "caller"])
+@with_port
+async def test_living_fork_does_not_hide_the_end_of_a_stream(port, who):
+    caller = port.caller()
+    peer = await caller.connect("worker", port.address)
+    port.fork()
+    [own] = caller.tunnel._streams.values()
+    (own if who == "tunnel" else peer.channel).close()
+    await until(lambda: (peer.has_ended, caller.tunnel._streams, port.server._connections), (True, {}, {}))
+
+
+@with_port
+async def test_caller_that_was_paused_connects_again_before_it_calls(port, monkeypatch):
+    caller = port.caller()
+    for _ in range(2):
+        assert await is_echoed(await caller.connect("worker", port.address), b"1")
+    [given_up] = port.tunnel._streams.values()
+    given_up.close()
+    monkeypatch.setattr(tunnel, "lease_clock", lambda: lease_clock() + tunnel.SILENT_SECONDS)
+    assert await is_echoed(caller.by_worker.get("worker") or await caller.connect("worker", port.address), b"2")
+
+
 # Routes
+
+
+@with_port
+async def test_dead_worker_of_this_machine_opens_no_tunnel(port):
+    caller, (address, id, _) = port.caller(), split_route(port.closed_route())
+    with pytest.raises(Unreachable):
+        await caller.connect("worker", join_route(address, id, describe_machine(None, is_forwarded=False)))
+    assert not caller.tunnel.is_open
+
+
+@both_ways
+@with_port
+async def test_busy_worker_opens_no_tunnel(port, is_encrypted):
+    caller, route = port.caller(), join_route(await port.server.start("127.0.0.1:0"), port.tunnel.id)
+    port.server._listener._pause(2 * routes.HEAD_START_TICKS * routes.TICK_SECONDS)
+    assert await is_echoed(await caller.connect("worker", route), b"1")
+    assert not caller.tunnel.is_open
 
 
 @both_ways
@@ -450,13 +501,11 @@ async def test_new_table_has_the_rights_of_the_present_ones(port, postgres, crea
 async def test_fork_that_outlives_its_worker_gives_no_sign_of_life(port):
     seen = await port.watch_signs(port.tunnel.id)
     await until(lambda: seen[-1], "alive")
-    if not (fork := os.fork()):
-        time.sleep(3 * PATIENCE)
-        os._exit(0)
-    port.stack.callback(os.waitpid, fork, 0)
-    port.stack.callback(os.kill, fork, signal.SIGKILL)
+    port.fork()
     port.tunnel._pump.cancel()
-    for connection in list(line._listeners):
+    for connection in [
+        kept for kept in forks._kept_sockets if isinstance(kept, PooledConnection) and kept.fileno() > 0
+    ]:
         connection.driver._transport.abort()  # as the kernel does: without a goodbye to the server
     await until(lambda: seen[-1], "silent")
 

@@ -111,6 +111,11 @@ class PooledConnection:
         # Recognize the warning by its source, because it has no code of its own and its text is translated.
         self.is_unconfirmed |= message.server_source_function == "SyncRepWaitForLSN"
 
+    def fileno(self) -> int:
+        """Return the descriptor of the socket, or -1 if it is closed."""
+        stream = None if self.driver.is_closed() else self.driver._transport.get_extra_info("socket")
+        return -1 if stream is None else int(stream.fileno())
+
     async def is_answering(self) -> bool:
         """Return whether the server answers soon. asyncpg first completes the cancellation of an earlier statement."""
         try:

@@ -1,4 +1,4 @@
-"""Keeps a process that a task forks, as with ``multiprocessing.Pool``, from acting on its worker's signals.
+"""Keeps a process that a task forks, as with ``multiprocessing.Pool``, away from its worker's signals and sockets.
 
 A fork inherits the handlers of signals, and the descriptor through which a signal wakes the event loop. So it would
 ignore a SIGTERM, and pass that signal on to the worker, which would stop.
@@ -9,18 +9,42 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import socket
 import threading
+import weakref
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, Protocol
 
+from quorate._forks import after_fork
 from quorate.app.core.variables import current
 
-__all__ = ["resetting_signals_in_forks"]
+__all__ = ["keep_from_forks", "resetting_signals_in_forks"]
 
 _DEFAULT_HANDLERS: Final = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 
 _workers: Final[set[object]] = set()
 _forking: Final = threading.local()
+_kept_sockets: Final[weakref.WeakSet[HasDescriptor]] = weakref.WeakSet()
+
+
+class HasDescriptor(Protocol):
+    """A socket, or its owner."""
+
+    def fileno(self) -> int:
+        """Return the descriptor, or -1 if it is closed."""
+
+
+def keep_from_forks(kept: HasDescriptor) -> None:
+    """Make forks let go of a socket. A copy would hide that it was closed, or make a dead worker seem frozen."""
+    _kept_sockets.add(kept)
+
+
+def _leave_sockets_to_parent() -> None:
+    for inherited in list(_kept_sockets):
+        # The number stays taken, because the parent's transports still refer to it.
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as placeholder:
+            os.dup2(placeholder.fileno(), inherited.fileno(), inheritable=False)
+    _kept_sockets.clear()
 
 
 @contextlib.contextmanager
@@ -56,4 +80,5 @@ def _after_fork_in_child() -> None:
         _unblock_signals()
 
 
+after_fork(_leave_sockets_to_parent)
 os.register_at_fork(before=_before_fork, after_in_parent=_unblock_signals, after_in_child=_after_fork_in_child)

@@ -6,9 +6,9 @@ A worker that reaches its neighbor through the tunnel, or cannot use the tunnel,
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
-from contextlib import AsyncExitStack, closing
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -39,15 +39,19 @@ def new_tunnel(client: Client) -> Tunnel | None:
     return service and Tunnel(dataclasses.replace(service.database, timeout=max(service.database.timeout, 10.0)))
 
 
-def new_tunnel_service(tunnel: Tunnel, binding: Binding, stack: AsyncExitStack) -> TunnelService:
-    """Return the service of a worker, which shares the connections of the state if that is in the same schema."""
-    from quorate.postgres.database import Database
-
+def new_tunnel_service(tunnel: Tunnel, client: Client, binding: Binding) -> TunnelService:
+    """Return the service of a worker. It uses the connections of the state, or the client's if that is elsewhere."""
     if binding.is_alone and binding.catalog is not None:
-        database = binding.catalog._database
-    else:
-        database = stack.enter_context(closing(Database(dataclasses.replace(tunnel.url, connections=1), "database")))
-    return TunnelService(tunnel, database)
+        return TunnelService(tunnel, binding.catalog._database.fetch)
+    service = postgres_of(client)
+    assert service is not None, "there is a tunnel"
+
+    async def fetch(query: str, *arguments: object) -> list[Any]:
+        rows: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
+        service.fetch(query, *arguments).attach(None, rows)
+        return await rows
+
+    return TunnelService(tunnel, fetch)
 
 
 def is_sweeper(table: Table, name: str) -> bool:

@@ -74,8 +74,10 @@ class Peer(BasePeer):
         super().__init__(deadlines)
         self.name: Final = name
         self.route: Final = route
-        self.address, self.process = split_route(route)
+        self.address, self.process, _ = split_route(route)
         self.is_tunneled: Final = is_tunneled
+        self.pauses = 0
+        """The result of ``Tunnel.count_pauses`` when the connection was opened."""
         self._streams: dict[int, Callable[[Answer], None]] = {}
         self.silent_ticks = 0
         self._has_told = False
@@ -206,11 +208,17 @@ class _Attempt:
         self.challenge: Final = challenge
         self.connection: Final = Connection(greeted, peer.received, ended, opened, budget)
         self._tunnel = tunnel
+        self._has_protocol = False
         self._tls = None if encryption is None else encryption.connecting
 
     @property
     def is_accepted(self) -> bool:
-        return self.connection.open
+        # TLS opens the connection only after the worker's answer. asyncio asks for the protocol once it has a socket.
+        return self.connection.open if self._tls is None else self._has_protocol
+
+    def _new_protocol(self) -> Connection:
+        self._has_protocol = True
+        return self.connection
 
     def close(self) -> None:
         self.connection.close()
@@ -233,16 +241,16 @@ class _Attempt:
     async def _connect(self, stream: socket.socket | None, unused: contextlib.ExitStack) -> Challenge:
         loop, (host, _, port) = asyncio.get_running_loop(), self.peer.address.rpartition(":")
         if stream is None:
-            await loop.create_connection(lambda: self.connection, host.strip("[]"), int(port), ssl=self._tls)
+            await loop.create_connection(self._new_protocol, host.strip("[]"), int(port), ssl=self._tls)
         else:
             unused.pop_all()  # the transport closes the socket from now on
             name = None if self._tls is None else "tunnel"
-            await loop.create_unix_connection(lambda: self.connection, sock=stream, ssl=self._tls, server_hostname=name)
+            await loop.create_unix_connection(self._new_protocol, sock=stream, ssl=self._tls, server_hostname=name)
         return await self.challenge
 
 
 def _describe(name: str, route: str) -> str:
-    address, _ = split_route(route)
+    address = split_route(route)[0]
     return name if address == NO_ADDRESS else f"{name} at {address}"
 
 
@@ -269,7 +277,7 @@ class Peers:
         self._budget = Budget()
         self.here: Peer | None = None
         self.by_worker: Final[dict[str, Peer]] = {}
-        """The connected peers by the names of their workers."""
+        """The connected peers by the names of their workers, except those in the tunnel, which need a check."""
         self._peers: dict[str, Peer] = {}
         self._replaced: set[Peer] = set()
         """The peers in the tunnel that only finish their calls."""
@@ -312,7 +320,11 @@ class Peers:
 
     def _find(self, name: str, route: str) -> Peer | None:
         peer = self.here if self.here is not None and self.here.name == name else self._peers.get(route)
-        return peer if peer is not None and peer.channel is not None and peer.channel.open else None
+        if peer is None or peer.channel is None:
+            return None
+        if peer.is_tunneled and self.tunnel is not None and peer.pauses != self.tunnel.count_pauses():
+            peer.channel.close()  # a call that is sent there would end in doubt
+        return peer if peer.channel.open else None
 
     async def probe(self, name: str, route: str) -> bool:
         """Check that a worker accepts a new connection, and return whether that needs the tunnel. Raises Unreachable.
@@ -330,7 +342,8 @@ class Peers:
         if (peer := self._find(name, route)) is not None:
             if peer.is_silent:
                 raise Unreachable(f"the worker {_describe(name, route)} answers no ping; see `quorate app status`")
-            self.by_worker[name] = peer
+            if not peer.is_tunneled:
+                self.by_worker[name] = peer
             return peer
         task = self._opening.get(route) or self._start_opening(route, self._open(name, route))
         await asyncio.wait([task], timeout=timeout)  # continues for other callers if this one is cancelled
@@ -361,6 +374,7 @@ class Peers:
         if peer.channel.open:
             self._peers[route] = peer
         if peer.is_tunneled and self.tunnel is not None:
+            peer.pauses = self.tunnel.count_pauses()
             self.tunnel.log_use(f"this process reaches no port of the worker {_describe(name, route)}")
             if peer.address != NO_ADDRESS:
                 self._checking.append(self._deadlines.loop.create_task(self._return_to_port(peer)))
@@ -388,7 +402,6 @@ class Peers:
         """Return the peer to use from now on. New calls wait meanwhile, so that they overtake no earlier ones."""
         assert isinstance(former.channel, Connection), "it leads to another process"
         self._peers.pop(former.route, None)
-        self.by_worker.pop(former.name, None)
         answer: Answer = None
         if not former.channel._long_bytes:  # a ping would overtake a long message
             with contextlib.suppress(QuorateError):

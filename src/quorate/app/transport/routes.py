@@ -3,8 +3,8 @@
 The port gets a head start. The tunnel is tried when the port has failed, or has not accepted by then, and the first
 greeting wins.
 
-A port that has answered before and fails now almost always belongs to a worker that is dead or frozen. The tunnel would
-only delay the error, and cost a connection to the database. So it is tried only if the failure lasts.
+If a port fails although it has answered before, or is on this machine, its worker is almost always dead or frozen. The
+tunnel would only delay the error, and cost a connection to the database. So it is tried only if the failure lasts.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection
 from typing import Final, Protocol, TypeVar, final
 
 from quorate.app.core.records.routes import NO_ADDRESS, split_route
+from quorate.app.transport.machines import describe_machine, shares_ports
 from quorate.errors import Unreachable
 
 __all__ = ["Router"]
@@ -62,14 +63,16 @@ class Router:
     async def reach(self, route: str, direct: A, new_tunneled: Callable[[], A]) -> A:
         """Return the attempt that the worker has greeted. Raises Unreachable."""
         now = asyncio.get_running_loop().time()
+        while len(self._failing_since) > ROUTES_MAX:
+            del self._failing_since[next(iter(self._failing_since))]
+        if route not in self._failing_since and _is_on_this_machine(route):
+            self._failing_since[route] = math.inf
         if route in self._failing_since and now < self._failing_since[route] + FAILING_SECONDS:
             self._failing_since[route] = min(self._failing_since[route], now)
             await direct.greet()
         elif (winner := await self._race(route, direct, new_tunneled)) is not direct:
             return winner
         self._failing_since[route] = math.inf
-        if len(self._failing_since) > ROUTES_MAX:
-            del self._failing_since[next(iter(self._failing_since))]
         return direct
 
     async def _race(self, route: str, direct: A, new_tunneled: Callable[[], A]) -> A:
@@ -99,6 +102,10 @@ class Router:
                     task.cancel()
                     task.add_done_callback(_has_succeeded)  # marks its error as retrieved
                     attempt.close()
+
+
+def _is_on_this_machine(route: str) -> bool:
+    return shares_ports(describe_machine(None, is_forwarded=False), split_route(route)[2])
 
 
 def _has_succeeded(task: asyncio.Task[None]) -> bool:

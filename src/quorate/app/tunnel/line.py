@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import logging
-import os
-import socket
-import weakref
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Final, final
 
-from quorate._forks import after_fork
+from quorate.app.core.forks import keep_from_forks
 from quorate.app.tunnel.signs import show_sign
 from quorate.app.tunnel.table import CHANNEL, EXCHANGE
 from quorate.client.waiting import wait_for
@@ -25,7 +21,6 @@ __all__ = ["TunnelLine"]
 _NOTHING_READ: Final = "1:1:"
 """A snapshot of PostgreSQL in which no transaction has ended."""
 
-_listeners: Final[weakref.WeakSet[PooledConnection]] = weakref.WeakSet()
 
 _log = logging.getLogger("quorate.app")
 
@@ -73,7 +68,7 @@ class TunnelLine:
         try:
             # Behind a pooler, the notifications and the sign of life would stay with a connection of other clients.
             if await connection.is_direct(self._database.url.timeout):
-                _listeners.add(connection)
+                keep_from_forks(connection)
                 connection.driver.add_termination_listener(lambda _: self._wake())
                 await connection.driver.add_listener(CHANNEL + self._process, lambda *_: self._wake())
                 connection.is_listening = True
@@ -81,16 +76,3 @@ class TunnelLine:
                 await connection.driver.execute(show_sign(self._process))
         finally:
             pool.release(connection, is_reusable=True)  # the next exchange notices if it is broken
-
-
-def _leave_connections_to_parent() -> None:
-    """In a fork, let go of the connections. If one outlived the worker, the worker would seem to be frozen."""
-    for connection in list(_listeners):
-        if not connection.driver.is_closed() and (inherited := connection.driver._transport.get_extra_info("socket")):
-            # The number stays taken, because the parent's transport still refers to it.
-            with contextlib.suppress(OSError), socket.socket(inherited.family) as placeholder:
-                os.dup2(placeholder.fileno(), inherited.fileno(), inheritable=False)
-    _listeners.clear()
-
-
-after_fork(_leave_connections_to_parent)

@@ -1,6 +1,6 @@
 """What only a worker does for the tunnel: it creates the table, looks for callers, and cleans up after dead processes.
 
-All of that uses the connections of the app's state, so a worker that nobody calls through the tunnel has no further
+All of that uses connections that exist anyway, so a worker that nobody calls through the tunnel has no further
 one. It polls, because each further listener would slow down every notification in the database.
 """
 
@@ -9,16 +9,13 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, final
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, final
 
 from quorate.app.tunnel.signs import DatabaseSigns
 from quorate.app.tunnel.table import CREATE, FIND_ROW, INSPECT, SWEEP, TABLE
 from quorate.app.tunnel.tunnel import SILENT_SECONDS, Tunnel
 from quorate.errors import ConfigError, QuorateError, Unreachable
-
-if TYPE_CHECKING:
-    from quorate.postgres.database import Database
 
 __all__ = ["TunnelService"]
 
@@ -31,12 +28,12 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class TunnelService:
-    """Lets others reach a worker through a tunnel. ``database`` needs no more than one connection."""
+    """Lets others reach a worker through a tunnel. ``fetch`` runs a statement."""
 
-    def __init__(self, tunnel: Tunnel, database: Database) -> None:
-        self.signs: Final = DatabaseSigns(database.fetch)
+    def __init__(self, tunnel: Tunnel, fetch: Callable[..., Awaitable[list[Any]]]) -> None:
+        self.signs: Final = DatabaseSigns(fetch)
         self._tunnel = tunnel
-        self._database = database
+        self._fetch = fetch
 
     async def start(self, accept: Callable[[socket.socket, str], None], *, has_port: bool) -> None:
         """Pass new connections to ``accept``. Raises ConfigError if the worker has neither a port nor the table."""
@@ -54,22 +51,23 @@ class TunnelService:
     async def _prepare(self, *, raises_outage: bool = False) -> str:
         """Create the table if it is missing. Return why this worker cannot use it, or an empty text."""
         try:
-            [(role, exists, may_create, may_use)] = await self._database.fetch(INSPECT)
+            [(role, exists, may_create, may_use)] = await self._fetch(INSPECT)
             if not exists and may_create:
                 # Above READ COMMITTED, the statement misses a table that another worker has just created.
                 try:
-                    await self._database.fetch(CREATE)
+                    await self._fetch(CREATE)
                 except QuorateError:
-                    await self._database.fetch(CREATE)
-                [(role, exists, may_create, may_use)] = await self._database.fetch(INSPECT)
+                    await self._fetch(CREATE)
+                [(role, exists, may_create, may_use)] = await self._fetch(INSPECT)
         except QuorateError as error:
             if raises_outage and isinstance(error, Unreachable):
                 raise
             return f"cannot create the table {TABLE}: {error}"
         if exists and may_use:
             return ""
-        rights = f"SELECT, INSERT, UPDATE, DELETE ON {{schema}}.{TABLE}" if exists else "CREATE ON SCHEMA {schema}"
-        return self._database.expand(
+        schema = f'"{self._tunnel.url.schema}"'
+        rights = f"SELECT, INSERT, UPDATE, DELETE ON {schema}.{TABLE}" if exists else f"CREATE ON SCHEMA {schema}"
+        return (
             f"the role {role} may not {'use' if exists else 'create'} the table {TABLE}; have an administrator run: "
             f"GRANT {rights} TO {role};"
         )
@@ -81,7 +79,7 @@ class TunnelService:
             tunnel.obstacle = await self._prepare()
             return RETRY_SECONDS if tunnel.obstacle else 0.0
         try:
-            if not tunnel.is_open and (await self._database.fetch(FIND_ROW, tunnel.id))[0][0] is not None:
+            if not tunnel.is_open and (await self._fetch(FIND_ROW, tunnel.id))[0][0] is not None:
                 tunnel.open()
         except QuorateError as error:
             return LOOK_SECONDS if isinstance(error, Unreachable) else RETRY_SECONDS
@@ -91,5 +89,5 @@ class TunnelService:
         """Delete the rows that nobody has read, which one worker of an app does. Return when to repeat that."""
         if is_responsible and not self._tunnel.obstacle:
             with contextlib.suppress(QuorateError):
-                await self._database.fetch(SWEEP, SILENT_SECONDS)
+                await self._fetch(SWEEP, SILENT_SECONDS)
         return SWEEP_SECONDS

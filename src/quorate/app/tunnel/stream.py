@@ -10,6 +10,7 @@ This module does not know the database.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from collections.abc import Callable
 from typing import Final, final
@@ -71,6 +72,8 @@ class TunnelStream:
         if not self.is_closed:
             self._loop.remove_reader(self._socket.fileno())
             self._loop.remove_writer(self._socket.fileno())
+            with contextlib.suppress(OSError):  # a fork without hooks may have a copy
+                self._socket.shutdown(socket.SHUT_RDWR)
             self._socket.close()
             self._on_news(self)
 

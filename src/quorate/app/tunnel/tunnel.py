@@ -19,6 +19,8 @@ from typing import Final, final
 
 import msgspec
 
+from quorate._system import lease_clock
+from quorate.app.core.forks import keep_from_forks
 from quorate.app.core.records.processes import process_id
 from quorate.app.tunnel.line import TunnelLine
 from quorate.app.tunnel.stream import Packet, TunnelStream, reset_packet
@@ -39,6 +41,8 @@ KEEPALIVE_SECONDS: Final = 10.0
 """At this interval, each stream sends a packet that wakes nobody. It also reveals a gap at the end of a stream."""
 SILENT_SECONDS: Final = 60.0
 """A stream ends after this long without a packet. No kernel reports that the other process was killed."""
+PAUSE_SECONDS: Final = SILENT_SECONDS - 2 * KEEPALIVE_SECONDS
+"""After this process has stood still for so long, the others may have given its streams up."""
 LINGER_SECONDS: Final = 5.0
 """How long the pump outlasts its last stream."""
 RETRY_SECONDS: Final = 0.2
@@ -80,6 +84,7 @@ class Tunnel:
         self._pump: asyncio.Task[None] | None = None
         self._linger_seconds = LINGER_SECONDS
         self._has_logged = False
+        self._pauses, self._running_at = 0, lease_clock()
 
     async def connect(self, process: str) -> socket.socket:
         """Return a socket that leads to a process, and stays silent if that is gone. Raises OSError."""
@@ -96,6 +101,12 @@ class Tunnel:
             outer.close()
             raise
         return outer
+
+    def count_pauses(self) -> int:
+        """Return a number that grows with each long pause, as when a host throttles a process between requests."""
+        before, self._running_at = self._running_at, lease_clock()
+        self._pauses += self._running_at - before > PAUSE_SECONDS
+        return self._pauses
 
     def log_use(self, reason: str) -> None:
         """Say once that this process uses the tunnel."""
@@ -129,6 +140,8 @@ class Tunnel:
 
     def _add_stream(self, id: int, process: str) -> tuple[TunnelStream, socket.socket]:
         inner, outer = socket.socketpair()
+        keep_from_forks(inner)
+        keep_from_forks(outer)
         stream = self._streams[id] = TunnelStream(id, process, inner, self._note_news)
         return stream, outer
 
@@ -145,6 +158,7 @@ class Tunnel:
         try:
             while True:
                 self._wake.clear()
+                self.count_pauses()
                 was_needed, started_at = self._is_needed, self._loop.time()
                 try:
                     pause = shortest if await self._exchange(line) else min(1.5 * pause, longest)

@@ -1,4 +1,4 @@
-"""A *route* says how to reach a worker: it is the worker's address, followed by the id of its process. Pure.
+"""A *route* says how to reach a worker: its address, the id of its process, and its machine. Pure.
 
 An address alone is not enough, because the workers of a hosting service may all have the same private one.
 """
@@ -13,16 +13,17 @@ NO_ADDRESS: Final = "127.0.0.1:0"
 """The address of a worker with ``listen="none"``. Earlier releases try it, and are refused at once."""
 
 
-def join_route(address: str, process: str) -> str:
-    """Return a route. Workers of Quorate 0.6 and earlier have no id."""
-    return f"{address}#{process}" if process else address
+def join_route(address: str, process: str, machine: str = "") -> str:
+    """Return a route. Workers of Quorate 0.6 and earlier have only an address."""
+    return f"{address}#{process}#{machine}" if process else address
 
 
-def split_route(route: str) -> tuple[str, str]:
-    """Return the address and the id of a route.
+def split_route(route: str) -> tuple[str, str, str]:
+    """Return the parts of a route.
 
-    >>> split_route(join_route("10.0.0.7:4000", "5e1f")), split_route("10.0.0.7:4000")
-    (('10.0.0.7:4000', '5e1f'), ('10.0.0.7:4000', ''))
+    >>> split_route(join_route("10.0.0.7:4000", "5e1f", "m")), split_route("10.0.0.7:4000")
+    (('10.0.0.7:4000', '5e1f', 'm'), ('10.0.0.7:4000', '', ''))
     """
-    address, _, process = route.partition("#")
-    return address, process
+    address, _, rest = route.partition("#")
+    process, _, machine = rest.partition("#")
+    return address, process, machine
