@@ -376,7 +376,7 @@ class Running:
             self.resources.add({Table: table})
         stamper = Stamper(self._write_stamp, peers.tunnel and peers.tunnel.stamp_id)
         has_port = wants_port(options.listen, options.advertise, has_tunnel=peers.tunnel is not None)
-        tunnel_service = peers.tunnel and new_tunnel_service(peers.tunnel, binding, stack)
+        tunnel_service = peers.tunnel and new_tunnel_service(peers.tunnel, self.client, binding)
         signs = LifeSigns(self._target, peers.encryption, is_forwarded=bool(options.advertise) or not has_port)
         all_signs = signs if tunnel_service is None else AnySign(signs.watch, tunnel_service.signs.watch)
         if programs := programs_of(definitions):
@@ -466,7 +466,7 @@ class Running:
             options.worker, address=advertised_address(advertise, address), offers=offers, topics=listens,
             encrypted=peers.encryption is not None, takes_over=True, format=NEWEST_FORMAT, orders_messages=True,
             process="" if self.engine is None else self.engine.process,
-            id=process_id(stamper.id),
+            id=process_id(stamper.id), machine="" if peers.tunnel is None else signs.machine,
         )  # fmt: skip
         user = StoreUser(stamper.id, worker.address, worker.encrypted)
         await stack.enter_async_context(listed_in_store(binding, user))

@@ -156,11 +156,13 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """The id of the worker's row under ``PROCESSES``. Empty if its attempts end with its session."""
     id: str = ""
     """The id with which the worker's process greets, and its address in the tunnel. Empty before Quorate 0.7."""
+    machine: str = ""
+    """See ``transport/machines.py``. Only workers that have a tunnel set it."""
 
     @property
     def route(self) -> str:
         """How to reach the worker; see ``core/records/routes.py``."""
-        return join_route(self.address, self.id)
+        return join_route(self.address, self.id, self.machine)
 
     def restrict(self, offer: Offer, *, is_internal: bool) -> Offer:
         """Return the offer that this worker announces for a component.
