@@ -14,16 +14,14 @@ import asyncio
 import contextlib
 import errno
 import math
-import os
 import resource
 import socket
-import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, final
 
-from quorate._forks import after_fork
 from quorate._system import TCP_KEEPIDLE
+from quorate.app.core.forks import keep_from_forks
 
 __all__ = ["Listener", "Visitor", "set_keepalive"]
 
@@ -45,9 +43,6 @@ ACCEPTS_PER_PASS: Final = 16
 """Limited so that a flood leaves time for calls, and for the greetings of the sockets before it."""
 KEEPALIVE: Final = {TCP_KEEPIDLE: 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 6}
 """The idle connection of a machine that has vanished gives up its place after two minutes."""
-
-_open_sockets: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
-"""The listening and the accepted sockets of this process."""
 
 
 @dataclass(eq=False, slots=True)
@@ -105,7 +100,7 @@ class Listener:
             else:
                 listening.setblocking(False)
                 self._sockets.append(listening)
-                _open_sockets.add(listening)
+                keep_from_forks(listening)
                 port = listening.getsockname()[1]
         if not self._sockets:
             raise failure
@@ -192,7 +187,7 @@ class Listener:
                 )
 
     def _add(self, visitor: Visitor) -> None:
-        _open_sockets.add(visitor.socket)
+        keep_from_forks(visitor.socket)
         visitor.socket.setblocking(False)
         with contextlib.suppress(OSError):  # some systems refuse options if the peer is gone already
             visitor.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -238,18 +233,6 @@ def set_keepalive(connected: socket.socket, options: Mapping[str, int]) -> bool:
     except OSError:
         return False
     return True
-
-
-def _leave_sockets_to_parent() -> None:
-    """In a fork, let go of the worker's sockets. If they outlived the worker, it would seem to be frozen."""
-    for inherited in list(_open_sockets):
-        # The number stays taken, because the parent's transports still refer to it.
-        with contextlib.suppress(OSError), socket.socket(inherited.family) as placeholder:
-            os.dup2(placeholder.fileno(), inherited.fileno(), inheritable=False)
-    _open_sockets.clear()
-
-
-after_fork(_leave_sockets_to_parent)
 
 
 def _limits() -> tuple[int, int]:
