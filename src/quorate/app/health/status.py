@@ -368,8 +368,8 @@ def describe_clock(worker: str, offset: float, others: str) -> str:
 def describe_unreachable(worker: str, other: str) -> str:
     """Return the text for a worker that cannot connect to another one, or to itself."""
     text = f"the worker {worker} cannot reach the address of {other}"
-    advice = "so tasks and calls that need both of them wait: let workers reach each other's ports, or set --advertise"
-    return text if worker == other else f"{text}, {advice}"
+    advice = "open the workers' ports, set --advertise, or on PostgreSQL alone see the tunnel in `quorate app status`"
+    return text if worker == other else f"{text}, so tasks and calls that need both of them wait: {advice}"
 
 
 def _describe_errors(by_worker: Iterable[RecentCalls]) -> str:
