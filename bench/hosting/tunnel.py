@@ -120,7 +120,7 @@ async def compare(title: str, urls: list[str], options: argparse.Namespace) -> N
 
 async def measure_idle(server: PostgresServer, side: str, count: int) -> list[str]:
     def connections() -> str:
-        return server.sql("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'quorate'")
+        return server.sql("SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'quorate%'")
 
     async with workers(server, LISTEN[side], count):
         after_load = connections()

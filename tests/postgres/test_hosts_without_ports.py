@@ -89,7 +89,7 @@ class Host:
         return next(process for process in self.machines if process.pid == pid)
 
     def count_signs(self):
-        return int(self.postgres.sql("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND objsubid = 1"))
+        return int(self.postgres.sql("SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE '%tunnel%'"))
 
     def switch_to_second_role(self):
         """Grant what the manual of Quorate 0.6 lists, before the tunnel's table exists."""

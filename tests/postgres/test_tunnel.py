@@ -133,6 +133,23 @@ def test_health_gives_the_sql_if_the_role_cannot_have_the_tunnel(postgres, close
 
 
 @in_event_loop
+async def test_status_names_a_lasting_failure_of_the_tunnel(postgres, monkeypatch, caplog):
+    for name in "IDLE_SECONDS", "REFUSAL_SECONDS", "TROUBLE_SECONDS":
+        monkeypatch.setattr(f"quorate.app.tunnel.tunnel.{name}", 0.1)
+    (app, _), url = make_app(), postgres.limited_url()
+
+    async def advises_restart():
+        return "restart a worker" in ((await read_status(admin))["no_tunnel"] or "")
+
+    async with two_workers(app, url, listen="none") as admin:
+        await asyncio.to_thread(postgres.sql, f"DROP TABLE {role_of(url)}.quorate_tunnel")
+        await until(advises_restart)
+        assert "the tunnel does not work" in caplog.text
+        async with app.run(url, listen="none"):
+            await until(advises_restart, False)
+
+
+@in_event_loop
 async def test_no_port_is_refused_where_it_cannot_work(postgres, url):
     app, _ = make_app()
     with pytest.raises(ConfigError, match="needs a postgresql:// URL"):

@@ -39,7 +39,7 @@ from quorate.app.core.records.wire import Call, Reply
 from quorate.app.transport import peers, routes
 from quorate.app.transport.machines import describe_machine
 from quorate.app.transport.stamps import Stamper
-from quorate.app.tunnel import service, signs, stream, table, tunnel
+from quorate.app.tunnel import line, service, signs, stream, table, tunnel
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.postgres.database import Database
 from quorate.postgres.pool import PooledConnection
@@ -349,6 +349,21 @@ async def test_caller_that_was_paused_connects_again_before_it_calls(port, monke
     assert await is_echoed(caller.by_worker.get("worker") or await caller.connect("worker", port.address), b"2")
 
 
+@with_port
+async def test_worker_serves_through_its_other_connection_while_the_server_is_full(port, postgres):
+    worker = TunnelPort(port.stack, False)
+    worker.url = with_tables(postgres.limited_url())
+    role = role_of(worker.url)
+    postgres.sql(f"ALTER ROLE {role} CONNECTION LIMIT 1")
+    await worker.start()
+    peer = await worker.caller(postgres.store_url(role)).connect("worker", worker.address)
+    assert await is_echoed(peer, b"1")
+    postgres.sql(f"ALTER ROLE {role} CONNECTION LIMIT 2")
+    seen = await worker.watch_signs(worker.tunnel.id)
+    await until(lambda: seen[-1], "alive")
+    assert await is_echoed(peer, b"2")
+
+
 # Routes
 
 
@@ -508,6 +523,27 @@ async def test_fork_that_outlives_its_worker_gives_no_sign_of_life(port):
     ]:
         connection.driver._transport.abort()  # as the kernel does: without a goodbye to the server
     await until(lambda: seen[-1], "silent")
+
+
+@pytest.mark.slow
+@with_port
+async def test_process_that_freezes_before_a_large_answer_keeps_its_sign(port, postgres, url):
+    own = port.stack.enter_context(
+        contextlib.closing(line.TunnelLine(parse_url(f"{url}&timeout=600"), "f0", lambda: None))
+    )
+    while not own.is_notified:
+        await own.exchange({}, ())
+    schema, count = role_of(url), "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE '% f0'"
+    postgres.sql(f"INSERT INTO {schema}.quorate_tunnel (receiver, packets) VALUES ('f0', repeat('x', 4000000)::bytea)")
+    own._connection.used_at = time.monotonic() + PATIENCE  # so the pool does not test it first
+    own._connection.driver._transport.pause_reading()
+    exchanging = asyncio.ensure_future(own.exchange({}, ()))
+    await asyncio.sleep(2 * table.UNANSWERED_MS / 1000)
+    assert postgres.sql(count) == "1"
+    own._connection.driver._transport.resume_reading()
+    assert len(await exchanging) == 1
+    await own.exchange({}, ())
+    assert await own._connection.driver.fetchval("SHOW tcp_user_timeout") == str(table.UNANSWERED_MS)
 
 
 @pytest.mark.parametrize(

@@ -341,8 +341,10 @@ class Pool:
         self._refused_at = now
 
     def _warn_once(self, error: Exception) -> None:
-        if not self._has_warned:
-            self._has_warned = True
+        had_warned, self._has_warned = self._has_warned, True
+        if not had_warned and self._url.connections == 1:
+            _log.warning("%s has no free connection (%s): raise its limit", self._url.shown, error.args[0])
+        elif not had_warned:
             _log.warning(
                 "%s allows fewer than %d connections (%s): raise its limit, or lower connections= in the URL",
                 self._url.shown, self._url.connections, error.args[0],

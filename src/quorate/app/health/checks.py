@@ -134,7 +134,7 @@ class ReachabilityProbe:
                 self._suspect, self._has_logged = None, False
                 self._problems.set_unreachable(None)
         if tunnel is not None and (own := self._table.workers.get(own_name)) is not None:
-            await self._publish_note(own.session, TunnelNote(tunneled, tunnel.obstacle))
+            await self._publish_note(own.session, TunnelNote(tunneled, tunnel.obstacle or tunnel.trouble))
         return PROBE_SECONDS
 
     def _note_failure(self, own_name: str, neighbor: Worker, error: Unreachable) -> None:

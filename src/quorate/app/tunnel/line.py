@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import logging
-from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Final, final
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
 from quorate.app.core.forks import keep_from_forks
 from quorate.app.tunnel.signs import show_sign
@@ -16,8 +17,12 @@ from quorate.postgres.url import DatabaseUrl
 if TYPE_CHECKING:
     from quorate.postgres.pool import PooledConnection
 
-__all__ = ["TunnelLine"]
+__all__ = ["Fetch", "TunnelLine"]
 
+Fetch: TypeAlias = Callable[..., Awaitable[list[Any]]]
+"""Runs a statement with its arguments, and returns its rows."""
+
+RETRY_SECONDS: Final = 1.0
 _NOTHING_READ: Final = "1:1:"
 """A snapshot of PostgreSQL in which no transaction has ended."""
 
@@ -27,9 +32,12 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class TunnelLine:
-    """Connects at its first use, and again after a failure. It calls ``wake`` when rows may have arrived."""
+    """Connects at its first use, and again after a failure. It calls ``wake`` when rows may have arrived.
 
-    def __init__(self, url: DatabaseUrl, process: str, wake: Callable[[], None]) -> None:
+    Until it is connected, it uses ``spare``. So a worker stays reachable on a server that has no free connection.
+    """
+
+    def __init__(self, url: DatabaseUrl, process: str, wake: Callable[[], None], spare: Fetch | None = None) -> None:
         from quorate.postgres.database import Database
 
         self._database = Database(dataclasses.replace(url, connections=1), "database")
@@ -37,12 +45,16 @@ class TunnelLine:
         """Whether notifications arrive. Otherwise the tunnel has to poll."""
         self._process = process
         self._wake = wake
+        self._spare = spare or self._database.fetch
+        self._connecting: asyncio.Task[None] | None = None
         self._snapshot = _NOTHING_READ
         self._connection: PooledConnection | None = None
         """The last connection that has tried to listen."""
 
     def close(self) -> None:
         """Close the connection."""
+        if self._connecting is not None:
+            self._connecting.cancel()
         self._database.close()
 
     async def exchange(self, rows: Mapping[str, bytes], woken: Collection[str]) -> list[bytes]:
@@ -50,20 +62,26 @@ class TunnelLine:
 
         Raises QuorateError, after which rows of both directions may be lost.
         """
+        own = None if self._connection is None or self._connection.driver.is_closed() else self._connection
+        if own is None and (self._connecting is None or self._connecting.done()):
+            self._connecting, self._snapshot = asyncio.create_task(self._connect()), _NOTHING_READ
         previous, self._snapshot = self._snapshot, _NOTHING_READ  # after a crash, ids of transactions may go back
-        [(taken, self._snapshot, notifies)] = await self._database.fetch(
+        [(taken, self._snapshot, notifies)] = await (self._spare if own is None else self._database.fetch)(
             EXCHANGE, self._process, list(rows), list(woken), list(rows.values()), previous
         )
-        if self._connection is None or self._connection.driver.is_closed():
-            try:
-                await wait_for(self._listen(), self._database.url.timeout)
-            except Exception as error:
-                _log.debug("the tunnel polls, because it cannot listen: %r", error)
-        self.is_notified = notifies and self._connection is not None and self._connection.is_listening
+        self.is_notified = notifies and own is not None and own.is_listening
         return taken or []
 
+    async def _connect(self) -> None:
+        while self._connection is None or self._connection.driver.is_closed():
+            try:
+                await wait_for(self._listen(), self._database.url.timeout)
+            except Exception as error:  # noqa: PERF203
+                _log.debug("the tunnel polls, because it cannot listen: %r", error)
+                await asyncio.sleep(RETRY_SECONDS)
+
     async def _listen(self) -> None:
-        pool, self._snapshot = self._database.pool, _NOTHING_READ
+        pool = self._database.pool
         connection = self._connection = await pool.acquire()
         try:
             # Behind a pooler, the notifications and the sign of life would stay with a connection of other clients.

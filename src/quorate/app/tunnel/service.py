@@ -9,9 +9,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import socket
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, final
+from collections.abc import Callable
+from typing import Final, final
 
+from quorate.app.tunnel.line import Fetch
 from quorate.app.tunnel.signs import DatabaseSigns
 from quorate.app.tunnel.table import CREATE, FIND_ROW, INSPECT, SWEEP, TABLE
 from quorate.app.tunnel.tunnel import SILENT_SECONDS, Tunnel
@@ -30,10 +31,10 @@ _log = logging.getLogger("quorate.app")
 class TunnelService:
     """Lets others reach a worker through a tunnel. ``fetch`` runs a statement."""
 
-    def __init__(self, tunnel: Tunnel, fetch: Callable[..., Awaitable[list[Any]]]) -> None:
+    def __init__(self, tunnel: Tunnel, fetch: Fetch) -> None:
         self.signs: Final = DatabaseSigns(fetch)
         self._tunnel = tunnel
-        self._fetch = fetch
+        self._fetch = tunnel.spare = fetch
 
     async def start(self, accept: Callable[[socket.socket, str], None], *, has_port: bool) -> None:
         """Pass new connections to ``accept``. Raises ConfigError if the worker has neither a port nor the table."""
@@ -78,11 +79,17 @@ class TunnelService:
         if tunnel.obstacle:  # a table that vanishes later is not created again, which would obstruct its restore
             tunnel.obstacle = await self._prepare()
             return RETRY_SECONDS if tunnel.obstacle else 0.0
+        if tunnel.is_open:
+            return LOOK_SECONDS
         try:
-            if not tunnel.is_open and (await self._fetch(FIND_ROW, tunnel.id))[0][0] is not None:
+            if (await self._fetch(FIND_ROW, tunnel.id))[0][0] is not None:
                 tunnel.open()
         except QuorateError as error:
-            return LOOK_SECONDS if isinstance(error, Unreachable) else RETRY_SECONDS
+            if not isinstance(error, Unreachable):
+                tunnel.note_outcome(error)
+                return RETRY_SECONDS
+        else:
+            tunnel.note_outcome(None)
         return LOOK_SECONDS
 
     async def sweep(self, is_responsible: bool) -> float:

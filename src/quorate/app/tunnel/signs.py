@@ -1,8 +1,8 @@
 """A sign of life that passes through the database, for workers whose port cannot be reached.
 
-The tunnel's connection holds an advisory lock that is named after its process. The kernel of a frozen process keeps
-that connection open, and closes it when the process dies. A missing lock proves nothing: a worker has none behind a
-pooler, or while nobody reaches it through the tunnel. So this sign is never "ended".
+The tunnel's connection is named after its process. The kernel of a frozen process keeps that connection open, and
+closes it when the process dies. A missing connection proves nothing: a worker has none behind a pooler, or while nobody
+reaches it through the tunnel. So this sign is never "ended".
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias, final
 
 from quorate.app.core.records.processes import Sign, WorkerProcess
+from quorate.app.tunnel.table import SIGN, UNANSWERED_MS
 from quorate.errors import QuorateError, Unreachable
 
 __all__ = ["AnySign", "DatabaseSigns", "show_sign"]
@@ -22,20 +23,13 @@ Watch: TypeAlias = Callable[[WorkerProcess, Callable[[Sign], None]], Awaitable[N
 LOOK_SECONDS: Final = 0.5
 FAILURES_MAX: Final = 10
 """A single report of "silent" may give attempts away, so it takes this many failed looks in a row."""
-_KEY_PREFIX: Final = 0x5154 << 48
-"""Sets these locks apart from those of other programs. The id of a process has 48 bits."""
 _PRECEDENCE: Final[tuple[Sign, ...]] = ("alive", "unknown", "ended", "silent")
 
-# Any role can take an advisory lock, so only those count that could be workers.
+# Any role can choose that name, so only those count that could be workers.
 _FIND_SIGN: Final = """
-SELECT FROM pg_locks JOIN pg_stat_activity USING (pid)
-WHERE locktype = 'advisory' AND objsubid = 1 AND (classid::bigint << 32 | objid::bigint) = $1
-    AND datname = current_database() AND has_table_privilege(usesysid, '{schema}.quorate_kv_rows', 'INSERT')
+SELECT FROM pg_stat_activity WHERE application_name = $1 AND datname = current_database()
+    AND has_table_privilege(usesysid, '{schema}.quorate_kv_rows', 'INSERT')
 """
-
-
-def _key_of(process: str) -> int:
-    return _KEY_PREFIX | int(process, 16)
 
 
 def show_sign(process: str) -> str:
@@ -44,7 +38,7 @@ def show_sign(process: str) -> str:
     With these settings, the server drops the connection of a vanished machine within a default lease, not after hours.
     """
     return f"""SET tcp_keepalives_idle = 1; SET tcp_keepalives_interval = 1; SET tcp_keepalives_count = 3;
-        SET tcp_user_timeout = 4000; SELECT pg_try_advisory_lock_shared({_key_of(process)})"""
+        SET tcp_user_timeout = {UNANSWERED_MS}; SET application_name = '{SIGN}{process}'"""
 
 
 @final
@@ -60,12 +54,12 @@ class DatabaseSigns:
         failures = 0
         while True:
             try:
-                sign: Sign = "alive" if await self._fetch(_FIND_SIGN, _key_of(process.id)) else "silent"
+                sign: Sign = "alive" if await self._fetch(_FIND_SIGN, SIGN + process.id) else "silent"
                 failures = 0
             except Unreachable:
                 failures += 1
                 sign = latest if failures < FAILURES_MAX else "silent"
-            except QuorateError:  # the server hides its locks
+            except QuorateError:  # the server hides its connections
                 sign = "silent"
             if sign != latest:
                 on_sign(latest := sign)

@@ -15,11 +15,17 @@ from typing import Final
 from quorate.postgres.rights import with_rights_of, without_public_rights
 from quorate.postgres.sql import exclusively, has_table
 
-__all__ = ["CHANNEL", "CREATE", "EXCHANGE", "FIND_ROW", "INSPECT", "SWEEP", "TABLE"]
+__all__ = ["CHANNEL", "CREATE", "EXCHANGE", "FIND_ROW", "INSPECT", "SIGN", "SWEEP", "TABLE", "UNANSWERED_MS"]
 
 TABLE: Final = "quorate_tunnel"
 CHANNEL: Final = "quorate_tunnel_"
 """A process listens to this name, followed by its id."""
+SIGN: Final = "quorate tunnel "
+"""The ``application_name`` of a connection that is a sign of life, followed by the id; see ``signs.py``."""
+UNANSWERED_MS: Final = 4000
+"""The server ends such a connection if the other kernel has accepted nothing for this long."""
+BUFFERED_BYTES: Final = 16 << 10
+"""The kernel of a frozen process may have no room for a larger answer, so that limit is off until the next exchange."""
 
 _TABLE: Final = """
 CREATE UNLOGGED TABLE {schema}.quorate_tunnel (
@@ -39,6 +45,7 @@ CREATE PROCEDURE {{schema}}.quorate_tunnel_exchange(
 ) LANGUAGE plpgsql AS $$
 DECLARE
     _previous txid_snapshot := _snapshot;
+    _timeout text;
 BEGIN
     {{read_committed}}
     PERFORM set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
@@ -59,7 +66,12 @@ BEGIN
             FROM txid_snapshot_xip(_previous) unfinished
         )) RETURNING txid, packets
     )
-    SELECT array_agg(packets ORDER BY txid), txid_current_snapshot() INTO _rows, _snapshot FROM taken;
+    SELECT array_agg(packets ORDER BY txid), txid_current_snapshot(),
+        CASE WHEN sum(length(packets)) > {BUFFERED_BYTES} THEN 0 ELSE {UNANSWERED_MS} END
+    INTO _rows, _snapshot, _timeout FROM taken;
+    IF current_setting('application_name') = '{SIGN}' || _own AND current_setting('tcp_user_timeout') <> _timeout THEN
+        PERFORM set_config('tcp_user_timeout', _timeout, false);
+    END IF;
     COMMIT;
 END $$;
 """

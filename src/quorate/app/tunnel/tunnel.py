@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import contextvars
 import logging
+import math
 import os
 import secrets
 import socket
@@ -22,9 +23,9 @@ import msgspec
 from quorate._system import lease_clock
 from quorate.app.core.forks import keep_from_forks
 from quorate.app.core.records.processes import process_id
-from quorate.app.tunnel.line import TunnelLine
+from quorate.app.tunnel.line import Fetch, TunnelLine
 from quorate.app.tunnel.stream import Packet, TunnelStream, reset_packet
-from quorate.errors import QuorateError, Unreachable
+from quorate.errors import ConfigError, QuorateError, Unreachable
 from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["SILENT_SECONDS", "Tunnel"]
@@ -48,6 +49,8 @@ LINGER_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2
 REFUSAL_SECONDS: Final = 2.0
 """The pauses after an outage, and after another error, such as a missing right."""
+TROUBLE_SECONDS: Final = 5.0
+"""Statements that keep failing for this long are logged, and shown in the status."""
 CLOSE_SECONDS: Final = 2.0
 """How long a process that leaves waits for its last packets to be stored."""
 
@@ -71,6 +74,11 @@ class Tunnel:
         """Whether the pump goes on without streams."""
         self.obstacle = ""
         """Why this process cannot use the table, if it knows that."""
+        self.trouble = ""
+        """The error of statements that keep failing."""
+        self.spare: Fetch | None = None
+        """See :class:`TunnelLine`."""
+        self._failing_since = math.inf
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, TunnelStream] = {}
         self._due: dict[TunnelStream, bool] = {}
@@ -107,6 +115,16 @@ class Tunnel:
         before, self._running_at = self._running_at, lease_clock()
         self._pauses += self._running_at - before > PAUSE_SECONDS
         return self._pauses
+
+    def note_outcome(self, error: QuorateError | None) -> None:
+        """Update ``trouble`` after a statement."""
+        self._failing_since = math.inf if error is None else min(self._failing_since, self._loop.time())
+        if error is None:
+            self.trouble = ""
+        elif not self.trouble and self._loop.time() >= self._failing_since + TROUBLE_SECONDS:
+            advice = "; restart a worker, which creates the table again" if isinstance(error, ConfigError) else ""
+            self.trouble = f"{error}{advice}"
+            _log.warning("the tunnel does not work: %s", self.trouble)
 
     def log_use(self, reason: str) -> None:
         """Say once that this process uses the tunnel."""
@@ -152,7 +170,7 @@ class Tunnel:
     # The pump
 
     async def _run(self) -> None:
-        line = TunnelLine(self.url, self.id, self._wake.set)
+        line = TunnelLine(self.url, self.id, self._wake.set, self.spare)
         shortest, longest = POLL_SECONDS
         pause, used_at, checked_at = shortest, self._loop.time(), self._loop.time()
         try:
@@ -201,6 +219,7 @@ class Tunnel:
                     woken.add(stream.process)
         rows = {process: msgspec.msgpack.encode((VERSION, self.id, own)) for process, own in packets.items()}
         taken = await line.exchange(rows, woken)
+        self.note_outcome(None)
         for id in resets:
             del self._resets[id]
         for stream in ended:
@@ -235,6 +254,7 @@ class Tunnel:
     async def _recover(self, error: QuorateError) -> None:
         """End all streams, because any of them may have lost a packet, and pause."""
         _log.debug("the connections through the tunnel have ended: %s", error)
+        self.note_outcome(error)
         self._break_streams(str(error))
         self._refusal = "" if isinstance(error, Unreachable) else str(error)
         await asyncio.sleep(REFUSAL_SECONDS if self._refusal else RETRY_SECONDS)
