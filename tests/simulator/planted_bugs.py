@@ -1,15 +1,21 @@
-"""Invented bugs in attempts, dispatchers and tokens. They test the judges of laws that no fixed bug has broken."""
+"""Invented bugs in attempts, queues, limits and absences. They test the laws that no fixed bug has broken."""
 
 from simulator.mutations import Edit, Mutation
 
+ATTEMPT = "quorate.app.workflows.attempts.attempt"
 BACKLOG = "quorate.app.tasks.backlog"
 COMMITS = "quorate.app.workflows.machine.commits"
 DETACHED = "quorate.app.workflows.attempts.detached"
 DISPATCHER = "quorate.app.tasks.dispatcher"
+DRIVER = "quorate.app.workflows.operations.driver"
+EMITTER = "quorate.app.workflows.attempts.emitter"
 EXECUTION = "quorate.app.tasks.execution"
 HANDOVER = "quorate.app.workflows.attempts.handover"
 HAPPENINGS = "quorate.app.workflows.machine.happenings"
+INQUIRIES = "quorate.app.workflows.attempts.inquiries"
 LINK = "quorate.app.tasks.link"
+MEMBERSHIP = "quorate.app.placement.membership"
+PATIENCE = "quorate.app.placement.patience"
 PERMITS = "quorate.app.workflows.attempts.permits"
 QUEUES = "quorate.app.tasks.queues"
 REQUESTS = "quorate.app.workflows.machine.requests"
@@ -137,4 +143,57 @@ LIMIT_BUGS = (
     ),
 )
 
-PLANTED_BUGS = (*ATTEMPT_BUGS, *DISPATCHER_BUGS, *TOKEN_BUGS, *LIMIT_BUGS)
+ABSENCE_BUGS = (
+    _plant(
+        "outage-leaves-one-lease",
+        "A worker that needs more than one lease to come back after an outage has its attempts repeated.",
+        Edit(PATIENCE, "< RETURN_LEASES * process.lease", "< process.lease"),
+    ),
+    _plant(
+        "outage-counts-as-freeze",
+        "A long outage uses up frozen_seconds, so a worker that is frozen at its end has its attempts repeated.",
+        Edit(PATIENCE, "min(evidence.absent_seconds, evidence.joinable_seconds)", "evidence.absent_seconds"),
+    ),
+    _plant(
+        "silent-worker-is-awaited",
+        "The attempts of a dead worker on another machine are repeated only after frozen_seconds.",
+        Edit(PATIENCE, 'evidence.sign == "silent" or waited_seconds', "waited_seconds"),
+    ),
+    _plant(
+        "frozen-holder-outlasts-timeout",
+        "A step in the frozen owner of its run is waited for until frozen_seconds, although its timeout is shorter.",
+        Edit(HANDOVER, "is_awaited(process, action.time_limit)", 'is_awaited(process, float("inf"))'),
+    ),
+    _plant(
+        "failed-commit-loses-result",
+        "A finished step is repeated if the commit of its result fails.",
+        Edit(HAPPENINGS, "in (*run.storing, *run.steps.finished):", "in run.steps.finished:"),
+    ),
+    _plant(
+        "stopping-worker-stays-away",
+        "A worker that loses its session while it stops does not join again, so its attempts are repeated.",
+        Edit(MEMBERSHIP, "if self._is_stopping and not self._keeps_attempts():", "if self._is_stopping:"),
+    ),
+    _plant(
+        "replaced-attempt-emits",
+        "After a freeze, the items of an attempt that was given away displace those of the attempt that replaced it.",
+        Edit(EMITTER, " or self._engine.detached.is_in_doubt(workflow, self._run_key):", ":"),
+    ),
+    _plant(
+        "unwanted-attempt-goes-on",
+        "An attempt is not interrupted if its run has ended, or has replaced it, while its worker was away.",
+        Edit(INQUIRIES, "detached.forget(origin.runner.token)", "detached.confirm(origin.runner.token)"),
+    ),
+    _plant(
+        "attempt-outlasts-group-permit",
+        "An attempt goes on after its permit was lost with the session, so a group exceeds per_group.",
+        Edit(ATTEMPT, "(limit.bounds.concurrency or limit.bounds.per_group)", "limit.bounds.concurrency"),
+    ),
+    _plant(
+        "unloaded-run-keeps-holder",
+        "A worker keeps each run that has had a step in memory, and the run's next owner may wait for it forever.",
+        Edit(DRIVER, "self._attempts.use_holder(None)", "pass"),
+    ),
+)
+
+PLANTED_BUGS = (*ATTEMPT_BUGS, *DISPATCHER_BUGS, *TOKEN_BUGS, *LIMIT_BUGS, *ABSENCE_BUGS)
