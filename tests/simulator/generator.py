@@ -9,7 +9,7 @@
 The events are timed requests and faults. ``idioms.py`` adds both statements and events.
 """
 
-from simulator import enqueuing, hosting, outbox, policies, queues, schedules, tasks
+from simulator import coincidences, enqueuing, hosting, outbox, policies, queues, schedules, tasks
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -41,6 +41,8 @@ IDIOM_SHARE = 0.75
 
 
 def generate(seed):
+    if seed >= coincidences.SEEDS.start:
+        return coincidences.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= hosting.SEEDS.start:
         number, remainder = divmod(seed - hosting.SEEDS.start, 8)
         if remainder:
