@@ -28,6 +28,7 @@ def check(judge):
         yield from _check_end_with_session(judge, attempt)
         terms = judge.stage.presence.terms_of(attempt.process)
         if terms := [term for term in terms if attempt.began < term.back_at and term.left_at <= attempt.ended]:
+            yield from _check_return(judge, attempt, terms[-1])
             yield from _check_interruption(judge, attempt, terms)
             yield from _check_run_goes_on(judge, attempt, terms[-1])
 
@@ -104,6 +105,19 @@ def _check_end_with_session(judge, attempt):
                 due = max(due, until + seconds)
         if min(work.until, attempt.interrupted_at, judge.world.now) > due:
             yield Violation(law, rule, f"the {attempt} has gone on")
+
+
+def _check_return(judge, attempt, term):
+    """Check that a worker comes back for an attempt. If it just let its stop run out, *once* would excuse the loss."""
+    if attempt.how_ended != "succeed" or not term.has_process_row:
+        return
+    worker, due = term.worker, term.left_at + keeping.RETURN_SECONDS
+    for fault in judge.stage.fault_intervals:
+        if fault.process in (None, worker) and fault.kind != "absence" and fault.since <= due:
+            due = max(due, fault.active_until + keeping.RETURN_SECONDS)
+    is_late = due < min(term.decided_at, worker.died_at, worker.stop_began + judge.story.stop_seconds, judge.world.now)
+    if is_late and not keeping.may_be_discarded(judge, attempt, due):
+        yield Violation("progress", "a worker with attempts joins again", f"the {attempt} has stayed in {worker.name}")
 
 
 # Afterwards
