@@ -3,15 +3,17 @@
 import asyncio
 import heapq
 import itertools
+import types
 
 import pytest
 
 import quorate.app as q
 from app.support.apps.erasure_app import declare
 from app.support.event_loop import in_event_loop
-from app.support.fault_rig import until
+from app.support.fault_rig import PATIENCE, TappedStore, until
 from app.support.stored_rows import DAY, database, hold, kinds, mentions, on_every_store, rows, store
 from quorate import CallFailed
+from quorate.app.core._core import Changes
 from quorate.app.core.records.head import decode_head
 from quorate.testing import apps, run_app
 
@@ -244,3 +246,22 @@ async def erase_many(store, count, request):
         if store != "cluster":
             schema = rig.store.rpartition("=")[2]
             assert request.getfixturevalue("database").sql(f"SELECT count(*) FROM {schema}.quorate_heads") == "1"
+
+
+@in_event_loop
+async def test_repeated_call_is_told_of_an_erasure_only_when_that_is_durable():
+    app, customer, _ = declare()
+    async with run_app(app) as rig:
+        anna = customer.at("anna", idempotency_key="request", timeout=PATIENCE)
+        await anna.move("street")
+        (activation,) = (one for one in rig.running.host.activations() if one.key == b"anna")
+        store = TappedStore(types.SimpleNamespace(commit=rig.running.store.commit))
+        rig.running.store.commit, commit, erasure = store.commit, store.hold_next_commit(), Changes()
+        erasure.erase(activation.state.key.latest)
+        activation.state.key.submit(erasure)  # in the background, as the retention of runs does
+        repeated = asyncio.ensure_future(anna.move("street"))
+        answered, _ = await asyncio.wait([repeated], timeout=0.1)
+        commit.open()
+        with pytest.raises(CallFailed, match="erased with the key"):
+            await repeated
+        assert not answered
