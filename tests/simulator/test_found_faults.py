@@ -331,6 +331,11 @@ STORIES = {
         ],
         seed=1309, seconds=15.0,
     ),
+    "an attempt that is not kept goes on while a commit hangs": Story(
+        workflow(Node("gather", [Node("step", seconds=30)], [Node("sleep", seconds=6), Node("step")])),
+        [START, Event(2.0, "outage", seconds=15.0)],
+        workers=1, frozen_seconds=(0,),
+    ),
 }  # fmt: skip
 
 

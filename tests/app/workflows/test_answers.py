@@ -62,11 +62,12 @@ async def test_execute_does_not_answer_with_an_end_that_an_operator_has_not_stor
     sent, encode, store = [], answers._encode, world.rig.running.store
     monkeypatch.setattr(answers, "HOLD_SECONDS", PATIENCE)
     monkeypatch.setattr(answers, "_encode", note)
-    world.scripts["child"] = lambda self, input: self.do("gate")
+    world.scripts["inner"] = lambda self, input: self.do("gate")
+    world.scripts["child"] = lambda self, input: world.Flow.at("inner").execute(None)  # it stays loaded meanwhile
     result = asyncio.ensure_future(world.Flow.at("child", timeout=PATIENCE).execute(None))
     await world.gates["gate"].reached()
     parent = await world.start(lambda self, input: world.Flow.at("child").result())
-    while not (await parent.status()).waits:
+    while not ((await parent.status()).waits and (await world.Flow.at("child").status()).waits):
         await asyncio.sleep(0.005)
     scan, store.scan = store.scan, slow_scan
     ending = asyncio.ensure_future(world.control.end("Flow", "child"))

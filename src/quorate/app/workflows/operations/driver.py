@@ -243,6 +243,8 @@ class Driver:
             return events.Close(attempts.executing_keys(), self._may_hand_over())
         commit_results = [event for event in self._events if isinstance(event, (events.Abort, Committed))]
         if type(self.run.awaits) is RunCommit and not commit_results:
+            if attempts.holder is None:  # nothing will be kept, and in an outage that result takes seconds
+                attempts.drop()
             return None
         return next((event for event in commit_results if isinstance(event, events.Abort)), events.Abort(None))
 
