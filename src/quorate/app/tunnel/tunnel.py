@@ -12,7 +12,6 @@ import contextvars
 import logging
 import math
 import os
-import secrets
 import socket
 from collections import defaultdict
 from collections.abc import Callable
@@ -98,7 +97,7 @@ class Tunnel:
         """Return a socket that leads to a process, and stays silent if that is gone. Raises OSError."""
         if reason := self.obstacle or self._refusal:
             raise ConnectionError(reason)
-        stream, outer = self._add_stream(secrets.randbits(62) + 1, process)
+        stream, outer = self._add_stream(int.from_bytes(os.urandom(7), "big") + 1, process)
         self._note_news(stream)
         self._waiters.append(stored := self._loop.create_future())
         self.open()
