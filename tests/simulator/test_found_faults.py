@@ -336,6 +336,11 @@ STORIES = {
         [START, Event(2.0, "outage", seconds=15.0)],
         workers=1, frozen_seconds=(0,),
     ),
+    "a step of a frozen worker waits for the longer time limit of its neighbor": Story(
+        workflow(Node("gather", [Node("step", seconds=2)], [Node("step", seconds=2, timeout=3)])),
+        [START, Event(0, "pause", cue="attempt", delay=0.5, seconds=30.0)],
+        workers=2,
+    ),
 }  # fmt: skip
 
 

@@ -19,13 +19,34 @@ from quorate.app.workflows.machine.events import AttemptResult
 from quorate.app.workflows.machine.steps import decide_setback
 from quorate.app.workflows.replay.replay import Fault
 
-__all__ = ["Collect", "Collected", "DetachedAttempts", "Forget", "Interest", "KeptResult", "ListKept", "Origin"]
+__all__ = [
+    "Collect",
+    "Collected",
+    "DetachedAttempts",
+    "Forget",
+    "Interest",
+    "KeptResult",
+    "ListKept",
+    "Origin",
+    "token_of",
+]
 
 RESULT_RETENTION_SECONDS: Final = 3600.0
 """How long an attempt's result is kept for the run's owner. It stays longer only while that owner still wants it."""
+UNLOADING_SECONDS: Final = 0.1
 
 Interest: TypeAlias = Literal["awaited", "undecided", "unwanted"]
 """What a run says of an attempt: its token is in the journal, may still get there, or never will."""
+
+
+def token_of(holder: Holder, step: str) -> str:
+    """Return the token of a step's attempt under a holder. An owner can name it without asking a frozen holder."""
+    return f"{holder[0]}/{holder[1]}/{step}"
+
+
+def _holder_of(token: str) -> Holder | None:
+    process, *rest = token.split("/", 2)
+    return (process, int(rest[0])) if rest else None
 
 
 class ListKept(msgspec.Struct, tag=True):
@@ -124,7 +145,7 @@ class KeptResult:
 
 @final
 class DetachedAttempts:
-    """The detached attempts of one worker. Each is found by a random token.
+    """The detached attempts of one worker. Each is found by its token.
 
     An attempt stays until the run's owner has stored its result, so the result is not lost if the run moves again.
     """
@@ -169,6 +190,9 @@ class DetachedAttempts:
     async def collect(self, request: Collect, until: float) -> Collected:
         """Wait for an attempt, and return its result. If it has not ended by ``until``, report that it is running."""
         if (attempt := self.attempts.get(request.token)) is None:
+            if _holder_of(request.token) in self.holding_runs:  # the attempt may still be detached
+                await asyncio.sleep(UNLOADING_SECONDS)
+                return Collected(is_running=True)
             return Collected()
         if request.cancel:
             attempt.abandon()

@@ -27,7 +27,7 @@ from quorate.app.placement.table import HOSTING_FORMAT, QUEUES_FORMAT, RUNS_FORM
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
 from quorate.app.workflows.attempts.admission import PermitSource
-from quorate.app.workflows.attempts.detached import DetachedAttempts, Origin
+from quorate.app.workflows.attempts.detached import DetachedAttempts, Origin, token_of
 from quorate.app.workflows.attempts.failing import Failures
 from quorate.app.workflows.attempts.permits import Parking
 from quorate.app.workflows.attempts.transaction import Marks, Obstacle
@@ -221,11 +221,12 @@ class Engine:
         workers = self.table.workers
         return self.worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
 
-    def new_token(self, holder: Holder | None = None) -> AttemptToken:
-        """Return a token for an attempt in this worker, which has begun under ``holder`` if that is given."""
+    def new_token(self, holder: Holder | None = None, step: str = "") -> AttemptToken:
+        """Return a token for an attempt in this worker. If it has a holder, pass that and its step's key."""
         name, outlasts_session = self.worker_name(), holder is not None or self.formats.format >= HOSTING_FORMAT
         session = self.table.workers[name].session if name in self.table.workers else 0
-        return AttemptToken(name, session, random_id(12), self.process if outlasts_session else "")
+        token = random_id(12) if holder is None else token_of(holder, step)
+        return AttemptToken(name, session, token, self.process if outlasts_session else "")
 
     def has_owner(self, origin: Origin) -> bool:
         """Return whether any worker owns the run of a detached attempt."""

@@ -24,7 +24,7 @@ import msgspec
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.placement.table import QUEUES_FORMAT
-from quorate.app.workflows.attempts.detached import Collect, Collected, Forget, ListKept
+from quorate.app.workflows.attempts.detached import Collect, Collected, Forget, ListKept, token_of
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.machine.decision import CollectAttempt, FindKeptAttempts
 from quorate.app.workflows.machine.events import AttemptResult
@@ -149,11 +149,19 @@ async def find_kept_attempts(
                 reply = await _ask_worker(engine, worker.name, ListKept(action.holder))
                 kept = msgspec.msgpack.decode(reply, type=dict[str, JournalEntry] | None)
         elif not engine.absences.is_awaited(process, action.time_limit):
-            break
+            kept = _presume_kept(action, table.processes[process].worker) if process in table.processes else {}
         if kept is not None:
             return kept
         await engine.watcher.change(RETRY_SECONDS)
     return {}
+
+
+def _presume_kept(action: FindKeptAttempts, worker: str) -> dict[str, JournalEntry]:
+    holder = action.holder
+    return {
+        key: msgspec.structs.replace(entry, runner=AttemptToken(worker, 0, token_of(holder, key), holder[0]))
+        for key, entry in action.longer_steps.items()
+    }
 
 
 async def _ask_worker(engine: Engine, worker: str, request: Collect | Forget | ListKept) -> bytes:

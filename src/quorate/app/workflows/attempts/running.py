@@ -222,7 +222,7 @@ class RunningAttempts(Site):
 
     def _detach(self, key: str, attempt: LocalAttempt, entry: JournalEntry) -> JournalEntry:
         """Give an attempt a token, and return the journal entry that stands for it until its result is collected."""
-        runner = self.engine.new_token(self.holder)
+        runner = self.engine.new_token(self.holder, key)
         # A trial note stays in the stored entry, because the step may still kill this worker. But from now on, other
         # suspects may run beside it.
         entry = msgspec.structs.replace(

@@ -169,12 +169,14 @@ class CollectAttempt(Action):
 class FindKeptAttempts(Action):
     """Ask the run's former holder which attempts it has kept, and send ``KeptAttemptsFound``.
 
-    ``time_limit`` bounds the wait for a frozen holder, in seconds. ``entries`` is the journal.
+    ``entries`` is the journal. ``time_limit`` is the shortest of the open steps, in seconds. If the holder is frozen
+    for that long, the ``longer_steps`` are presumed to be kept, so that each is waited for within its own limit.
     """
 
     holder: Holder
     time_limit: float
     entries: Mapping[str, JournalEntry]
+    longer_steps: Mapping[str, JournalEntry]
 
 
 class Detach(Action):

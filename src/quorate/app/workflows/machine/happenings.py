@@ -67,7 +67,8 @@ from quorate.app.workflows.machine.run import (
     on,
 )
 from quorate.app.workflows.machine.steps import OpenStep, OpenSteps, decide_setback, time_limit_of
-from quorate.app.workflows.replay.replay import Fault, Replay
+from quorate.app.workflows.replay.program import STORED_BYTES_MAX
+from quorate.app.workflows.replay.replay import Fault, Replay, Step
 
 __all__ = ["unstored_results"]
 
@@ -388,9 +389,19 @@ def _ask_holder(run: RunState, replay: Replay, entries: Mapping[str, JournalEntr
     """Hold back a run that was just loaded, if its former holder may have an attempt that the journal does not show."""
     steps = [open_step.step for open_step in run.steps.in_state("due", "paused") if open_step.kind == "step"]
     if replay.fault is not None:  # the holder's code may have gone further
-        steps.append(None)
+        steps = [None]
     if steps and run.record.holder is not None:
-        run.wait_for(FindKeptAttempts(run.record.holder, max(map(time_limit_of, steps)), entries))
+        shortest = min(map(time_limit_of, steps))
+        longer = {step.key: _new_entry(run, step) for step in steps if step and time_limit_of(step) > shortest}
+        run.wait_for(FindKeptAttempts(run.record.holder, shortest, entries, longer))
+
+
+def _new_entry(run: RunState, step: Step) -> JournalEntry:
+    arguments = step.arguments if len(step.arguments) <= STORED_BYTES_MAX else b""
+    return JournalEntry(
+        step.kind, step.name, run.now, step.line, step.digest, arguments, step.is_compensation, shape=step.shape,
+        generation=run.record.generation,
+    )  # fmt: skip
 
 
 @on(KeptAttemptsFound, *ACTIVE, *_INACTIVE_PHASES)
