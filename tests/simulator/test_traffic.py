@@ -1,5 +1,7 @@
 """The requests of a large app, counted in simulated time."""
 
+import pytest
+
 from quorate.app.tasks.dispatcher import QueueDispatcher
 from simulator import seam
 from simulator.generator import generate
@@ -38,3 +40,9 @@ def test_worker_does_not_poll_in_a_loop_for_tasks_that_it_refuses(monkeypatch):
 
     monkeypatch.setattr(QueueDispatcher, "poll", count_polls)
     assert not judge(generate(2000004)).violations
+
+
+@pytest.mark.slow
+def test_limit_does_not_write_in_a_loop_while_the_store_is_full():
+    """The simulator gives this story up if the workers reopen their streams without a pause."""
+    assert not judge(generate(3003544)).violations

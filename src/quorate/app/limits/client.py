@@ -34,6 +34,8 @@ HEARTBEAT_SECONDS: Final = 10.0
 UPDATE_TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
+STREAM_SECONDS_MIN: Final = 0.1
+"""A stream that ends sooner counts as one that has failed to open. A server that cannot write ends each one at once."""
 NEW_TICKETS_MAX: Final = 1000
 """The maximum number of new tickets in one request. Each takes less than 1 KiB."""
 
@@ -237,6 +239,7 @@ class RemoteClient(PermitClient):
         arguments = self._build_call_arguments(
             "attend", 3 * HEARTBEAT_SECONDS, session, stream_id, self.bounds, waiters[:initial_count]
         )
+        asked_at = time.monotonic()
         with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
             async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
                 async for turns in stream:
@@ -248,6 +251,7 @@ class RemoteClient(PermitClient):
                         self._must_send_update.set()
                         stack.callback(host.environment.tasks.start(self._send_updates(session, stream_id)).cancel)
                     self._handle_grants(turns)
+        self._is_stream_open &= time.monotonic() >= asked_at + STREAM_SECONDS_MIN
         if not self._is_stream_open:
             await asyncio.sleep(pause)
 
