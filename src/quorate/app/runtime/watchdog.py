@@ -121,13 +121,12 @@ class Watchdog:
         ]
 
     def _report_freeze(self, began_at: float, ended_at: float, loop_processor_seconds: float) -> bool:
-        """Name the plain functions that ran while even this thread could not. Return False if the loop is to blame."""
+        """Name the plain functions that ran while even this thread could not. Return whether the loop is innocent."""
         seconds, calls = ended_at - began_at, self.threads.list_calls_at((began_at + ended_at) / 2)
         busy_seconds = BUSY_SHARE * seconds
-        if not calls or loop_processor_seconds > busy_seconds:
+        if not calls or loop_processor_seconds > busy_seconds + BEAT_SECONDS:  # it also ran before and after
             return False
-        if calls[0].processor_seconds < busy_seconds and self._user_frames(self._loop_frames()):
-            return False
+        may_be_loop = calls[0].processor_seconds < busy_seconds and self._user_frames(self._loop_frames())
         names = [self._describe(call) for call in calls[:CALLS_SHOWN]]
         if len(calls) > CALLS_SHOWN:
             names.append(f"and {len(calls) - CALLS_SHOWN} more")
@@ -136,7 +135,7 @@ class Watchdog:
             "holds the GIL to a task with process=True. Its threads were running: %s",
             seconds, "; ".join(names),
         )  # fmt: skip
-        return True
+        return not may_be_loop
 
     def _describe(self, call: ThreadCall) -> str:
         text = call.name
