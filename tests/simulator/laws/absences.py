@@ -168,6 +168,8 @@ def _check_run_goes_on(judge, attempt, term):
         has_moved_on = _next_event_at(judge, attempt) <= due or history.statuses(attempt.began, due) != {"running"}
         has_moved_on |= any(attempt.began < one.at <= due and one.stage in _IDLE_STAGES for one in history.writes)
         losses = sum(attempt.history.since < one.left_at <= due for one in stage.presence.terms if _was_lost(one))
+        # The attempts of an inherited run are watched from the start, so one death makes them suspects.
+        losses += len({one.record.epoch for one in history.writes if one.at <= attempt.began}) > 1
         has_worker = stage.had_serving_worker(due - seconds + 1e-6)  # rounding must not count the session that ended
         if not has_moved_on and losses < 2 and due < judge.world.now and has_worker:
             text = f"nothing has followed the {attempt} within {due - term.left_at:.1f} s of its session"
