@@ -28,6 +28,7 @@ PROGRESS_SECONDS = 90.0
 """How long work may be overdue before that is a violation. This exceeds the longest pause before a retry, a minute."""
 AUDIT_SECONDS = 45.0
 """How long status and health may lag behind the stored rows. Workers count their backlog only every 15 seconds."""
+AUDITS_MAX = 5
 CLOCK_JUMP_SECONDS = (60, 600, 3600, 3600, 6 * 3600, 18 * 3600, *[86_400] * 10)
 """The successive jumps of the clock at the end of a story. The story ends as soon as everything is erased."""
 
@@ -238,9 +239,15 @@ class Director:
         return task.result()
 
     def _audit_status(self):
-        return self._wait_until_resolved(
-            lambda: self._run_in_caller(audit.compare_with_rows(self.judge)), AUDIT_SECONDS
-        )
+        """Compare what the app reports with its rows. While a step still kills workers, it is not calm: start over."""
+        for _ in range(AUDITS_MAX):
+            worker_count = len(self.stage.workers)
+            violations = self._wait_until_resolved(
+                lambda: self._run_in_caller(audit.compare_with_rows(self.judge)), AUDIT_SECONDS
+            )
+            if not violations or len(self.stage.workers) == worker_count:
+                break
+        return violations
 
     def _wait_an_hour(self):
         if self._open_runs() or any(self.stage.witness.reminders):
