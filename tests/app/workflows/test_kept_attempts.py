@@ -63,7 +63,7 @@ async def test_more_attempts_than_fit_into_a_commit_outlast_two_sessions(world):
         return await asyncio.gather(*(self.do("gate", number) for number in range(count)))
 
     worker = world.rig.running
-    count = worker.store.entries_max + 10
+    worker.store.entries_max, count = 20, 50
     run = await world.start(script)
     await until(lambda: len(world.log), count)
     await end_session(worker)
