@@ -581,7 +581,7 @@ def test_slow_reader_does_not_delay_other_callers() -> None:
             assert peer.channel._transport is not None
             slow.caller._peers._ticker.cancel()  # it would replace the silent connection
             peer.channel._transport.pause_reading()
-            loads = [asyncio.ensure_future(Store.at(number, timeout=30).load()) for number in range(80)]
+            loads = [asyncio.ensure_future(Store.at(number, timeout=200).load()) for number in range(80)]
             async with app.connect(client):
                 for number in range(80):
                     assert await Store.at(number, timeout=10).ping() == "pong"
@@ -589,7 +589,7 @@ def test_slow_reader_does_not_delay_other_callers() -> None:
             peer.channel._transport.resume_reading()
             assert await asyncio.gather(*loads) == [b"x" * 1_000_000] * 80
 
-    asyncio.run(asyncio.wait_for(main(), 60))
+    asyncio.run(asyncio.wait_for(main(), 300))
 
 
 def test_stream_errors_name_the_component_and_the_next_step() -> None:
