@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import math
 import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence, Sized
@@ -172,6 +173,7 @@ class Membership:
         """The session of the worker's latest row. Others see that row before the worker has finished joining."""
         self._task: asyncio.Task[None] | None = None
         self._is_stopping = False
+        self._stop_deadline = math.inf
         self._repeats = Repeats()
         self._session_keys_limit = 0
         """The limit of keys per session, as this worker last knew it."""
@@ -216,6 +218,8 @@ class Membership:
         if self._process is not None:
             await self._process.notice_deletion()  # also if the worker can never join again
         await self._check_app()
+        if time.monotonic() >= self._stop_deadline:  # as after a freeze; others would give slots to a new session
+            raise SessionLost("the time for its stop has run out")
         session = await self._client.session(self._ttl, label=f"worker {self.worker.name or self.worker.node}")
         try:
             self._pause.exempt(session)
@@ -643,9 +647,9 @@ class Membership:
 
     async def stop(self, seconds: float) -> None:
         """Hand all slots over to other workers, if there are any, and leave the app. If canceled, just leave."""
-        self._is_stopping = True
+        self._is_stopping, self._stop_deadline = True, time.monotonic() + seconds
         try:
-            await self._hand_over_and_leave(time.monotonic() + seconds)
+            await self._hand_over_and_leave(self._stop_deadline)
         except asyncio.CancelledError:
             for task in (self._task, *self._tasks):
                 if task is not None:
