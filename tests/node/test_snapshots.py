@@ -315,6 +315,7 @@ def test_snapshot_transfer_resumes_after_a_broken_connection(tmp_path: Path, gat
         gateway.shut()
         fill(leader, 0, 2_000)
         until(lambda: has_compacted(leader.status(), index), PATIENCE)
+        wait_settled(cluster.nodes["a"], cluster.nodes["b"])  # a newer snapshot would begin the transfer again
         cluster.faults["c"].slow("write", seconds=0.02, path=".part")
         gateway.open = True
         until(lambda: snapshot(lagging)["chunks_received"] >= 3, PATIENCE)
