@@ -19,7 +19,7 @@ import quorate.app as q
 from common.nodes import free_addresses, start_nodes, url_of
 from common.output import machine, table
 from common.processes import resident_bytes
-from quorate.app.tasks.incoming import INCOMING
+from quorate.app.tasks.intake.rows import INCOMING
 from quorate.testing import PostgresServer
 
 ROUNDS = 10

@@ -13,7 +13,7 @@ from backends.servers import CONSUL, ETCD
 from quorate import CallFailed, Canceled
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.queues import read_overview
-from quorate.app.tasks.counts import CountQueues
+from quorate.app.tasks.counting.figures import CountQueues
 
 IN_WORKER = [on_loop, in_thread, LoopStep, ThreadStep]
 SETUPS = ["nodes", "postgres", "nodes+postgres", ETCD, "zookeeper-3.8", CONSUL]

@@ -13,7 +13,7 @@ from backends.setups import installed
 from postgres.ledger import PATIENCE, eventually, make_app
 from postgres.setups import role_of
 from postgres.test_shared_server import BACKEND, locked, wait
-from quorate.app.tasks import enqueuing
+from quorate.app.tasks.intake import enqueuing
 from quorate.backends.watches import Watches
 from quorate.errors import Unreachable
 from quorate.postgres.database import Database

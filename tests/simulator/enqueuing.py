@@ -7,7 +7,7 @@ import math
 import random
 import types
 
-from quorate.app.tasks.relay import RELAY
+from quorate.app.tasks.intake.relay import RELAY
 from quorate.errors import Indeterminate, QuorateError
 from simulator.library import with_options
 from simulator.outbox import SentRow

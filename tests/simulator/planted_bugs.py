@@ -3,25 +3,25 @@
 from simulator.mutations import Edit, Mutation
 
 ATTEMPT = "quorate.app.workflows.attempts.attempt"
-BACKLOG = "quorate.app.tasks.backlog"
+BACKLOG = "quorate.app.tasks.dispatch.choice"
 COMMITS = "quorate.app.workflows.machine.commits"
 DETACHED = "quorate.app.workflows.attempts.detached"
-DISPATCHER = "quorate.app.tasks.dispatcher"
+DISPATCHER = "quorate.app.tasks.dispatch.dispatcher"
 DRIVER = "quorate.app.workflows.operations.driver"
 EMITTER = "quorate.app.workflows.attempts.emitter"
-EXECUTION = "quorate.app.tasks.execution"
+EXECUTION = "quorate.app.tasks.dispatch.execution"
 HANDOVER = "quorate.app.workflows.attempts.handover"
 HAPPENINGS = "quorate.app.workflows.machine.happenings"
 INQUIRIES = "quorate.app.workflows.attempts.inquiries"
-LINK = "quorate.app.tasks.link"
+LINK = "quorate.app.tasks.dispatch.link"
 MEMBERSHIP = "quorate.app.placement.membership"
 PATIENCE = "quorate.app.placement.patience"
 PERMITS = "quorate.app.workflows.attempts.permits"
-QUEUES = "quorate.app.tasks.queues"
+QUEUES = "quorate.app.tasks.dispatch.worker_queues"
 REQUESTS = "quorate.app.workflows.machine.requests"
 ROWS = "quorate.app.workflows.journal.backlog"
 STEPS = "quorate.app.workflows.machine.steps"
-WINDOWS = "quorate.app.tasks.windows"
+WINDOWS = "quorate.app.tasks.dispatch.windows"
 
 
 def _plant(name, symptom, *edits):

@@ -11,7 +11,7 @@ import math
 import quorate.app as q
 from quorate.app.admin.connection import open_admin
 from quorate.app.state.key import KeyState
-from quorate.app.tasks.roster import Roster
+from quorate.app.tasks.dispatch.roster import Roster
 from quorate.app.workflows.replay.program import StepPolicy
 from quorate.errors import QuorateError
 from simulator import library, outbox, schedules, seam, shortcuts

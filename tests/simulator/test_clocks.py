@@ -3,8 +3,8 @@
 import pytest
 
 from quorate.app.health import status
-from quorate.app.tasks import timers
-from quorate.app.tasks.messenger import Messenger
+from quorate.app.tasks.dispatch import timers
+from quorate.app.tasks.dispatch.messenger import Messenger
 from quorate.app.workflows.attempts.handover import RemoteAttempt
 from simulator.play import judge
 from simulator.story import Event, Node, Story

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from quorate.app.tasks import counting
+from quorate.app.tasks.counting import census as counting
 from simulator.play import judge
 from simulator.story import Event, Node, Story
 

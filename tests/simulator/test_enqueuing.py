@@ -3,7 +3,7 @@
 import pytest
 
 from quorate.app.core._core import Changes
-from quorate.app.tasks import relay
+from quorate.app.tasks.intake import relay
 from quorate.app.workflows.journal.records import StartOptions
 from simulator.play import judge
 from simulator.story import Event, Node, Story

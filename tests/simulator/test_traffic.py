@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate.app.tasks.dispatcher import QueueDispatcher
+from quorate.app.tasks.dispatch.dispatcher import QueueDispatcher
 from simulator import seam
 from simulator.generator import generate
 from simulator.play import judge

@@ -6,7 +6,7 @@ import math
 
 import quorate.app as q
 from app.support.large_apps import declare_tasks, is_settled
-from quorate.app.tasks.reader import BacklogReader
+from quorate.app.tasks.dispatch.reader import BacklogReader
 from quorate.store import commands
 from quorate.store.views import Limit
 from simulator import cluster, world

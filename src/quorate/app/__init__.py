@@ -50,7 +50,7 @@ from quorate.app.schedules.client import Schedules
 from quorate.app.schedules.records import ScheduleStatus
 from quorate.app.schedules.when import Cron, Every
 from quorate.app.state.store import IndexStore, StateStore
-from quorate.app.tasks.counts import QueueStatus, TaskCounts
+from quorate.app.tasks.counting.figures import QueueStatus, TaskCounts
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.task import Task, TaskHandle
 from quorate.app.workflows.handle import Signal, WorkflowHandle

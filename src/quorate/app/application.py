@@ -44,8 +44,8 @@ from quorate.app.schedules.client import Schedules
 from quorate.app.schedules.component import define_schedules
 from quorate.app.state.store import StateStore
 from quorate.app.sync import SyncRunning
-from quorate.app.tasks.enqueuing import Enqueuer
-from quorate.app.tasks.processes import GRACE_SECONDS
+from quorate.app.tasks.children.pool import GRACE_SECONDS
+from quorate.app.tasks.intake.enqueuing import Enqueuer
 from quorate.app.tasks.queue import DEFAULT_QUEUE, TaskQueue, select_queues
 from quorate.app.tasks.slots import SLOTS_WITH_QUEUE, SLOTS_WITHOUT_QUEUE
 from quorate.app.tasks.task import (

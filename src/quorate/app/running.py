@@ -96,18 +96,18 @@ from quorate.app.stats.problems import PROBLEMS, Problems
 from quorate.app.stats.sentry import SentryScopes, uses_sentry
 from quorate.app.stores.binding import open_store
 from quorate.app.stores.cluster import ClusterStore
-from quorate.app.tasks.counting import SearchableStore
-from quorate.app.tasks.enqueuing import store_with_client
-from quorate.app.tasks.offline import MeasureOutboxAt
-from quorate.app.tasks.processes import Processes, TaskChildren
+from quorate.app.tasks.children.pool import Processes, TaskChildren
+from quorate.app.tasks.counting.census import SearchableStore
+from quorate.app.tasks.counting.offline import MeasureOutboxAt
+from quorate.app.tasks.counting.reporter import WorkerCounts
+from quorate.app.tasks.counting.undeclared import add_undeclared_runs
+from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
+from quorate.app.tasks.intake.enqueuing import store_with_client
+from quorate.app.tasks.intake.relay import IncomingTasks, find_missing_relay
 from quorate.app.tasks.programs import store_programs
 from quorate.app.tasks.queue import TaskQueue
-from quorate.app.tasks.queues import WorkerQueues
-from quorate.app.tasks.relay import IncomingTasks, find_missing_relay
 from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
-from quorate.app.tasks.undeclared import add_undeclared_runs
-from quorate.app.tasks.worker_counts import WorkerCounts
 from quorate.app.transport.addresses import advertised_address, choose_addresses, wants_port
 from quorate.app.transport.life_signs import LifeSigns
 from quorate.app.transport.peers import Peer, Peers

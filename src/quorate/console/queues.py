@@ -13,7 +13,7 @@ from quorate.app.admin.queues import read_queues
 from quorate.app.admin.run_reader import open_runs
 from quorate.app.admin.run_rows import DJANGO_PREFIX, RunFilter, RunRow
 from quorate.app.admin.state import Document
-from quorate.app.tasks.counts import COUNTED
+from quorate.app.tasks.counting.figures import COUNTED
 from quorate.console.display import Chart, chart, seconds_of
 from quorate.console.query import Query
 from quorate.console.readings import Reading

@@ -13,7 +13,7 @@ from quorate.app import App, Task  # first, because it says what to install if m
 # isort: split
 import msgspec
 
-from quorate.app.tasks.incoming import IncomingRow, Rows, task_of
+from quorate.app.tasks.intake.rows import IncomingRow, Rows, task_of
 from quorate.app.tasks.task import call_directly
 from quorate.errors import ConfigError
 

@@ -20,7 +20,7 @@ from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import describe_call, failure_of
 from quorate.app.database.relay import Databases
 from quorate.app.sync import SyncRunning
-from quorate.app.tasks.relay import IncomingTasks
+from quorate.app.tasks.intake.relay import IncomingTasks
 from quorate.app.workflows.operations.component import Runs
 from quorate.app.workflows.operations.control import RunControl, to_plain_data
 from quorate.cli.commands.app import run_selection

@@ -21,7 +21,8 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from app.support.paths import APPS
 from quorate.app.health.status import judge
-from quorate.app.tasks import process_groups, processes
+from quorate.app.tasks.children import pool as processes
+from quorate.app.tasks.children import process_groups
 
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
 SOURCE = (APPS / "changing_app.py").read_text()

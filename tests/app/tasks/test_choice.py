@@ -9,8 +9,9 @@ from sortedcontainers import SortedKeyList
 
 from quorate.app.core.records.runs import RunRecord
 from quorate.app.core.records.slots import TaskOffer
-from quorate.app.tasks import backlog, windows
-from quorate.app.tasks.records import OFFERS, Room, TaskRow
+from quorate.app.tasks.dispatch import choice as backlog
+from quorate.app.tasks.dispatch import windows
+from quorate.app.tasks.dispatch.messages import OFFERS, Room, TaskRow
 from quorate.app.workflows.journal.backlog import lane_of, rows_of, split_lane
 
 

@@ -23,10 +23,12 @@ from quorate.app.health import metrics, queue_metrics
 from quorate.app.indexes.builder import Builder
 from quorate.app.placement.table import Table
 from quorate.app.stores.cluster import ClusterStore
-from quorate.app.tasks import counter, counting, counts
-from quorate.app.tasks.counts import Activity, Census, CountQueues, QueueHistory, TaskCounts
+from quorate.app.tasks.counting import cache as counter
+from quorate.app.tasks.counting import census as counting
+from quorate.app.tasks.counting import figures as counts
+from quorate.app.tasks.counting.figures import Activity, Census, CountQueues, QueueHistory, TaskCounts
+from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.programs import ProgramEntry, Programs
-from quorate.app.tasks.relay import RELAY
 from quorate.testing import run_app
 
 PROGRAMS = Programs({"work": ProgramEntry("jobs")})

@@ -29,8 +29,8 @@ from quorate.api.core import Core
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.tasks import enqueuing, headroom, relay
-from quorate.app.tasks.incoming import INCOMING, IncomingRow
+from quorate.app.tasks.intake import enqueuing, headroom, relay
+from quorate.app.tasks.intake.rows import INCOMING, IncomingRow
 from quorate.testing import run_app
 
 

@@ -19,8 +19,9 @@ from quorate.app.core.records.slots import Offer, TaskOffer
 from quorate.app.model.context import current
 from quorate.app.placement.formats import FormatGuard
 from quorate.app.placement.table import WORKERS, Worker
-from quorate.app.tasks import execution, headroom, link, messenger
-from quorate.app.tasks.roster import Roster
+from quorate.app.tasks.dispatch import execution, link, messenger
+from quorate.app.tasks.dispatch.roster import Roster
+from quorate.app.tasks.intake import headroom
 from quorate.app.workflows.attempts import handover, inquiries
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 from quorate.testing import run_app

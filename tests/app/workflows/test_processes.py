@@ -22,7 +22,8 @@ from app.support.paths import APPS
 from app.support.scenario import play
 from cli.running import Command
 from quorate import ConfigError
-from quorate.app.tasks import frames, processes
+from quorate.app.tasks.children import frames
+from quorate.app.tasks.children import pool as processes
 from quorate.cli.commands.app.workers import WorkerSettings, worker_command
 
 

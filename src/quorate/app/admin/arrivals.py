@@ -23,8 +23,8 @@ from quorate.app.database.relay import PREFIX, define_relay
 from quorate.app.model.definition import Declarer
 from quorate.app.model.extensions import Extensions
 from quorate.app.state.scan import PacedScan
-from quorate.app.tasks.incoming import INCOMING, folder_of, task_of
-from quorate.app.tasks.relay import RELAY
+from quorate.app.tasks.intake.relay import RELAY
+from quorate.app.tasks.intake.rows import INCOMING, folder_of, task_of
 from quorate.client.keys import prefix_end
 from quorate.errors import Unreachable, Unsupported
 

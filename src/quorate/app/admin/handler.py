@@ -38,10 +38,10 @@ from quorate.app.state.runs import is_open_run
 from quorate.app.state.store import Address, Entry
 from quorate.app.state.view import StateView
 from quorate.app.stats.traffic import Meter, Traffic
-from quorate.app.tasks.counts import CountQueues, ReportActivity
-from quorate.app.tasks.queues import WorkerQueues
-from quorate.app.tasks.records import Nudge, Poll
-from quorate.app.tasks.worker_counts import WorkerCounts
+from quorate.app.tasks.counting.figures import CountQueues, ReportActivity
+from quorate.app.tasks.counting.reporter import WorkerCounts
+from quorate.app.tasks.dispatch.messages import Nudge, Poll
+from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.transport.waiting import gather_all
 from quorate.app.workflows.attempts.detached import Collect, DetachedAttempts, Forget, ListKept
 from quorate.app.workflows.attempts.engine import Engine

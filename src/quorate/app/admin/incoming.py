@@ -12,8 +12,8 @@ from typing import Final
 from quorate.aio import Client
 from quorate.app.placement.table import HAS_INCOMING
 from quorate.app.state.store import Row
-from quorate.app.tasks.enqueuing import store_with_client
-from quorate.app.tasks.incoming import INCOMING
+from quorate.app.tasks.intake.enqueuing import store_with_client
+from quorate.app.tasks.intake.rows import INCOMING
 from quorate.client.keys import prefix_end
 
 __all__ = ["dump_incoming", "is_incoming", "restore_incoming"]

@@ -6,8 +6,8 @@ from contextlib import AbstractAsyncContextManager
 
 from quorate.app.admin.connection import Admin
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.tasks.counting import SearchableStore
-from quorate.app.tasks.offline import open_for_reading
+from quorate.app.tasks.counting.census import SearchableStore
+from quorate.app.tasks.counting.offline import open_for_reading
 from quorate.app.tasks.programs import Programs, read_programs
 
 __all__ = ["known_programs", "open_offline_store"]

@@ -19,11 +19,11 @@ from quorate.app.health.status import describe_unreachable
 from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.stats.problems import find_unreachable, read_problems
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.tasks.counter import QueueCounter
-from quorate.app.tasks.counts import COUNTED, CountQueues, Overview, QueueStatus, Trend, with_pauses
-from quorate.app.tasks.offline import count_without_workers
+from quorate.app.tasks.counting.cache import QueueCounter
+from quorate.app.tasks.counting.figures import COUNTED, CountQueues, Overview, QueueStatus, Trend, with_pauses
+from quorate.app.tasks.counting.offline import count_without_workers
+from quorate.app.tasks.dispatch.roster import counters_of, pause_name
 from quorate.app.tasks.queue import check_finalized, check_queue_name, store_pause
-from quorate.app.tasks.roster import counters_of, pause_name
 from quorate.app.values.json import timestamp
 from quorate.errors import ConfigError, Indeterminate, InvalidArgument, Moved, QuorateError, Unreachable
 

@@ -41,7 +41,7 @@ from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, RECORD, StoreRecord, open_catalog, store_of
 from quorate.app.stores.cluster import ClusterRows
 from quorate.app.stores.reserve import commit_with_reserve
-from quorate.app.tasks.incoming import INCOMING, folder_of
+from quorate.app.tasks.intake.rows import INCOMING, folder_of
 from quorate.errors import InvalidArgument, Rejected
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ import msgspec
 from quorate.app.health.clocks import ReadClock
 from quorate.app.indexes.requests import IndexRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
-from quorate.app.tasks.counts import CountQueues, ReportActivity
-from quorate.app.tasks.records import QueueRequest
+from quorate.app.tasks.counting.figures import CountQueues, ReportActivity
+from quorate.app.tasks.dispatch.messages import QueueRequest
 from quorate.app.workflows.attempts.detached import Collect, Forget, ListKept
 
 __all__ = [

@@ -32,10 +32,10 @@ from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query, in
 from quorate.app.placement.table import explain_undeclared
 from quorate.app.state.store import Address, IndexRange, IndexStore, scan_page
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.tasks.counting import count_enqueued
+from quorate.app.tasks.counting.census import count_enqueued
+from quorate.app.tasks.dispatch.roster import explain_wait, find_pause
+from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.programs import Programs
-from quorate.app.tasks.relay import RELAY
-from quorate.app.tasks.roster import explain_wait, find_pause
 from quorate.app.workflows.journal.reading import JournalReader
 from quorate.app.workflows.journal.records import Journal, to_datetime
 from quorate.app.workflows.operations.control import RunControl, RunReport, build_report, to_plain_data

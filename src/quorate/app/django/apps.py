@@ -12,7 +12,7 @@ from django.db.models.signals import post_migrate
 from quorate.app.django.connections import note_real_settings
 from quorate.app.django.project import check_project, find_url_for_enqueue
 from quorate.app.django.unmigrated import complete_tables
-from quorate.app.tasks.enqueuing import url_finders
+from quorate.app.tasks.intake.enqueuing import url_finders
 
 __all__ = ["QuorateConfig"]
 

@@ -20,7 +20,7 @@ from quorate.app.django.task_api import base, normalize_json, signals, task_back
 from quorate.app.model.methods import Method
 from quorate.app.model.threads import current_place
 from quorate.app.stats.sentry import uses_sentry
-from quorate.app.tasks.child_process import was_interrupted
+from quorate.app.tasks.children.child import was_interrupted
 from quorate.app.workflows.replay.program import Program
 
 __all__ = ["ChildQueue", "TaskCaller", "TaskCanceled", "run_async_task"]

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import quorate.app as q
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import BEHIND_SECONDS
-from quorate.app.tasks.processes import GRACE_SECONDS
+from quorate.app.tasks.children.pool import GRACE_SECONDS
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["QUEUE_PATTERN", "BackendOptions", "QueueOptions", "parse_options"]

@@ -24,7 +24,7 @@ from quorate.app.django.options import QueueOptions
 from quorate.app.django.results import VERSION, AttemptRecord, Enqueued, TaskState, read_attempts, read_state
 from quorate.app.model.context import current
 from quorate.app.model.functions import call_function
-from quorate.app.tasks.processes import run_in_process
+from quorate.app.tasks.children.pool import run_in_process
 from quorate.app.values.tracebacks import ChildTraceback
 from quorate.app.workflows.attempts.attempt import current_attempt
 from quorate.app.workflows.replay.program import POLICY, QueuedStep

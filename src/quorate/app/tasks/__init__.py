@@ -5,28 +5,17 @@ Three workers may take part in one attempt. The *owner* of the run's slot stores
 
 ::
 
-    task.py, queue.py      the API: @app.task and app.queue();  slots.py: how many slots a task gets
-    variadic.py            the input of a task with *args or **kwargs
-    queues.py              puts the parts of one worker together, and answers other workers
-    headroom.py            refuses starts before the store is too full for the backlog to drain
-    records.py             what workers send each other;  roster.py: who dispatches and who executes
-    messenger.py           sends those requests;  reader.py: reads the backlog in the store
+    task.py, queue.py   the API: @app.task and app.queue()
+    variadic.py         the input of a task with *args or **kwargs
+    slots.py            how many slots a task gets
+    programs.py         the stored names of tasks and their queues
+    stand_ins.py        definitions for the tasks that only other workers declare
+    processes.py        the error ProcessDied
 
-    dispatcher.py          serves one queue;  timers.py: its delays and deadlines
-    backlog.py             its choice of the next task;  windows.py: the rows that it keeps in memory
-
-    link.py                a worker's exchange with one dispatcher
-    admission.py           the room that the worker has;  execution.py: from an offer to the end of its attempt
-    processes.py, child_process.py      the two sides of process=True;  frames.py: their messages
-    process_groups.py, child_state.py   keep one attempt in a child from harming another
-
-    enqueuing.py           enqueue() in its caller;  child_enqueuing.py: through the worker of a child
-    stand_ins.py           definitions for the tasks that only other workers declare
-    incoming.py            the rows that it stores;  relay.py: the singleton that starts their runs
-
-    counts.py              the figures of queues;  counting.py: reads them;  counter.py: keeps and renews them
-    worker_counts.py       a worker's part in that;  offline.py: the same without workers
-    programs.py            the stored names of tasks and their queues
+    intake/             from enqueue() to a stored run
+    dispatch/           from a waiting run to its attempt
+    children/           the child processes of process=True
+    counting/           the figures of queues
 
 The owner's part is in ``workflows/``: ``operations/leasing.py`` and ``machine/run.py``.
 """

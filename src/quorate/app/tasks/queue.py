@@ -19,11 +19,11 @@ from quorate.app.placement.table import PAUSES, QUEUES_FORMAT, Table
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import VARIABLE
 from quorate.app.stores.reserve import commit_with_reserve
-from quorate.app.tasks.counts import CountQueues, Overview, QueueStatus, describe_queues, with_pauses
-from quorate.app.tasks.messenger import ask_worker
-from quorate.app.tasks.offline import MeasureOutboxAt, count_without_workers
+from quorate.app.tasks.counting.figures import CountQueues, Overview, QueueStatus, describe_queues, with_pauses
+from quorate.app.tasks.counting.offline import MeasureOutboxAt, count_without_workers
+from quorate.app.tasks.dispatch.messenger import ask_worker
+from quorate.app.tasks.dispatch.roster import counters_of, pause_name
 from quorate.app.tasks.programs import ProgramEntry, Programs
-from quorate.app.tasks.roster import counters_of, pause_name
 from quorate.errors import ConfigError, InvalidArgument, Unsupported
 
 __all__ = [

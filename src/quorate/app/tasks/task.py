@@ -40,8 +40,8 @@ from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method, call, without_parameters
 from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
-from quorate.app.tasks.enqueuing import Enqueuer, Enqueuing
-from quorate.app.tasks.processes import GRACE_SECONDS, run_in_process
+from quorate.app.tasks.children.pool import GRACE_SECONDS, run_in_process
+from quorate.app.tasks.intake.enqueuing import Enqueuer, Enqueuing
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
 from quorate.app.values.annotations import NO_DEFAULT, Field

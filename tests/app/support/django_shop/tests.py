@@ -46,7 +46,7 @@ from .api import InvalidTask, default_task_backend, exceptions, signals
 
 logging.disable(logging.ERROR)
 BACKEND = "quorate.app.django.Backend"
-with_one_child = mock.patch("quorate.app.tasks.processes.count_cores", mock.Mock(return_value=1))
+with_one_child = mock.patch("quorate.app.tasks.children.pool.count_cores", mock.Mock(return_value=1))
 only_on_postgres = unittest.skipUnless(connection.vendor == "postgresql", "needs PostgreSQL")
 
 

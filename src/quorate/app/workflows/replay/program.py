@@ -102,7 +102,7 @@ class QueuedStep(NamedTuple):
     policy: StepPolicy
     is_async: bool
     child: Any = None
-    """With ``process=True``, the object that a child process imports and calls; see ``tasks/child_process.py``."""
+    """With ``process=True``, the object that a child process imports and calls; see ``tasks/children/child.py``."""
     encode_first: Callable[[FirstAttempt], bytes] | None = None
     """Set if the task's output lists its attempts. Returns the item for an attempt that only the record has."""
 

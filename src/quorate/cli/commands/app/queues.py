@@ -49,7 +49,7 @@ async def queues(
     No worker has to run. During a pause, running attempts go on, and new tasks are still accepted.
     """
     from quorate.app.admin.queues import check_names, pause_queue, read_queues, resume_queue
-    from quorate.app.tasks.roster import pause_name
+    from quorate.app.tasks.dispatch.roster import pause_name
 
     if pause and resume:
         raise InvalidArgument("--pause and --resume exclude each other; pass one of them")
@@ -98,7 +98,7 @@ async def _add_paths_of_django(admin: Admin, store: str, attempts: list[Document
 
 async def _serve_metrics(admin: Admin, address: str, store: str, database: str) -> None:
     from quorate.app.admin.queues import read_overview
-    from quorate.app.tasks.counts import CountQueues, load_of
+    from quorate.app.tasks.counting.figures import CountQueues, load_of
     from quorate.cli.commands.app.health import queue_server
 
     async def read_loads() -> list[QueueLoad]:

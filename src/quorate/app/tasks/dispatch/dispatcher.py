@@ -17,13 +17,13 @@ from typing import Final, final
 from quorate.app.core.records.runs import BACKLOG
 from quorate.app.core.repeats import Repeats
 from quorate.app.runtime.environment import Environment
-from quorate.app.tasks.backlog import QueueBacklog
-from quorate.app.tasks.messenger import Messenger
-from quorate.app.tasks.reader import BacklogReader
-from quorate.app.tasks.records import Nudge, Offers, Poll, TaskRow
-from quorate.app.tasks.roster import Roster
-from quorate.app.tasks.timers import BacklogTimers
-from quorate.app.tasks.windows import RangeRead
+from quorate.app.tasks.dispatch.choice import QueueBacklog
+from quorate.app.tasks.dispatch.messages import Nudge, Offers, Poll, TaskRow
+from quorate.app.tasks.dispatch.messenger import Messenger
+from quorate.app.tasks.dispatch.reader import BacklogReader
+from quorate.app.tasks.dispatch.roster import Roster
+from quorate.app.tasks.dispatch.timers import BacklogTimers
+from quorate.app.tasks.dispatch.windows import RangeRead
 from quorate.app.workflows.journal.backlog import WAITING
 from quorate.client.keys import prefix_end
 from quorate.errors import Moved, QuorateError

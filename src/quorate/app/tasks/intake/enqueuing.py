@@ -25,7 +25,7 @@ from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import Runtime, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.functions import resolve, wait
-from quorate.app.tasks.incoming import VERSION, IncomingRow, Rows, folder_of, store_rows
+from quorate.app.tasks.intake.rows import VERSION, IncomingRow, Rows, folder_of, store_rows
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.client.embedded import EmbeddedBackend

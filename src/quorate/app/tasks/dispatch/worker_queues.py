@@ -17,16 +17,16 @@ from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.store import Entry, IndexStore
 from quorate.app.stores.cluster import ClusterStore
-from quorate.app.tasks.admission import CHILDREN, THREADS, Admission, TaskPermit
-from quorate.app.tasks.dispatcher import QueueDispatcher
-from quorate.app.tasks.execution import Execution, ExecutorParts, SparePlaces
-from quorate.app.tasks.headroom import Headroom
-from quorate.app.tasks.link import QueueLink
-from quorate.app.tasks.messenger import Messenger
-from quorate.app.tasks.processes import Processes, TaskChildren
-from quorate.app.tasks.reader import QUEUED_RUNS, RUNNING_RUNS, BacklogReader
-from quorate.app.tasks.records import Nudge, Offers, QueueRequest, TaskRow
-from quorate.app.tasks.roster import Roster, explain_wait, find_pause, may_execute
+from quorate.app.tasks.children.pool import Processes, TaskChildren
+from quorate.app.tasks.dispatch.admission import CHILDREN, THREADS, Admission, TaskPermit
+from quorate.app.tasks.dispatch.dispatcher import QueueDispatcher
+from quorate.app.tasks.dispatch.execution import Execution, ExecutorParts, SparePlaces
+from quorate.app.tasks.dispatch.link import QueueLink
+from quorate.app.tasks.dispatch.messages import Nudge, Offers, QueueRequest, TaskRow
+from quorate.app.tasks.dispatch.messenger import Messenger
+from quorate.app.tasks.dispatch.reader import QUEUED_RUNS, RUNNING_RUNS, BacklogReader
+from quorate.app.tasks.dispatch.roster import Roster, explain_wait, find_pause, may_execute
+from quorate.app.tasks.intake.headroom import Headroom
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.backlog import WAITING
 from quorate.app.workflows.replay.program import Program

@@ -29,9 +29,9 @@ from quorate.app.core.records.setbacks import AnySetback, PreventedAttempt
 from quorate.app.core.transient import is_transient
 from quorate.app.limits.client import PermitClient, Ticket
 from quorate.app.placement.table import Worker
-from quorate.app.tasks.admission import Admission, TaskPermit
-from quorate.app.tasks.messenger import Messenger
-from quorate.app.tasks.records import TaskRow
+from quorate.app.tasks.dispatch.admission import Admission, TaskPermit
+from quorate.app.tasks.dispatch.messages import TaskRow
+from quorate.app.tasks.dispatch.messenger import Messenger
 from quorate.app.workflows.attempts.admission import Lease
 from quorate.app.workflows.attempts.attempt import Attempt
 from quorate.app.workflows.attempts.detached import Origin

@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Callable, Container
 from typing import Final, NamedTuple, final
 
-from quorate.app.tasks.records import TaskRow
+from quorate.app.tasks.dispatch.messages import TaskRow
 from quorate.app.workflows.journal.backlog import WAITING, lane_of, level_of
 from quorate.client.keys import prefix_end
 

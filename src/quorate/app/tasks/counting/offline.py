@@ -14,8 +14,8 @@ from quorate.app.health.status import WorkCount
 from quorate.app.placement.table import Table
 from quorate.app.stores.binding import CLUSTER, VARIABLE, StoreRecord, store_of
 from quorate.app.stores.cluster import ClusterStore
-from quorate.app.tasks.counting import SearchableStore, take_census
-from quorate.app.tasks.counts import Census
+from quorate.app.tasks.counting.census import SearchableStore, take_census
+from quorate.app.tasks.counting.figures import Census
 from quorate.app.tasks.programs import Programs, read_programs
 from quorate.errors import Unreachable
 

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeAlias, final
 
-from quorate.app.tasks.frames import read_frame, receive_frame, to_frame
-from quorate.app.tasks.incoming import Rows
+from quorate.app.tasks.children.frames import read_frame, receive_frame, to_frame
+from quorate.app.tasks.intake.rows import Rows
 from quorate.errors import ConnectionLost, QuorateError
 
 __all__ = ["StoreRows", "WorkerDestination", "serve_child"]

@@ -13,9 +13,9 @@ import msgspec
 from quorate.aio import Client
 from quorate.app.health.status import QueueLoad, WorkCount
 from quorate.app.placement.table import QUEUES_FORMAT, Worker
-from quorate.app.tasks.counter import QueueCounter
-from quorate.app.tasks.counting import MeasureOutbox, SearchableStore, take_census
-from quorate.app.tasks.counts import (
+from quorate.app.tasks.counting.cache import QueueCounter
+from quorate.app.tasks.counting.census import MeasureOutbox, SearchableStore, take_census
+from quorate.app.tasks.counting.figures import (
     Activity,
     Census,
     CountQueues,
@@ -25,9 +25,9 @@ from quorate.app.tasks.counts import (
     load_of,
     longest_attempts,
 )
-from quorate.app.tasks.messenger import ask_worker
+from quorate.app.tasks.dispatch.messenger import ask_worker
+from quorate.app.tasks.dispatch.roster import counters_of
 from quorate.app.tasks.programs import read_programs
-from quorate.app.tasks.roster import counters_of
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.machine.decision import FindKeptAttempts
 from quorate.errors import QuorateError, Unreachable
@@ -44,7 +44,7 @@ those two are taken at different moments, so the owners' reports are more exact.
 
 @final
 class WorkerCounts:
-    """Serves the requests in ``counts.py``. ``measure_outbox`` is None if the worker has no database."""
+    """Serves the requests in ``figures.py``. ``measure_outbox`` is None if the worker has no database."""
 
     def __init__(
         self, engine: Engine, client: Client, store: SearchableStore, measure_outbox: MeasureOutbox | None

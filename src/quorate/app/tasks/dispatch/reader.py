@@ -9,8 +9,8 @@ from typing import Final, final
 from quorate.app.core.batches import in_batches, read_each
 from quorate.app.model.search import index_prefix
 from quorate.app.state.store import IndexRange, IndexStore
-from quorate.app.tasks.records import TaskRow
-from quorate.app.tasks.windows import RangeRead
+from quorate.app.tasks.dispatch.messages import TaskRow
+from quorate.app.tasks.dispatch.windows import RangeRead
 from quorate.app.values.terms import encode_part
 from quorate.client.keys import prefix_end
 

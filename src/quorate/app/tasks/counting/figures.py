@@ -11,8 +11,8 @@ import msgspec
 from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.health.status import QueueLoad, StageLoad
 from quorate.app.placement.table import Table, advise_worker, explain_undeclared
+from quorate.app.tasks.dispatch.roster import may_execute, pause_name
 from quorate.app.tasks.programs import Programs
-from quorate.app.tasks.roster import may_execute, pause_name
 
 __all__ = [
     "COUNTED", "Activity", "Census", "CountQueues", "Overview", "QueueHistory", "QueueStatus",

@@ -25,10 +25,10 @@ from quorate.app.placement.clock_offsets import ClockOffsets
 from quorate.app.placement.table import Table
 from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import IndexRange, IndexStore, Match, StateStore
-from quorate.app.tasks import incoming
-from quorate.app.tasks.counts import COUNTED, Census, TaskCounts
+from quorate.app.tasks.counting.figures import COUNTED, Census, TaskCounts
+from quorate.app.tasks.dispatch.reader import QUEUED_RUNS, RUNNING_RUNS
+from quorate.app.tasks.intake import rows as incoming
 from quorate.app.tasks.programs import Programs
-from quorate.app.tasks.reader import QUEUED_RUNS, RUNNING_RUNS
 from quorate.app.values.terms import encode_part
 from quorate.app.workflows.journal.backlog import DELAYED, RETRYING, WAITING, due_until, lane_of, time_of
 from quorate.client.keys import prefix_end

@@ -14,7 +14,14 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.placement.table import Table
-from quorate.app.tasks.counts import Census, CountQueues, Overview, QueueHistory, describe_queues, longest_attempts
+from quorate.app.tasks.counting.figures import (
+    Census,
+    CountQueues,
+    Overview,
+    QueueHistory,
+    describe_queues,
+    longest_attempts,
+)
 
 __all__ = ["QueueCounter"]
 

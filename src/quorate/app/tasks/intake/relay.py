@@ -32,7 +32,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.placement.table import Table
 from quorate.app.stats.problems import first_line
-from quorate.app.tasks.incoming import INCOMING, VERSION, IncomingRow, folder_of, task_of, time_of
+from quorate.app.tasks.intake.rows import INCOMING, VERSION, IncomingRow, folder_of, task_of, time_of
 from quorate.app.tasks.stand_ins import is_stand_in
 from quorate.app.workflows.workflow import ID_BYTES_MAX
 from quorate.client.keys import prefix_end

@@ -1,4 +1,4 @@
-"""A child process of ``@app.task(process=True)``, and its messages. ``processes.py`` has the worker's side.
+"""A child process of ``@app.task(process=True)``, and its messages. ``pool.py`` has the worker's side.
 
 A child imports the modules of the tasks, and then makes one attempt after another. Only plain values and bytes that the
 app's codec has encoded pass between the worker and the child, so none of the user's objects has to be picklable. The
@@ -38,11 +38,11 @@ from quorate.app.model.extensions import CallInfo
 from quorate.app.model.functions import resolve
 from quorate.app.model.retry import GiveUp, Interrupted, RetryAfter
 from quorate.app.stats.sentry import export_sentry_scope, fork_sentry_scopes
-from quorate.app.tasks.child_enqueuing import WorkerDestination
-from quorate.app.tasks.child_state import ChildState
-from quorate.app.tasks.enqueuing import enqueue_through
-from quorate.app.tasks.frames import read_frame, to_frame
-from quorate.app.tasks.process_groups import GroupChange, OwnGroup
+from quorate.app.tasks.children.forwarding import WorkerDestination
+from quorate.app.tasks.children.frames import read_frame, to_frame
+from quorate.app.tasks.children.process_groups import GroupChange, OwnGroup
+from quorate.app.tasks.children.settings import ChildState
+from quorate.app.tasks.intake.enqueuing import enqueue_through
 from quorate.app.values.exceptions import free_locals
 from quorate.app.values.tracebacks import format_traceback
 from quorate.errors import CallFailed, ConfigError

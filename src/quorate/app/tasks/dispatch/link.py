@@ -16,9 +16,9 @@ from typing import Final, final
 
 from quorate.app.model.retry import backoff
 from quorate.app.placement.table import Worker
-from quorate.app.tasks.execution import Execution, ExecutorParts
-from quorate.app.tasks.records import Offers, Poll, TaskRow
-from quorate.app.tasks.roster import Roster
+from quorate.app.tasks.dispatch.execution import Execution, ExecutorParts
+from quorate.app.tasks.dispatch.messages import Offers, Poll, TaskRow
+from quorate.app.tasks.dispatch.roster import Roster
 from quorate.app.workflows.journal.backlog import WAITING, lane_of
 from quorate.errors import QuorateError
 

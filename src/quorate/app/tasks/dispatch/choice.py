@@ -13,8 +13,8 @@ from typing import Final, final
 
 from quorate.app.core.records.slots import TaskOffer
 from quorate.app.limits.order import FairOrder
-from quorate.app.tasks.records import OFFERS, Room, TaskRow
-from quorate.app.tasks.windows import LaneWindow, RangeRead, TaskWindow
+from quorate.app.tasks.dispatch.messages import OFFERS, Room, TaskRow
+from quorate.app.tasks.dispatch.windows import LaneWindow, RangeRead, TaskWindow
 from quorate.app.workflows.journal.backlog import lane_of, level_of, order_of, split_lane
 
 __all__ = ["QueueBacklog"]

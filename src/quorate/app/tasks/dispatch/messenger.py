@@ -13,7 +13,7 @@ from quorate.app.calling.caller import Caller
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.placement.clock_offsets import owner_of
-from quorate.app.tasks.records import QueueRequest, TaskRow
+from quorate.app.tasks.dispatch.messages import QueueRequest, TaskRow
 from quorate.app.tasks.stand_ins import stand_in_definition
 from quorate.app.workflows.attempts.admission import Lease
 from quorate.app.workflows.attempts.engine import Engine

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, final
 
 from quorate.app.limits.client import Ticket
-from quorate.app.tasks.records import OFFERS, Room
+from quorate.app.tasks.dispatch.messages import OFFERS, Room
 
 __all__ = ["CHILDREN", "THREADS", "Admission", "TaskPermit"]
 

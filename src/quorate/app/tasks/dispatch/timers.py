@@ -15,9 +15,9 @@ from typing import Final, final
 from quorate.app.model.retry import backoff
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.timer_heap import TimerHeap
-from quorate.app.tasks.messenger import Messenger
-from quorate.app.tasks.records import TaskRow
-from quorate.app.tasks.windows import LaneWindow, RangeRead
+from quorate.app.tasks.dispatch.messages import TaskRow
+from quorate.app.tasks.dispatch.messenger import Messenger
+from quorate.app.tasks.dispatch.windows import LaneWindow, RangeRead
 from quorate.app.workflows.journal.backlog import TIMED_FOLDERS, lane_of, time_of
 from quorate.errors import QuorateError
 

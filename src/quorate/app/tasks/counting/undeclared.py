@@ -11,8 +11,8 @@ from quorate.app.indexes.builds import watched_builds
 from quorate.app.model.search import index_prefix
 from quorate.app.placement.table import Table
 from quorate.app.state.store import IndexRange, IndexStore, StateStore
+from quorate.app.tasks.dispatch.reader import QUEUED_RUNS
 from quorate.app.tasks.programs import read_programs
-from quorate.app.tasks.reader import QUEUED_RUNS
 from quorate.client.keys import prefix_end
 
 __all__ = ["add_undeclared_runs"]

@@ -1,0 +1,16 @@
+"""The way from a waiting run to its attempt.
+
+::
+
+    worker_queues.py   puts the parts of one worker together, and answers other workers
+    roster.py          which worker dispatches a queue, and which workers execute a task
+    messages.py        what workers send each other;  messenger.py sends it
+
+    dispatcher.py      serves one queue;  timers.py has its delays and deadlines
+    choice.py          its choice of the next task
+    windows.py         the rows that it keeps in memory;  reader.py reads them
+
+    link.py            a worker's exchange with one dispatcher
+    admission.py       the room that the worker has
+    execution.py       from an offer to the end of its attempt
+"""
