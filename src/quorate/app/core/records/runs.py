@@ -309,6 +309,8 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     """When ``enqueue`` or an outbox stored the start. Quorate 0.6.0 ignores this field, and drops it in a write."""
     holder: Holder | None = None
     """From format 7 on, set while attempts may have begun that the journal does not show."""
+    row: bytes = b""
+    """From format 7 on, the row of ``enqueue`` or of an outbox that has started the run; see delivery/row_starts.py."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

@@ -189,6 +189,7 @@ class RelayedOptions(StartOptions, frozen=True):
     """The options of a start that has waited as a row since the time ``enqueued``. They never leave the run's owner."""
 
     enqueued: float | None = None
+    row: bytes = b""
 
 
 class Parent(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

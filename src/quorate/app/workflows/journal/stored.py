@@ -30,14 +30,17 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 class StoredRun(BaseStoredRun):
     """The record of a run, its journal, its unread signals, and the parents that wait for its outcome."""
 
-    __slots__ = ("last_entry", "outputs")
+    __slots__ = ("_retentions", "last_entry", "outputs", "retention")
 
     if TYPE_CHECKING:
         state: StateView
         _clock: Clock
 
-    def __init__(self, state: StateView, retention: float, has_outputs: bool, clock: Clock) -> None:
+    def __init__(
+        self, state: StateView, retention: float, failed_retention: float, has_outputs: bool, clock: Clock
+    ) -> None:
         BaseStoredRun.__init__(self, state, retention, clock)
+        self._retentions = retention, failed_retention
         self.outputs: Final = OutputLog(state) if has_outputs else None
         self.last_entry: JournalEntry | None = None
         """The journal entry with the run's result or error, if this object has written it."""
@@ -151,6 +154,7 @@ class StoredRun(BaseStoredRun):
         if commit.record is not None:
             if commit.record.ticket or (self.record is not None and self.record.ticket):
                 self._update_backlog(changes, rows_of(self.record), rows_of(commit.record))
+            self.retention = self._retentions[commit.record.status == "failed"]
             self.add_record(changes, commit.record)
         for name, replacement in commit.replaced:
             self._replace_entry(changes, name, replacement)

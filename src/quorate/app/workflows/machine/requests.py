@@ -209,6 +209,7 @@ def _start(run: RunState, event: Start) -> None:
         stage="executing" if event.has_permit else None, holder=surroundings.new_holder(),
         creator=identify_start(event.parent) if event.parent is not None and format >= TASKS_FORMAT else None,
         enqueued=event.options.enqueued if isinstance(event.options, RelayedOptions) else None,
+        row=event.options.row if isinstance(event.options, RelayedOptions) else b"",
     )  # fmt: skip
     input = JournalEntry("input", INPUT, now, value=event.input)
     run.phase, run.is_past_deadline = "starting", False

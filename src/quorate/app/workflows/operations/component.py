@@ -124,7 +124,9 @@ class Runs(Component[str]):
         """
         if self._driver is None:
             program, engine = self.__quorate_program__, self.engine
-            stored = StoredRun(self._activation.state, program.retention, bool(program.outputs), engine.clock)
+            stored = StoredRun(
+                self._activation.state, program.retention, program.failed_retention, bool(program.outputs), engine.clock
+            )
             try:
                 if not stored.is_absent():
                     await stored.load()

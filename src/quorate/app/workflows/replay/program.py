@@ -133,6 +133,8 @@ class Program:
         self.limit: Final = limit
         self.retention: Final = retention
         """How long an ended run is kept, in seconds."""
+        self.failed_retention = retention
+        """How long a failed run is kept instead."""
         members = members_of(cls, FunctionType)
         self._policies: dict[StepPolicy, str] = {
             getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)
