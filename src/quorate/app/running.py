@@ -34,12 +34,14 @@ from quorate.app.core.signals import wait_for_stop_signal
 from quorate.app.database.database import Database
 from quorate.app.database.offline import measure_outbox_at
 from quorate.app.database.relay import Databases
+from quorate.app.database.sources import SourceReader
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.inbox import Inbox
 from quorate.app.delivery.orphans import OrphanFinder
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.reminders import Reminders
+from quorate.app.delivery.row_starts import RowSources
 from quorate.app.health import checks, growth
 from quorate.app.health.clocks import ClockComparison
 from quorate.app.health.metrics import MetricsFile
@@ -349,7 +351,10 @@ class Running:
         storage = Storage(self.store, self.clock, guard, expiries)
         self.dispatcher = dispatcher = Dispatcher(environment, self.watcher, storage.window)
         poison = PoisonDetector(environment, table, lambda: host.is_alive())
-        inbox, scheduler = Inbox(table, poison), dispatcher.scheduler
+        source_reader = SourceReader(self.app._declarer, self.client, table, self.caller, storage)
+        sources = RowSources(storage, source_reader.has_rows)
+        stack.push_async_callback(sources.close)
+        inbox, scheduler = Inbox(table, poison, sources), dispatcher.scheduler
         host: Host = Host(definitions, environment, storage, self.caller, self.provide, scheduler, inbox)
         self.runtime.threads.has_session = host.is_alive
         receivers = DefinitionsWithStandIns(definitions, table) if has_tasks else definitions

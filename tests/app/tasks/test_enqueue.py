@@ -1,4 +1,4 @@
-"""``enqueue`` and its relay, with real workers in this process. test_enqueuing_processes.py has other processes."""
+"""``enqueue`` with real workers in this process. See also test_row_starts.py and test_enqueuing_processes.py."""
 
 import asyncio
 import contextlib
@@ -29,7 +29,7 @@ from quorate.api.core import Core
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.tasks.intake import enqueuing, headroom, relay
+from quorate.app.tasks.intake import enqueuing, headroom, relay, turns
 from quorate.app.tasks.intake.rows import INCOMING, IncomingRow
 from quorate.testing import run_app
 
@@ -105,9 +105,8 @@ async def test_running_workers_add_the_relay_at_the_first_enqueue():
 
 
 @in_event_loop
-async def test_idle_relay_is_woken_by_a_new_row_and_reads_nothing_until_then(monkeypatch):
-    shop, reads, read_page = Shop(), [], relay.IncomingRelay._read_page
-    monkeypatch.setattr(relay.IncomingRelay, "_read_page", lambda self: reads.append(1) or read_page(self))
+async def test_idle_relay_is_woken_by_a_new_row_and_reads_nothing_until_then():
+    shop = Shop()
     async with run_app(shop.app) as rig:
         await shop.work.aenqueue("a")
         await rig.settle()
@@ -145,57 +144,13 @@ async def test_taken_id_starts_nothing_and_other_arguments_are_set_aside():
         assert (shop.begun, "was started with another input" in str(message)) == (["a"], True)
 
 
-@pytest.mark.parametrize("moment", ["before its commit", "after its commit", "after its deletion"])
-@in_event_loop
-async def test_task_without_retention_is_started_once_through_a_crash_of_the_relay(moment, monkeypatch):
-    shop, hanging, commit = Shop(retention=0), [], relay.IncomingRelay._commit
-    read_page = relay.IncomingRelay._read_page
-
-    async def hang_once(at):
-        if at == moment and not hanging:
-            hanging.append(at)
-            await asyncio.Future()
-
-    async def commit_and_hang(self, *arguments):
-        await hang_once("before its commit")
-        await commit(self, *arguments)
-        await hang_once("after its commit")
-
-    async def read_and_hang(self):
-        if self._deleted_names:
-            await hang_once("after its deletion")
-        return await read_page(self)
-
-    monkeypatch.setattr(relay.IncomingRelay, "_commit", commit_and_hang)
-    monkeypatch.setattr(relay.IncomingRelay, "_read_page", read_and_hang)
-    async with run_app(shop.app, workers=2) as rig:
-        await shop.work.at("a").aenqueue("a")
-        await until(lambda: hanging, [moment])
-        if moment != "before its commit":  # the run has come and gone, so nothing but the relay knows of it
-            await until(lambda: is_erased(shop.work.at("a"), shop))
-        await rig.kill(next(worker for worker in rig.workers if worker.incoming.relays))
-        await rig.settle()
-        assert (shop.begun, await count_rows(rig.client)) == (["a"], 0)
-
-
-async def is_erased(run, shop):
-    if shop.begun:
-        try:
-            await run.status()
-        except q.NoSuchRun:
-            return True
-    return False
-
-
 @in_event_loop
 async def test_tasks_take_turns_and_an_unknown_one_holds_up_only_its_own_rows(monkeypatch):
-    monkeypatch.setattr(relay, "PAGE_ROWS", 16)
+    monkeypatch.setattr(turns, "PAGE_ROWS", 16)
     shop, newer, order = Shop(), Shop(), []
     added = newer.app.task(queue=newer.queue, name="added")(newer.work.function)
-    message_of = relay.IncomingRelay._message_of
-    monkeypatch.setattr(
-        relay.IncomingRelay, "_message_of", lambda *both: order.append(both[1].key) or message_of(*both)
-    )
+    decode = relay._decode
+    monkeypatch.setattr(relay, "_decode", lambda row: order.append(row.key) or decode(row))
     async with quorate.aio.local() as client:
         async with newer.app.connect(client):
             for task, count in (added, 40), (newer.other, 100), (newer.work, 1):
@@ -225,29 +180,6 @@ async def test_relay_starts_a_task_that_only_another_worker_declares():
 async def read_backlog(admin):
     piles = (await read_health(admin, 60.0))["backlog"] or ()
     return [(pile["component"], pile["count"], pile["age"] > 0) for pile in piles]
-
-
-@in_event_loop
-async def test_relay_keeps_a_bounded_number_of_starts_under_way(monkeypatch):
-    monkeypatch.setattr(relay, "PAGE_ROWS", 4)
-    monkeypatch.setattr(relay, "FIRST_PAGE_ROWS", 4)
-    monkeypatch.setattr(relay, "TASK_MESSAGES_MAX", 8)
-    shop, may_start = Shop(), asyncio.Event()
-
-    @shop.app.middleware
-    async def hold_starts(call, proceed):
-        if call.component == "other":
-            await may_start.wait()
-        return await proceed()
-
-    async with run_app(shop.app) as rig:
-        await shop.other.aenqueue_many((name,) for name in names(30))
-        await shop.work.aenqueue("free")
-        await until(lambda: shop.begun, ["free"])
-        await until(lambda: count_rows(rig.client), 22)
-        may_start.set()
-        await rig.settle()
-        assert sorted(shop.begun) == ["free", *names(30)]
 
 
 @in_event_loop

@@ -32,8 +32,8 @@ from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query, in
 from quorate.app.placement.table import explain_undeclared
 from quorate.app.state.store import Address, IndexRange, IndexStore, scan_page
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.tasks.counting.census import count_enqueued
 from quorate.app.tasks.dispatch.roster import explain_wait, find_pause
+from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.programs import Programs
 from quorate.app.workflows.journal.reading import JournalReader

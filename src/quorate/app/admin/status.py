@@ -24,8 +24,8 @@ from quorate.app.placement.tunnels import read_tunnel_notes
 from quorate.app.stats.problems import find_unreachable, read_problems
 from quorate.app.stats.traffic import Tally, Traffic
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.tasks.counting.census import count_enqueued
 from quorate.app.tasks.counting.figures import CountQueues, load_of
+from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.transport.stamps import Unchecked
 from quorate.app.transport.waiting import wait_for
 from quorate.app.values.json import timestamp

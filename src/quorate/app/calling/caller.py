@@ -248,12 +248,18 @@ class Caller(BaseCaller):
 
         Calls that could not be sent have no outcome. If that is true of the first one, this raises its error.
         """
-        peer = self._peers.by_worker.get(owner.worker) or await self._connect(owner.worker)
+        for call in calls:
+            call.epoch = owner.epoch
+        return await self.send_to_worker(owner.worker, calls)
+
+    async def send_to_worker(self, worker: str, calls: Sequence[Call]) -> list[msgspec.Raw | QuorateError]:
+        """Do the same as :meth:`send_once` for calls to any slots of one worker. Each has its slot's epoch."""
+        peer = self._peers.by_worker.get(worker) or await self._connect(worker)
         now = time.monotonic()
         futures: list[asyncio.Future[Answer]] = []
         try:
             for call in calls:
-                call.epoch, call.sent_at = owner.epoch, now
+                call.sent_at = now
                 futures.append(peer.ask(call, now + call.seconds))
         except QuorateError:
             if not futures:

@@ -1,4 +1,4 @@
-"""The singleton that turns the rows of the outbox into ordinary messages, exactly once.
+"""The singleton that turns the rows of the outbox into runs and ordinary messages, exactly once.
 
 It polls the table ``quorate_outbox`` in the rounds that ``delivery/relay.py`` describes.
 """
@@ -16,7 +16,6 @@ from typing import Any, Final, TypeVar, final
 
 import msgspec
 
-from quorate.app.core._core import new_message_id
 from quorate.app.core.records.messages import StoredMessage, pair_name
 from quorate.app.core.records.slots import Declaration
 from quorate.app.database import tables
@@ -26,13 +25,16 @@ from quorate.app.database.marks import DatabaseMarks
 from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, app_column_value, decode_message
 from quorate.app.database.selection import PAGE_ROWS, RowSelection
 from quorate.app.delivery.outbox import Outbox
-from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, STOP_SECONDS, Relay, Round
+from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, STOP_SECONDS, Relay, RelayState, Round
+from quorate.app.delivery.row_starts import RELAY_PREFIX
+from quorate.app.delivery.start_sender import RelayedRow
 from quorate.app.delivery.work import Absent
 from quorate.app.health.status import Backlog, WorkCount
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.methods import read
 from quorate.app.placement.table import Table
 from quorate.app.runtime.host import Host
+from quorate.app.runtime.invocation import Refused
 from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.attempts.transaction import StepMark
@@ -44,7 +46,7 @@ __all__ = ["START_METHODS", "Databases", "define_relay", "is_callable_from_outbo
 START_METHODS: Final = ("start", "start_with", "execute")
 T = TypeVar("T")
 
-PREFIX: Final = "outbox:"
+PREFIX: Final = RELAY_PREFIX
 """The name of a relay's component is this prefix plus the name of its database."""
 BUSY_SECONDS = 0.004
 IDLE_SECONDS = 0.1
@@ -246,8 +248,7 @@ class OutboxRelay(Relay):
         databases, name = self.databases, self._activation.owned.definition.name.removeprefix(PREFIX)
         self._pool = databases.pools[name]
         self._table = OutboxTable(app_column_value(databases.app, name), self._pool.dialect)
-        self._deleted_row_ids: list[RowId] | None = None
-        """The relayed rows that are known to be deleted from the table. None before the first round."""
+        self._has_checked_rights = False
         self._search_positions: dict[str, bytes] = {}
         """The last :attr:`RowSelection.positions`: for each component, the receiver where the next poll reads on."""
         self._start(name, databases.relays, databases.outbox, f"the rows of the database {name}")
@@ -286,10 +287,18 @@ class OutboxRelay(Relay):
         """Return how many rows are left up to these numbers. Added in Quorate 0.6."""
         return await self.databases.run(self._name, self._table.count_rows(last_rows))
 
+    @read
+    async def has_rows(self, rows: list[RowId]) -> list[bool]:
+        """Return whether each row is in the table. Owners ask here, and so need no connection. Added in Quorate 0.7."""
+        try:
+            stored = await self.databases.run(self._name, self._table.find(rows))
+        except Exception as error:  # each driver has its own exception classes
+            text = first_line(f"cannot read the outbox of {self._name}: {type(error).__name__}: {error}")
+            raise Refused(Unreachable(text)) from None
+        return [row in stored for row in rows]
+
     async def _relay_one_round(self) -> Round:
         started_at = time.monotonic()
-        if self._failures:
-            self._deleted_row_ids = self._deleted_row_ids and []  # repeat the deletion, to be safe; None stays None
         selection, now = await self._relay_next_rows(), time.monotonic()
         if selection is not None and selection.rows:
             # Poll again at once only if more rows are waiting. Otherwise pause: the next poll deletes the relayed rows,
@@ -302,34 +311,39 @@ class OutboxRelay(Relay):
         return Round(min(max((now - self._last_activity_at) / 10, BUSY_SECONDS), IDLE_SECONDS), is_idle=True)
 
     async def _relay_next_rows(self) -> RowSelection | None:
-        key, databases, store = self._key, self.databases, self._key.slot.storage.store
-        await key.load()
-        state = key.committed.value
-        relayed_ids = msgspec.msgpack.decode(state[0], type=list[RowId]) if state else []
-        if self._deleted_row_ids is None:
+        databases, store, to_delete = self.databases, self._key.slot.storage.store, self._undeleted
+        if not self._has_checked_rights:
             await databases.run(self._name, tables.warn_of_public_rights(self._pool.dialect, self._name))
-            self._deleted_row_ids = []
-        to_delete = [] if relayed_ids == self._deleted_row_ids else relayed_ids
+            self._has_checked_rights = True
+        # Delete the last rows again after an error, to be safe.
+        relayed_ids: list[Any] = RelayState.of(self._key.committed).settled
+        to_delete = relayed_ids if self._failures else to_delete
         await self._recount_in_flight()
         if not (to_delete or self._search_positions):  # the table was empty at the last poll
             has_rows = await databases.run(self._name, self._table.has_rows(), self._pool.reading())
             if not has_rows:
+                self._suspects_left = 0
                 return None
+        in_flight = self._in_flight.copy()
+        in_flight.starting = set(self._starts.open)
+        in_flight.saturated = set(filter(self._is_saturated, self._starts.counts))
         selection = RowSelection(
-            self._table, self._in_flight.copy(), databases.find_obstacle, self._search_positions,
+            self._table, in_flight, databases.find_obstacle, self._search_positions,
             int(min(store.entries_max, PAGE_ROWS)), min(store.value_max / 4, COMMIT_BYTES),
         )  # fmt: skip
         transaction = self._pool.transaction("read committed", writes=bool(to_delete))
         messages = await databases.run(self._name, self._delete_and_select_rows(to_delete, selection), transaction)
-        self._deleted_row_ids, self._search_positions = relayed_ids, selection.positions
+        self._search_positions = selection.positions
         self._report_obstacles(selection.obstacles)
         if not messages.keys().isdisjoint(relayed_ids):
+            self._undeleted = relayed_ids
             raise ConfigError(
                 "a deleted row of quorate_outbox is still there: remove the table's policies and triggers"
             )
-        if rows := [row for row in selection.rows.values() if row[:2] in messages]:
-            numbered = [(self._message_of(row, messages[row[:2]]), row.id) for row in rows]
-            await self._commit(state, [row[:2] for row in rows], numbered)
+        self._undeleted = []
+        await self._relay(
+            [self._decode(row, messages[row[:2]]) for row in selection.rows.values() if row[:2] in messages]
+        )
         return selection
 
     def _delete_and_select_rows(self, to_delete: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
@@ -342,19 +356,21 @@ class OutboxRelay(Relay):
         rows = [*to_delete, *selection.rows.values()]
         return (yield from self._table.messages(rows)) if rows else {}
 
-    def _message_of(self, row: OutboxRow, data: bytes) -> StoredMessage:
-        """Convert a row to a message. If the row cannot be decoded, the message's ``error`` says why."""
-        receiver, now = self.databases.address_of(row), self._key.slot.storage.clock.now()
+    def _decode(self, row: OutboxRow, data: bytes) -> RelayedRow:
+        """Return a row with its message. If the row cannot be decoded, the message's ``error`` says why."""
+        receiver, start = self.databases.address_of(row), b""
         daemon_host = receiver.slot if isinstance(receiver.slot, str) else ""
-        fields = new_message_id(), row.component, receiver.key, daemon_host, row.method
+        fields = "", row.component, receiver.key, daemon_host, row.method
         try:
             self.databases.check_key(row)
             arguments, headers, signature = decode_message(data)
         except (ValueError, msgspec.DecodeError) as error:
-            return StoredMessage(*fields, data, now, None, 1, first_line(f"the row cannot be decoded: {error}"))
+            problem = first_line(f"the row cannot be decoded: {error}")
+            return RelayedRow(row[:2], StoredMessage(*fields, data, 0.0, None, 1, problem), start)
         if self.databases.starts_run(row):
             headers = with_send_time(headers, row.component, receiver.key, row.sent_at)
-        return StoredMessage(*fields, arguments, now, headers, signature=signature)
+            start = b"%b/%x.%x" % (self._name.encode(), row.number, row.id)
+        return RelayedRow(row[:2], StoredMessage(*fields, arguments, 0.0, headers, signature=signature), start)
 
 
 def define_relay(app: Declarer, database: str) -> Definition:

@@ -162,6 +162,13 @@ class OutboxTable(NamedTuple):
         stored = yield f"SELECT number, id, message FROM quorate_outbox WHERE number {_IN_LIST[self.dialect]}", numbers
         return {(number, id): _as_bytes(message) for number, id, message in stored}
 
+    def find(self, rows: Sequence[RowId]) -> Script[set[RowId]]:
+        """Return the stored rows that have the numbers of ``rows``."""
+        yield from self.set_transaction_options()
+        numbers = ",".join([str(number) for number, _ in rows])
+        stored = yield f"SELECT number, id FROM quorate_outbox WHERE number {_IN_LIST[self.dialect]}", numbers
+        return {(number, id) for number, id in stored}
+
     def delete(self, rows: Sequence[RowId]) -> Script[None]:
         """Delete these rows, if they still exist."""
         numbers, ids = (",".join(map(str, column)) for column in zip(*rows, strict=True))

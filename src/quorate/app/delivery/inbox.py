@@ -15,6 +15,7 @@ from quorate.app.core.records.messages import Receipt
 from quorate.app.core.records.wire import Call, SendAnswer
 from quorate.app.delivery.poison import PoisonDetector, Trial, TrialNote, worker_lost
 from quorate.app.delivery.receipts import is_in_outbox, sweep_of
+from quorate.app.delivery.row_starts import RowSources, RowStart
 from quorate.app.delivery.step_calls import StepCall
 from quorate.app.model.methods import Method
 from quorate.app.placement.table import Table
@@ -203,9 +204,14 @@ class Inbox:
 
     message_class = IncomingMessage
 
-    def __init__(self, table: Table, poison: PoisonDetector) -> None:
+    def __init__(self, table: Table, poison: PoisonDetector, sources: RowSources) -> None:
         self.poison = poison
+        self.sources = sources
         self._table = table
+
+    def receive_row(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> RowStart:
+        """Return the invocation of a start that a relay has read in a row."""
+        return RowStart(call, method, line, send, arrived_at, self.sources)
 
     def receive_step(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> StepCall:
         """Return the invocation of a call from a run."""

@@ -81,9 +81,9 @@ class Outbox(WorkKind):
         self, definitions: Mapping[str, Definition], table: Table, caller: Caller, problems: Problems,
         signals: DeclaredSignals,
     ) -> None:  # fmt: skip
-        self._definitions = definitions
-        self._table = table
-        self._caller = caller
+        self.definitions: Final = definitions
+        self.table: Final = table
+        self.caller: Final = caller
         self._problems = problems
         self._signals = signals
         self._lost_at: dict[str, float] = {}
@@ -97,7 +97,7 @@ class Outbox(WorkKind):
         return self._locate(_decode(entry.value or b""))
 
     def _locate(self, message: StoredMessage) -> Address:
-        definition = self._definitions.get(message.component)
+        definition = self.definitions.get(message.component)
         slot = message.place or (0 if definition is None else definition.slot_of(message.key))
         return Address(message.component, slot, message.key)
 
@@ -105,7 +105,7 @@ class Outbox(WorkKind):
         """See :class:`WorkKind`."""
         if not isinstance(receiver, Address):
             return f"send to {receiver.slot_id[0]}" if isinstance(receiver, Absent) else "send"
-        definition = self._definitions.get(receiver.component)
+        definition = self.definitions.get(receiver.component)
         shown = receiver.component if definition is None else describe(definition, receiver.key, receiver.slot)
         return f"send to {shown}"
 
@@ -147,8 +147,8 @@ class Outbox(WorkKind):
     def find_owner(self, receiver: Address, method: str) -> Claim | Absent:
         """Return the claim of a receiver's slot, or why no worker can take a message for this method now."""
         component, slot = receiver.component, receiver.slot
-        definition, claim = self._definitions.get(component), self._table.claim(component, slot)
-        worker = None if claim is None else self._table.workers.get(claim.worker)
+        definition, claim = self.definitions.get(component), self.table.claim(component, slot)
+        worker = None if claim is None else self.table.workers.get(claim.worker)
         offer = None if worker is None else worker.offers.get(component)
         if definition is None or method not in definition.methods:
             reason = f"the sender's worker does not have {component}.{method}(): run a version of the app that has it"
@@ -181,7 +181,7 @@ class Outbox(WorkKind):
         sender = (*item.owned.slot_id, item.key) if storage.formats.releases_receipts else None
         calls = self._prepare(sender, receiver, owner, entries, messages, item.owned.state.since, now)
         try:
-            outcomes = await self._caller.send_once(owner, calls)
+            outcomes = await self.caller.send_once(owner, calls)
         except QuorateError as error:
             outcomes = [error]
         changes = Changes()
@@ -211,8 +211,8 @@ class Outbox(WorkKind):
         messages: list[StoredMessage], since: float, now: float,
     ) -> list[Call]:  # fmt: skip
         """Return the calls for the leading messages that can be sent as one batch."""
-        definition, lost_at = self._definitions[receiver.component], self._lost_at.get(receiver.component, -math.inf)
-        if not self._table.workers[owner.worker].orders_messages:
+        definition, lost_at = self.definitions[receiver.component], self._lost_at.get(receiver.component, -math.inf)
+        if not self.table.workers[owner.worker].orders_messages:
             messages = messages[:1]
         inherited_until = max(math.nextafter(since, -math.inf), lost_at)
         calls = calls_of_messages(entries, messages, definition.methods, receiver.slot, sender, inherited_until, RETRY)
@@ -238,7 +238,7 @@ class Outbox(WorkKind):
             if changes:  # other messages got through, so this one may merely have arrived out of order
                 return Done(True)
             return Prevented(error, owner if is_transient(error) else None)
-        policy = self._definitions[message.component].methods[message.method].retry or RETRY
+        policy = self.definitions[message.component].methods[message.method].retry or RETRY
         is_final = isinstance(error, InvalidArgument) and not isinstance(error, NoSuchRun)
         # An invalid message from a relay is not retried, so count this failure as its last attempt.
         if is_final and policy.attempts and state.address.component in self.relays:

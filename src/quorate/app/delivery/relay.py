@@ -1,38 +1,47 @@
-"""The base of the singletons that turn rows outside of the app's store into ordinary messages, exactly once.
+"""The base of the singletons that let rows outside of the app's store take effect, exactly once.
 
 Such a *relay* has one source of rows: the outbox table of a database, or the tasks that were enqueued. It works in
-*rounds*. Each round deletes the rows of the previous round, and reads the next rows. It then stores their messages and
-the rows' ids in the app's store, in one commit. Those ids are the singleton's whole state, and the next commit replaces
-them. So after any crash, each row of the source either has no message yet, or is listed in that state and is deleted
-before anything is read.
+*rounds*. Each round deletes the rows that the previous one has settled, and reads the next rows. Each takes one way:
 
-A worker that has lost the singleton may still read and delete rows. That is safe: the app's store refuses that worker's
-commit, and the worker deletes only rows whose messages are already stored.
+* A start goes straight to the owner of its run; see ``row_starts.py``. Its row is settled when the run is durable.
+* Any other row becomes an ordinary message, and so does a start that has not succeeded at once. The message is stored
+  in the same commit as the row's id. So after any crash, a row either has no message, or is listed in the relay's state
+  and is deleted before anything is read.
+
+A worker that has lost the singleton may still read rows, and send their starts. But the app's store refuses its
+commits, and it cannot delete a row that its successor has read. If it could, the run might be erased just before the
+successor stores a message for that row.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
-from quorate.app.core._core import Changes
+from quorate.app.core._core import Changes, new_message_id
+from quorate.app.core.entropy import random_bits
+from quorate.app.core.records.head import Head
 from quorate.app.core.records.messages import StoredMessage, pair_name
 from quorate.app.delivery.outbox import Outbox
+from quorate.app.delivery.row_starts import ROW_HEADER, message_id_of
+from quorate.app.delivery.start_sender import RelayedRow, StartSender
 from quorate.app.model.component import Component
 from quorate.app.model.retry import backoff
+from quorate.app.placement.table import HOSTING_FORMAT
 from quorate.app.runtime.activation import Activation
 from quorate.app.state.store import Address, Entry
 from quorate.app.stats.problems import first_line
-from quorate.errors import Moved, Unreachable
+from quorate.errors import Moved, QuorateError, Unreachable
 
-__all__ = ["COMMIT_BYTES", "OVERHEAD_BYTES_MAX", "STOP_SECONDS", "InFlight", "Relay", "Round"]
+__all__ = ["COMMIT_BYTES", "OVERHEAD_BYTES_MAX", "STOP_SECONDS", "InFlight", "Relay", "RelayState", "Round"]
 
 RECEIVERS_MAX: Final = 2000
 """How many receivers of one component may have messages that are relayed and not yet delivered."""
@@ -52,6 +61,14 @@ RECOUNT_SECONDS: Final = 1.0
 """The shortest time between two counts of a relay's undelivered messages."""
 RECOUNT_ENTRIES: Final = 100
 """How many undelivered messages a relay reads at a time when it counts them."""
+ROUND_SECONDS: Final = 0.1
+"""How long a round waits for the answers to its starts. A later round settles the others."""
+OPEN_STARTS_MAX: Final = 512
+OPEN_BYTES_MAX: Final = 4 << 20
+"""A workflow gets no further starts while so many have no answer, or while their arguments have so many bytes."""
+SUSPECT_ROWS: Final = 512
+"""After a crash, this many waiting rows become messages. One of their starts may have killed the relay's worker, and
+only a message leaves the notes by which ``poison.py`` finds that out."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -63,6 +80,10 @@ class InFlight:
     def __init__(self) -> None:
         self.receivers: dict[str, Counter[bytes]] = {}
         self.totals = Counter[str]()
+        self.starting: Container[tuple[str, bytes]] = ()
+        """The components and receivers whose rows have to wait for the answer to a start."""
+        self.saturated: Container[str] = ()
+        """The components that have too many such receivers."""
 
     def add(self, component: str, receiver: bytes, count: int) -> None:
         """Add ``count`` new messages, or subtract delivered ones if ``count`` is negative."""
@@ -81,11 +102,13 @@ class InFlight:
         return copy
 
     def is_full(self, component: str) -> bool:
-        """Return whether a component has ``RECEIVERS_MAX`` receivers with undelivered messages."""
-        return len(self.receivers.get(component, ())) >= RECEIVERS_MAX
+        """Return whether a component has as many receivers with messages or open starts as it may have."""
+        return len(self.receivers.get(component, ())) >= RECEIVERS_MAX or component in self.saturated
 
     def has_room(self, component: str, receiver: bytes) -> bool:
         """Return whether a receiver may get another message."""
+        if (component, receiver) in self.starting:
+            return False
         count = self.receivers[component][receiver] if component in self.receivers else 0
         return (
             count < RECEIVER_MESSAGES_MAX and self.totals[component] < COMPONENT_MESSAGES_MAX
@@ -99,6 +122,28 @@ class Round(NamedTuple):
 
     pause_seconds: float
     is_idle: bool = False
+
+
+class RelayState(msgspec.Struct, frozen=True):
+    """The value of a relay's singleton."""
+
+    settled: list[bytes | tuple[int, int]] = []
+    """The ids of rows that have to be deleted before any row is read."""
+    is_sending: bool = False
+    """Whether further rows may have runs already. A relay clears this when it stops in order."""
+
+    @staticmethod
+    def of(head: Head) -> RelayState:
+        """Decode the state in a relay's head."""
+        state = _decode_state(head.value[0]) if head.value else []
+        return RelayState(state) if isinstance(state, list) else state
+
+    def encode(self) -> bytes:
+        """Return the stored form. Before format 7, that is always the list alone."""
+        return msgspec.msgpack.encode(self if self.is_sending else self.settled)
+
+
+_decode_state: Final = msgspec.msgpack.Decoder(list[bytes | tuple[int, int]] | RelayState).decode
 
 
 class Relay(Component[None]):
@@ -119,6 +164,12 @@ class Relay(Component[None]):
         self._last_activity_at = -math.inf
         self._waiters: list[asyncio.Future[None]] = []
         self.wake = asyncio.Event()
+        self._starts = StartSender(outbox, self._activation.environment.tasks, self.wake.set)
+        self._stored_value: object = None
+        """The singleton's value as this instance has last read or written it."""
+        self._undeleted: list[Any] = []
+        """Those of ``RelayState.settled`` that may still exist."""
+        self._is_sending, self._suspects_left = False, 0
         # If the previous instance is still registered, it ended without on_deactivate(), so stop it now.
         if (former := relays.get(name)) is not None:
             former._stop()
@@ -127,7 +178,7 @@ class Relay(Component[None]):
         self._poll_task = self._activation.environment.tasks.repeat(self._poll, wake=self.wake)
 
     async def _relay_one_round(self) -> Round:
-        """Delete the rows of the last round, and commit the messages of the next rows."""
+        """Delete the settled rows, read the next rows, and pass them to :meth:`_relay`."""
         raise NotImplementedError
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
@@ -138,6 +189,7 @@ class Relay(Component[None]):
 
     def _stop(self) -> None:
         self._poll_task.cancel()
+        self._starts.forget()
         self._release_waiters(len(self._waiters))
         if self._relays.get(self._name) is self:
             self._report_obstacles({})
@@ -170,9 +222,13 @@ class Relay(Component[None]):
         """Make one round, and return the pause before the next, in seconds."""
         waiter_count = len(self._waiters)
         if self._activation.ending is not None:
+            with contextlib.suppress(QuorateError):  # the next relay then goes on as after a crash
+                await self._finish_sending()
             self._stop()
             return math.inf
         try:
+            await self._load_state()
+            await self._settle_starts()
             pause_seconds, is_idle = await self._relay_one_round()
         except Exception as error:  # each driver has its own exception classes
             text = first_line(f"{type(error).__name__}: {error}", 400)
@@ -182,43 +238,128 @@ class Relay(Component[None]):
             self._release_waiters(waiter_count)
             return backoff(self._failures, RETRY_SECONDS, RETRY_SECONDS_MAX)
         self._error, self._failures = "", 0
-        if is_idle:
+        if is_idle and not self._starts.open:
             self._release_waiters(waiter_count)
         return pause_seconds
 
-    async def _commit(
-        self, state: object, row_ids: Sequence[object], messages: Sequence[tuple[StoredMessage, int]]
-    ) -> None:
-        """Commit messages, and the ids of their rows as the relay's new state.
+    async def _load_state(self) -> None:
+        await self._key.load()
+        if (head := self._key.committed).value != self._stored_value:
+            state = RelayState.of(head)
+            self._starts.forget()  # the state may list their rows
+            self._stored_value, self._undeleted, self._is_sending = head.value, state.settled, state.is_sending
+            self._suspects_left = SUSPECT_ROWS if state.is_sending else 0
 
-        Each message comes with a random number. One that has an ``error`` is set aside under that number. ``state`` is
-        the relay's state from before the rows were read. Raises Moved if it has changed since.
+    # Starts
 
-        A message's send time has to be the present, and not that of its row. A message that was sent before its worker
-        took over is suspected of having crashed the previous worker; see ``poison.py``.
+    def _is_saturated(self, workflow: str) -> bool:
+        return self._starts.counts[workflow] >= OPEN_STARTS_MAX or self._starts.sizes[workflow] >= OPEN_BYTES_MAX
+
+    async def _relay(self, rows: Sequence[RelayedRow]) -> None:
+        """Send or store rows whose receivers have no open start, and wait a moment for the answers."""
+        starts, others = self._find_direct_starts(rows)
+        if others:
+            await self._store_messages(others)
+        if starts:
+            if not self._is_sending:
+                await self._commit([], [], is_sending=True)
+            if batches := self._starts.send(starts):
+                await asyncio.wait(batches, timeout=ROUND_SECONDS)
+
+    def _find_direct_starts(self, rows: Sequence[RelayedRow]) -> tuple[list[RelayedRow], list[RelayedRow]]:
+        """Split rows into those that can go straight to their runs, and those that need messages.
+
+        Only messages keep the order of several rows for one receiver.
         """
-        key, storage = self._key, self._key.slot.storage
+        in_flight = self._in_flight
+        is_counted = self._key.latest.unsent == in_flight.totals.total()
+        if self._suspects_left or not is_counted or self._key.slot.storage.formats.format < HOSTING_FORMAT:
+            self._suspects_left = max(self._suspects_left - len(rows), 0)
+            return [], list(rows)
+        counts = Counter([(message.component, message.key) for _, message, _ in rows])
+        starts, others = list[RelayedRow](), list[RelayedRow]()
+        for row in rows:
+            component, key = row.message.component, row.message.key
+            is_alone = counts[component, key] == 1 and key not in in_flight.receivers.get(component, ())
+            (starts if row.start and is_alone else others).append(row)
+        return starts, others
+
+    async def _settle_starts(self) -> None:
+        started, failed = self._starts.take_answers()
+        if started:
+            self._last_activity_at = time.monotonic()
+            await self._settle_started([row.id for row in started])
+        if failed:
+            await self._store_messages(failed)
+
+    async def _settle_started(self, row_ids: list[Any]) -> None:
+        """Have rows deleted whose runs are durable. The commit keeps a former relay from deleting them."""
+        await self._commit(row_ids, [], is_sending=True)
+
+    async def _finish_sending(self) -> None:
+        if self._is_sending:
+            await self._starts.wait(STOP_SECONDS / 2)
+            await self._settle_starts()
+            if not (self._starts.open or self._suspects_left):
+                await self._commit([], [], is_sending=False)
+
+    # Messages
+
+    async def _store_messages(self, rows: Sequence[RelayedRow]) -> None:
+        """Store the message of each row, in as many commits as they need."""
+        store, part, size = self._key.slot.storage.store, list[RelayedRow](), 0
+        for row in rows:
+            row_bytes = len(row.message.arguments) + len(row.message.key) + OVERHEAD_BYTES_MAX
+            if len(part) == store.entries_max or (part and size + row_bytes > min(store.value_max / 4, COMMIT_BYTES)):
+                await self._commit([row.id for row in part], part, is_sending=self._is_sending)
+                part, size = [], 0
+            part.append(row)
+            size += row_bytes
+        if part:
+            await self._commit([row.id for row in part], part, is_sending=self._is_sending)
+
+    async def _commit(self, row_ids: list[Any], rows: Sequence[RelayedRow], *, is_sending: bool) -> None:
+        """Add ``row_ids`` to the settled rows, and store the messages of ``rows`` in the same commit.
+
+        A message that has an ``error`` is set aside. Raises Moved if the state has changed since the rows were read.
+        """
+        key, storage, expected = self._key, self._key.slot.storage, self._stored_value
+        self._stored_value = None  # after an error, the next round goes on as a new instance would
         if not storage.formats.is_ready_for_messages:
             await storage.formats.prepare_message()
             await storage.formats.require("the outbox of a database")
         while key.latest.is_erasing:  # finish erasing old state, or that would delete the new "failed" entries too
             await key.unbundle()
-        if self._activation.ending is not None or not key.is_loaded or key.latest.value != state:
+        if self._relays.get(self._name) is not self or not key.is_loaded or key.latest.value != expected:
             raise Moved("another instance of the relay may have taken these rows")
-        changes = Changes(schema=1, value=(msgspec.Raw(msgspec.msgpack.encode(row_ids)),))
-        changes.advances_task = self._may_use_reserve
-        for message, number in messages:
+        state = RelayState([*self._undeleted, *row_ids], is_sending)
+        changes = Changes(schema=1, value=(value := (msgspec.Raw(state.encode()),)))
+        changes.advances_task = self._may_use_reserve or not rows
+        messages = [self._message_to_store(row) for row in rows]
+        for message in messages:
             if message.error:
-                name_prefix = pair_name(key.address, message.component, message.key, message.place, number)
+                name_prefix = pair_name(key.address, message.component, message.key, message.place, random_bits(63))
                 changes.add(Entry("failed", b"%b%016x" % (name_prefix, 1), message.encode()))
             else:
                 changes.messages.append(message)
                 self._in_flight.add(message.component, message.place.encode() or message.key, 1)
         await key.submit(changes).wait()
+        self._stored_value, self._undeleted, self._is_sending = value, state.settled, is_sending
         self._last_activity_at = time.monotonic()
         problems, definition = self._activation.environment.problems, self._activation.owned.definition
-        for message in [message for message, _ in messages if message.error]:
+        for message in [message for message in messages if message.error]:
             problems.count("set aside", definition, key.shown, f"{message.component}.{message.method}", message.error)
+
+    def _message_to_store(self, row: RelayedRow) -> StoredMessage:
+        """Return the message of a row with an id and a send time.
+
+        The time has to be the present, and not that of the row. A message that was sent before its worker took over is
+        suspected of having crashed the previous worker; see ``poison.py``.
+        """
+        storage, id, headers = self._key.slot.storage, new_message_id(), row.message.headers
+        if row.start and storage.formats.format >= HOSTING_FORMAT:
+            id, headers = message_id_of(row.start), {**(headers or {}), ROW_HEADER: row.start.decode("latin-1")}
+        return msgspec.structs.replace(row.message, id=id, sent_at=storage.clock.now(), headers=headers)
 
     async def _recount_in_flight(self) -> None:
         """Rebuild ``_in_flight`` from the relay's undelivered messages, if its total no longer matches their count.

@@ -21,7 +21,7 @@ from quorate.app.calling.caller import Caller
 from quorate.app.core._core import FLOOD_SHARE, BaseHost, Line, set_collected, slot_of
 from quorate.app.core.records.failures import MovedTo
 from quorate.app.core.records.slots import Claim, Slot, SlotId
-from quorate.app.core.records.wire import STEP, Call, SendAnswer
+from quorate.app.core.records.wire import ROW, STEP, Call, SendAnswer
 from quorate.app.model.clock import MonotonicClock
 from quorate.app.model.component import Component
 from quorate.app.model.definition import Definition, describe
@@ -81,7 +81,9 @@ class StoredWorkReceiver(Protocol):
 
     message_class: Any
     poison: Any
+    sources: Any
 
+    def receive_row(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> Incoming: ...
     def receive_step(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> Incoming: ...
 
 
@@ -113,7 +115,7 @@ class Host(BaseHost):
         self.orphans: Final[dict[SlotId, bool]] = {}
         """For each slot of a daemon whose worker or node is gone: whether to claim it here; see ``orphans.py``."""
         self._stored_work = stored_work
-        self._inbox = inbox
+        self.inbox: Final = inbox
         self.storage: Final = storage
         self._caller = caller
         self._provide = provide
@@ -166,12 +168,14 @@ class Host(BaseHost):
     def _new_invocation(
         self, call: Call, method: Method, line: Line, answer: SendAnswer, arrived_at: float
     ) -> Incoming:
-        """Return the invocation of a cast, a stream or the step of a workflow."""
+        """Return the invocation of a cast, a stream, the step of a workflow, or the start that a row asks for."""
         if not call.id:
             return Cast(call, method, line, self.cast_not_run, arrived_at)
+        if call.extra is not None and call.extra.message == ROW:
+            return self.inbox.receive_row(call, method, self._message_line(method), answer, arrived_at)
         if call.idempotency_key is None or call.extra is None or call.extra.message != STEP:
             return (Stream if method.is_stream else Incoming)(call, method, line, answer, arrived_at)
-        return self._inbox.receive_step(call, method, self._message_line(method), answer, arrived_at)
+        return self.inbox.receive_step(call, method, self._message_line(method), answer, arrived_at)
 
     def _message_line(self, method: Method) -> Line:
         return self.environment.capacity.line(method.component, method.name, "message", uses_thread=method.uses_thread)

@@ -22,6 +22,7 @@ from quorate.app.core.records.slots import Slot
 __all__ = [
     "ADMIN",
     "PING",
+    "ROW",
     "STEP",
     "VERSION",
     "Call",
@@ -52,6 +53,8 @@ ADMIN: Final = ".admin"
 """The method of a call whose argument is one of the requests in ``admin/requests.py``."""
 STEP: Final = b"step"
 """The ``message`` of a call from a workflow's run. ``sender`` is the run, and ``after`` the epoch of its owner."""
+ROW: Final = b"row"
+"""The ``message`` of a start that a relay has read in a row. ``digest`` names that row. Added in format 7."""
 CREDITS: Final = 16
 """How many values of a stream are sent before its caller has requested more."""
 

@@ -27,14 +27,14 @@ from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import IndexRange, IndexStore, Match, StateStore
 from quorate.app.tasks.counting.figures import COUNTED, Census, TaskCounts
 from quorate.app.tasks.dispatch.reader import QUEUED_RUNS, RUNNING_RUNS
-from quorate.app.tasks.intake import rows as incoming
+from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.tasks.programs import Programs
 from quorate.app.values.terms import encode_part
 from quorate.app.workflows.journal.backlog import DELAYED, RETRYING, WAITING, due_until, lane_of, time_of
 from quorate.client.keys import prefix_end
 from quorate.errors import QuorateError
 
-__all__ = ["MeasureOutbox", "SearchableStore", "count_enqueued", "take_census"]
+__all__ = ["MeasureOutbox", "SearchableStore", "take_census"]
 
 RELAYS: Final = "outbox:"
 """The common prefix of the relays' components. The name of its database follows, or ``:enqueue``."""
@@ -121,18 +121,6 @@ async def take_census(
         rows = sum(getattr(one, field) for one in busy.values() for field in COUNTED)
         seconds_max = READ_SECONDS * reads + ROW_SECONDS * rows
     return Census(now, programs, busy, gaps, {}, seconds_max)
-
-
-async def count_enqueued(client: Client, now: float) -> dict[str, WorkCount]:
-    """Return the rows of ``enqueue`` by task. ``client`` is in the app's namespace."""
-    piles: dict[str, WorkCount] = {}
-    start = incoming.INCOMING
-    while rows := await client.range(start, prefix_end(incoming.INCOMING), limit=1):
-        name = rows[0].key
-        task, folder = incoming.task_of(name), incoming.folder_of(incoming.task_of(name))
-        piles[task] = WorkCount(await client.count(prefix=folder), max(now - (incoming.time_of(name) or now), 0.0))
-        start = prefix_end(folder) if name.startswith(folder) else name + b"\0"
-    return piles
 
 
 @final

@@ -4,6 +4,7 @@
 
     enqueuing.py   enqueue() in its caller
     rows.py        the rows that it stores
-    relay.py       the singleton that starts their runs
+    lookups.py     counts them, and checks whether one exists
+    relay.py       the singleton that starts their runs;  turns.py reads them in a fair order
     headroom.py    refuses starts before the store is too full for the backlog to drain
 """

@@ -25,7 +25,7 @@ from quorate.app.model.clock import outside_clock
 from quorate.app.model.context import Runtime, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.functions import resolve, wait
-from quorate.app.tasks.intake.rows import VERSION, IncomingRow, Rows, folder_of, store_rows
+from quorate.app.tasks.intake.rows import VERSION, IncomingRow, Rows, lane_for, store_rows
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.client.embedded import EmbeddedBackend
@@ -174,7 +174,8 @@ class Enqueuing:
         self._clock = outside_clock() if context is None else context.runtime.clock
         self._method = definition.methods["start_with"]
         self._headers = definition.extensions.outgoing_headers()
-        self._folder, self._suffix = folder_of(self._task), new_message_id().encode()
+        self._lane = lane_for(self._task, options.priority or 0, options.group)
+        self._suffix = new_message_id()[:16].encode()
         self._rows: list[tuple[bytes, bytes]] = []
         self._size = self._stored = 0
 
@@ -187,7 +188,7 @@ class Enqueuing:
         except (InvalidArgument, LimitExceeded) as error:  # the checks are those of start(), and name that method
             error.args = (str(error).replace(f"{self._task}.start()", f"{self._task}.enqueue()", 1),)
             raise
-        name = b"%b%014x%08x%b" % (self._folder, int(now * 1e6), next(self._enqueuer.numbers) % 2**32, self._suffix)
+        name = b"%b%014x%08x%b" % (self._lane, int(now * 1e6), next(self._enqueuer.numbers) % 2**32, self._suffix)
         row = IncomingRow(VERSION, id, data, self._headers, method.signature)
         self._rows.append((name, _encode(row)))
         self._size += len(data)

@@ -1,63 +1,61 @@
-"""The singleton that turns the rows of ``enqueue`` into the messages that start runs, exactly once.
+"""The singleton that starts the runs of the rows of ``enqueue``, exactly once.
 
-It makes the rounds that ``delivery/relay.py`` describes. A round reads one page of rows, and the next round goes on
-with the following task. So tasks take turns, and one that cannot be started holds up only its own rows. While there are
-no rows, the relay watches their prefix.
+It makes the rounds that ``delivery/relay.py`` describes, and ``turns.py`` chooses the rows of each. While there are no
+rows, the relay watches their prefix.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import math
+import operator
+import time
 from collections.abc import Mapping, Sequence
-from typing import Final, final
+from typing import Final, cast, final
 
 import msgspec
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.api.core import Found
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
-from quorate.app.core._core import new_message_id
 from quorate.app.core.batches import in_batches
-from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.messages import StoredMessage
-from quorate.app.core.records.slots import Declaration
+from quorate.app.core.records.slots import Declaration, claim_key
 from quorate.app.delivery.outbox import Outbox
-from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, Relay, Round
+from quorate.app.delivery.relay import OVERHEAD_BYTES_MAX, Relay, Round
+from quorate.app.delivery.row_starts import RELAY_PREFIX
+from quorate.app.delivery.start_sender import RelayedRow
 from quorate.app.health.status import Backlog
 from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Declarer, Definition
-from quorate.app.placement.table import Table
+from quorate.app.placement.table import HOSTING_FORMAT, Table
 from quorate.app.stats.problems import first_line
-from quorate.app.tasks.intake.rows import INCOMING, VERSION, IncomingRow, folder_of, task_of, time_of
+from quorate.app.tasks.intake.lookups import count_enqueued
+from quorate.app.tasks.intake.rows import INCOMING, VERSION, IncomingRow, task_of
+from quorate.app.tasks.intake.turns import RowTurns, in_fair_order
 from quorate.app.tasks.stand_ins import is_stand_in
 from quorate.app.workflows.workflow import ID_BYTES_MAX
-from quorate.client.keys import prefix_end
-from quorate.errors import QuorateError
-from quorate.store import KeyValue
+from quorate.errors import Moved, QuorateError
+from quorate.store import KeyValue, commands
 
 __all__ = ["RELAY", "IncomingTasks", "find_missing_relay"]
 
 RELAY: Final = "outbox::enqueue"
 """The name of the relay's component. No database can have the name ``:enqueue``."""
-PAGE_ROWS: Final = 256
-FIRST_PAGE_ROWS: Final = 16
-"""Rows come with their values, whose size is not known before the first page."""
 TASK_MESSAGES_MAX: Final = 1024
-"""How many starts of one task may be relayed and not yet delivered. The others wait as rows."""
-BUSY_SECONDS: Final = 0.004
-"""The pause after a round that has left no rows, so that the deletion of its rows does not delay their starts."""
-FULL_SECONDS: Final = 0.05
-"""The pause if all rows wait until earlier starts are delivered."""
+"""How many starts of one task may wait as messages. Further starts that fail stay rows, and are passed over."""
+REST_SECONDS: Final = 1.0
+RESTING_MAX: Final = 10_000
+"""Such a row is not tried again for about ``REST_SECONDS``, unless there are more than ``RESTING_MAX``."""
+WAIT_SECONDS: Final = 0.05
+"""The pause if all rows wait for something that is usually brief, such as the delivery of earlier starts."""
 BLOCKED_SECONDS: Final = 0.5
 """The pause if all rows wait for a worker that can take them."""
 
-_END: Final = prefix_end(INCOMING)
+_SOURCE: Final = RELAY.removeprefix(RELAY_PREFIX).encode() + b"/"
+_create_revision: Final = operator.attrgetter("create_revision")
 _decode_row: Final = msgspec.msgpack.Decoder(IncomingRow).decode
-_decode_names: Final = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 @final
@@ -70,6 +68,8 @@ class IncomingTasks:
         self.client: Final = client
         self.outbox: Final = outbox
         self.relays: Final[dict[str, Relay]] = {}
+        self.started_rows: Final[list[bytes]] = []
+        """The rows that have runs, until their deletion is certain. A new instance of the relay must not read them."""
         self._definitions = definitions
         self._table = table
         self._clock = clock
@@ -88,22 +88,21 @@ class IncomingTasks:
         """Add the number and the age of the rows to the relay's waiting messages. Raises the errors of the cluster."""
         if RELAY not in backlog:
             return
-        waiting, start, now = backlog[RELAY].waiting, INCOMING, self._clock.now()
-        while rows := await self.client.range(start, _END, limit=1):
-            waiting.age = max(waiting.age, now - (time_of(rows[0].key) or now))
-            start = _after_task_of(rows[0])
-        if start != INCOMING:
-            waiting.count += await self.client.count(INCOMING, _END)
+        waiting = backlog[RELAY].waiting
+        for pile in (await count_enqueued(self.client, self._clock.now())).values():
+            waiting.count, waiting.age = waiting.count + pile.count, max(waiting.age, pile.age)
 
+    def has_all_owners(self, task: str) -> bool:
+        """Return whether each slot of a task has an owner."""
+        return len(self._table.claims.get(task, ())) >= self._definitions[task].declaration.slots
 
-def _after_task_of(row: KeyValue) -> bytes:
-    """Return the position at which the rows of the next task begin."""
-    folder = folder_of(task_of(row.key))
-    return prefix_end(folder) if row.key.startswith(folder) else row.key + b"\0"
+    def has_owner(self, task: str, key: bytes) -> bool:
+        """Return whether the slot of a run has an owner."""
+        return self._table.claim(task, self._definitions[task].slot_of(key)) is not None
 
 
 class IncomingRelay(Relay):
-    """Turns the rows of ``enqueue`` into messages."""
+    """Starts the runs of the rows of ``enqueue``."""
 
     incoming: IncomingTasks
     _may_use_reserve = True
@@ -111,11 +110,11 @@ class IncomingRelay(Relay):
     async def on_activate(self) -> None:
         """Start the rounds."""
         self._client = self.incoming.client
-        self._deleted_names: list[bytes] = []
-        """The relayed rows that are known to be deleted."""
-        self._position = INCOMING
-        """Where the next round begins to read."""
-        self._page_rows = FIRST_PAGE_ROWS
+        self._turns = RowTurns(self._client, self)
+        self._resting: set[bytes] = set()
+        """The rows that could not be started in the last second or so."""
+        self._rest_ends_at = 0.0
+        self._found_obstacles: dict[str, str] = {}
         self._watch: asyncio.Task[None] | None = None
         self._start(RELAY, self.incoming.relays, self.incoming.outbox, "the enqueued tasks")
 
@@ -125,90 +124,108 @@ class IncomingRelay(Relay):
         super()._stop()
 
     async def _relay_one_round(self) -> Round:
-        await self._key.load()
-        state = self._key.committed.value
-        if (relayed := _decode_names(state[0]) if state else []) != self._deleted_names:
-            for names in in_batches(relayed, self._client.capabilities.transaction_operations):
-                await self._client.transaction().then(*map(op.delete, names)).commit()
-            self._deleted_names = relayed
+        began = time.monotonic()
+        await self._delete(self._undeleted)
+        await self._delete(self.incoming.started_rows)
         await self._recount_in_flight()
-        obstacles: dict[str, str] = {}
-        # Read from the position to the end, and then from the beginning, until a page has rows that can be relayed.
-        passes_left, has_seen_rows = 1 if self._position == INCOMING else 2, False
-        while passes_left:
-            page = await self._read_page()
-            rows, has_seen_rows = self._choose_rows(page, obstacles), has_seen_rows or bool(page)
-            if rows:
-                is_last = not page.more and len(rows) == len(page)
-                self._position = INCOMING if is_last else _after_task_of(rows[-1])
-                await self._relay(state, rows, obstacles)
-                return Round(BUSY_SECONDS if is_last else 0.0)
-            self._position = _after_task_of(page[-1]) if page.more else INCOMING
-            passes_left -= not page.more
-        self._report_obstacles(obstacles)
-        if has_seen_rows:
-            return Round(FULL_SECONDS if self._key.latest.unsent else BLOCKED_SECONDS, is_idle=True)
+        if began >= self._rest_ends_at or len(self._resting) > RESTING_MAX:
+            self._resting, self._rest_ends_at = set(), began + REST_SECONDS
+        self._found_obstacles = {}
+        turn = await self._turns.read_next({cast(bytes, row.id) for row in self._starts.open.values()})
+        rows = self._choose_rows(turn.rows)
+        served = {row.message.component for row in rows}
+        unread = (
+            {} if turn.has_read_all else {task: text for task, text in self._obstacles.items() if task not in served}
+        )
+        self._report_obstacles(unread | self._found_obstacles)
+        if rows:
+            await self._relay(rows)
+            await self._settle_starts()
+            if self._last_activity_at >= began or self._starts.open:
+                return Round(0.0)
+        if not turn.has_read_all:
+            # Passing over rows that cannot be started takes at most a quarter of the time.
+            await asyncio.sleep(min(max(3 * (time.monotonic() - began), WAIT_SECONDS / 10), BLOCKED_SECONDS))
+            return Round(0.0, is_idle=bool(self._resting))
         if self._watch is None or self._watch.done():
-            self._watch = self._activation.environment.tasks.start(self._wake_at_change(page.revision))
-        # A later round corrects the count of the starts under way, in case it has missed a delivery.
+            self._watch = self._activation.environment.tasks.start(self._wake_at_change(turn.revision))
+        if not turn.is_empty:
+            is_brief = turn.rows or self._key.latest.unsent
+            return Round(WAIT_SECONDS if is_brief else BLOCKED_SECONDS, is_idle=True)
+        self._suspects_left = 0
+        # A later round corrects the count of the messages, in case it has missed a delivery.
         return Round(BLOCKED_SECONDS if self._in_flight.totals.total() else math.inf, is_idle=True)
 
-    async def _relay(self, state: object, rows: list[KeyValue], new_obstacles: dict[str, str]) -> None:
-        served = {task_of(row.key) for row in rows}
-        earlier = {task: obstacle for task, obstacle in self._obstacles.items() if task not in served}
-        self._report_obstacles(earlier | new_obstacles)
-        messages = [(self._message_of(row), random_bits(63)) for row in rows]
-        await self._commit(state, [row.key for row in rows], messages)
+    # Choosing rows
 
-    async def _read_page(self) -> Found:
-        """Return the rows from the position on, and adapt the size of the next page to theirs."""
-        page = await self._client.range(self._position, _END, limit=self._page_rows)
-        if page:
-            rows_max = min(self._key.slot.storage.store.entries_max, PAGE_ROWS, 2 * self._page_rows)
-            self._page_rows = int(min(rows_max, 1 + COMMIT_BYTES // max(len(row.value) + 1 for row in page)))
-        return page
+    def may_start(self, task: str) -> bool:
+        """See :class:`RowFilter`."""
+        if obstacle := self.incoming.find_obstacle(task):
+            self._found_obstacles[task] = obstacle
+        needs_messages = self._key.slot.storage.formats.format < HOSTING_FORMAT
+        is_full = needs_messages and self._in_flight.totals[task] >= TASK_MESSAGES_MAX
+        return not (obstacle or is_full or self._is_saturated(task))
 
-    def _choose_rows(self, page: Sequence[KeyValue], obstacles: dict[str, str]) -> list[KeyValue]:
-        """Return the rows of a page that fit into one commit and can be delivered. Adds to ``obstacles``."""
-        store, chosen = self._key.slot.storage.store, list[KeyValue]()
-        bytes_left = min(store.value_max / 4, COMMIT_BYTES)
-        for task, part in itertools.groupby(page, lambda row: task_of(row.key)):
-            rows, count = list(part), self._in_flight.totals[task]
-            if obstacle := self.incoming.find_obstacle(task):
-                obstacles[task] = obstacle
-            elif not count or count + len(rows) <= TASK_MESSAGES_MAX:
-                # Of two rows with one id, the first to be stored has to win, even if the clocks of the senders differ.
-                for row in sorted(rows, key=lambda row: row.create_revision):
-                    if len(row.value) + OVERHEAD_BYTES_MAX > store.value_max:
-                        obstacles[task] = f"the row {row.key!r} does not fit into the app's store: delete it"
-                        continue
-                    bytes_left -= len(row.key) + len(row.value) + OVERHEAD_BYTES_MAX
-                    if len(chosen) == store.entries_max or (chosen and bytes_left < 0):
-                        return chosen
-                    chosen.append(row)
-        return chosen
+    def has_many_failures(self, task: str) -> bool:
+        """See :class:`RowFilter`."""
+        return self._in_flight.totals[task] >= TASK_MESSAGES_MAX
 
-    def _message_of(self, row: KeyValue) -> StoredMessage:
-        """Convert a row to a message. If the row cannot be decoded, the message's ``error`` says why."""
-        task, now = task_of(row.key), self._key.slot.storage.clock.now()
-        try:
-            start = _decode_row(row.value)
-            if start.version != VERSION or not 0 < len(key := start.id.encode()) <= ID_BYTES_MAX:
-                raise ValueError(f"it has the version {start.version}, and an id of {len(start.id)} characters")
-        except (ValueError, msgspec.DecodeError) as error:
-            problem = first_line(f"the row cannot be decoded: {error}")
-            return StoredMessage(new_message_id(), task, b"?", "", "start_with", row.value, now, None, 1, problem)
-        return StoredMessage(
-            new_message_id(),
-            task,
-            key,
-            "",
-            "start_with",
-            start.arguments,
-            now,
-            start.headers,
-            signature=start.signature,
-        )
+    def is_blocked(self, row: KeyValue) -> bool:
+        """See :class:`RowFilter`."""
+        if len(row.value) + OVERHEAD_BYTES_MAX > self._key.slot.storage.store.value_max:
+            self._found_obstacles[task_of(row.key)] = (
+                f"the row {row.key!r} does not fit into the app's store: delete it"
+            )
+            return True
+        return row.key in self._resting
+
+    def _choose_rows(self, rows: list[KeyValue]) -> list[RelayedRow]:
+        """Decode the rows of a turn, and return them in the order in which they are relayed."""
+        # Of two rows with one id, the first to be stored has to win, even if the clocks of the senders differ.
+        by_run: dict[tuple[str, bytes], list[RelayedRow]] = {}
+        for row in sorted(rows, key=_create_revision):
+            relayed = _decode(row)
+            by_run.setdefault((relayed.message.component, relayed.message.key), []).append(relayed)
+        moving = {task for task in {task for task, _ in by_run} if not self.incoming.has_all_owners(task)}
+        by_first_name = {
+            cast(bytes, same_run[0].id): same_run
+            for run, same_run in by_run.items()
+            if run not in self._starts.open and (run[0] not in moving or self.incoming.has_owner(*run))
+        }
+        return [row for name in in_fair_order(list(by_first_name)) for row in by_first_name[name]]
+
+    # Settling rows
+
+    async def _store_messages(self, rows: Sequence[RelayedRow]) -> None:
+        counts, fitting = self._in_flight.totals.copy(), []
+        for row in rows:
+            if row.message.error or counts[row.message.component] < TASK_MESSAGES_MAX:
+                counts[row.message.component] += not row.message.error
+                fitting.append(row)
+            elif self._key.slot.storage.formats.format >= HOSTING_FORMAT:
+                self._resting.add(cast(bytes, row.id))
+        await super()._store_messages(fitting)
+
+    async def _settle_started(self, row_ids: list[bytes]) -> None:
+        """Delete the rows without a commit. They are in the same service as this relay's claim, which is the fence."""
+        self.incoming.started_rows.extend(row_ids)
+        await self._delete(self.incoming.started_rows)
+
+    async def _delete(self, names: list[bytes]) -> None:
+        """Delete rows, and clear the list of their names. Raises Moved if another worker has the relay."""
+        if not names:
+            return
+        core, owned = self._client._core, self._activation.owned
+        fence = [(op.create_revision(claim_key(*owned.slot_id)) == owned.epoch).encoded(core.prefix)]
+        deletions = [commands.do_delete(core.prefix + name) for name in names]
+        batches = in_batches(deletions, self._client.capabilities.transaction_operations - 1)
+        writes = [self._client._runner.run(core.transact(fence, batch, [], None)) for batch in batches]
+        for result in await asyncio.gather(*writes, return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            if not result.succeeded:
+                raise Moved("another worker relays the enqueued tasks now")
+        names.clear()
 
     async def _wake_at_change(self, revision: int) -> None:
         history = WatchedHistory(self._client._core, INCOMING, True, revision)
@@ -216,8 +233,24 @@ class IncomingRelay(Relay):
             while not history.events:
                 await self._client._runner.run(history.fetch(POLL_SECONDS))
         if not history.events:
-            await asyncio.sleep(FULL_SECONDS)
+            await asyncio.sleep(WAIT_SECONDS)
         self.wake.set()
+
+
+def _decode(row: KeyValue) -> RelayedRow:
+    """Return a row with its message. If the row cannot be decoded, the message's ``error`` says why."""
+    name, task = row.key, task_of(row.key)
+    try:
+        start = _decode_row(row.value)
+        if start.version != VERSION or not 0 < len(key := start.id.encode()) <= ID_BYTES_MAX:
+            raise ValueError(f"it has the version {start.version}, and an id of {len(start.id)} characters")
+    except (ValueError, msgspec.DecodeError) as error:
+        problem = first_line(f"the row cannot be decoded: {error}")
+        return RelayedRow(name, StoredMessage("", task, b"?", "", "start_with", row.value, 0.0, None, 1, problem), b"")
+    message = StoredMessage(
+        "", task, key, "", "start_with", start.arguments, 0.0, start.headers, signature=start.signature
+    )
+    return RelayedRow(name, message, _SOURCE + name.split(b"/", 2)[-1])
 
 
 def find_missing_relay(app: Declarer, definitions: Mapping[str, Definition], table: Table) -> dict[str, Definition]:

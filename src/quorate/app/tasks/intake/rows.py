@@ -2,7 +2,12 @@
 
 ::
 
-    incoming/<task>/<time><number><random>      an IncomingRow; the time is in microseconds, and all parts are in hex
+    incoming/<task>/p<rank><group>/<time><number><random>      an IncomingRow
+    incoming/<task>/<time><number><random>                     the same, as Quorate 0.6 names it
+
+All parts are in hex. A higher priority has a lower rank, the group is a hash or empty, and the time is in microseconds.
+Each of the two forms is a *section* of a task's rows. The rows of one priority are a *level*, and those of one group in
+a level are a *lane*. A section of Quorate 0.6 is a single level and lane.
 
 A write has the condition that the row ``live/incoming`` exists. The first write of an app creates that row, after it
 has checked the app's format. Workers watch it, and host the relay only from then on. So an app that never enqueues pays
@@ -12,21 +17,40 @@ nothing, and a process that does has nothing to remember or to watch.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Sequence
 from typing import Final, TypeAlias
 
 import msgspec
+import xxhash
 
 from quorate.api import op
 from quorate.api.core import Core
 from quorate.app.core._core import run_value_max
 from quorate.app.delivery.relay import OVERHEAD_BYTES_MAX
+from quorate.app.limits.records import PRIORITY_MAX
 from quorate.app.placement.table import COMPONENTS, HAS_INCOMING, QUEUES_FORMAT, SECRET, WORKERS, Table
 from quorate.client.flow import Flow
+from quorate.client.keys import prefix_end
 from quorate.errors import LimitExceeded, QuorateError, Unsupported
 from quorate.store import commands
 
-__all__ = ["INCOMING", "VERSION", "IncomingRow", "Rows", "folder_of", "store_rows", "task_of", "time_of"]
+__all__ = [
+    "INCOMING",
+    "VERSION",
+    "IncomingRow",
+    "Rows",
+    "end_of",
+    "folder_of",
+    "lane_for",
+    "lane_of",
+    "level_of",
+    "rank_of",
+    "section_of",
+    "store_rows",
+    "task_of",
+    "time_of",
+]
 
 INCOMING: Final = b"incoming/"
 VERSION: Final = 1
@@ -34,6 +58,9 @@ VERSION: Final = 1
 Rows: TypeAlias = Sequence[tuple[bytes, bytes]]
 """The names and the values of some rows of one task."""
 
+_LANE: Final = re.compile(rb"((incoming/[^/]*/p)([0-9a-f]{8}))[0-9a-f]*/")
+_SECTION: Final = re.compile(rb"incoming/[^/]*(?:/.?)?", re.DOTALL)
+_DEFAULT_RANK: Final = b"%08x" % PRIORITY_MAX
 _HAS_INCOMING: Final = op.exists(HAS_INCOMING)
 
 
@@ -58,6 +85,43 @@ def folder_of(task: str) -> bytes:
 def task_of(name: bytes) -> str:
     """Return the task of a row."""
     return name[len(INCOMING) :].partition(b"/")[0].decode(errors="replace")
+
+
+def lane_for(task: str, priority: int, group: str) -> bytes:
+    """Return the prefix of the names of new rows.
+
+    >>> lane_for("render", 1, "acme") < lane_for("render", 0, "") == b"incoming/render/p3b9aca00/"
+    True
+    """
+    group_hash = xxhash.xxh32_hexdigest(group.encode()).encode() if group else b""
+    return b"%bp%08x%b/" % (folder_of(task), PRIORITY_MAX - priority, group_hash)
+
+
+def section_of(name: bytes) -> bytes:
+    """Return the prefix of a row's section. Another program may have written any name."""
+    match = _SECTION.match(name)
+    assert match is not None, "the name has the prefix INCOMING"
+    return match[0]
+
+
+def level_of(name: bytes) -> bytes:
+    """Return the prefix of a row's level."""
+    return match[1] if (match := _LANE.match(name)) else section_of(name)
+
+
+def lane_of(name: bytes) -> bytes:
+    """Return the prefix of a row's lane."""
+    return match[0] if (match := _LANE.match(name)) else section_of(name)
+
+
+def rank_of(name: bytes) -> bytes:
+    """Return bytes that sort rows by falling priority."""
+    return match[3] if (match := _LANE.match(name)) else _DEFAULT_RANK
+
+
+def end_of(prefix: bytes) -> bytes:
+    """Return the position after a section, level or lane. A name that is not inside a folder is a section by itself."""
+    return prefix_end(prefix) if prefix[len(INCOMING) :].partition(b"/")[2] else prefix + b"\0"
 
 
 def time_of(name: bytes) -> float | None:

@@ -25,6 +25,7 @@ from quorate.app.core.records.head import Head, Result
 from quorate.app.core.records.rows import BUNDLE
 from quorate.app.core.records.runs import erasure_name, is_erasure
 from quorate.app.delivery.fair_queue import QueuePolicy
+from quorate.app.delivery.row_starts import RowSources
 from quorate.app.delivery.work import Done, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
@@ -48,6 +49,10 @@ BUSY_RUN_SECONDS: Final = 5.0
 EXPIRY_MARGIN_SECONDS: Final = 60.0
 """If a run has a stored call result that expires within this time, the background task that deletes expired results may
 be changing that row. The erasure then deletes none of the run's rows itself, and leaves them to background tasks."""
+ROW_PAUSES_SECONDS: Final = (0.005, 0.02, 0.1, 0.5)
+"""An erasure waits for the deletion of the row that has started its run, and looks again after each of these pauses."""
+ROW_RETRY_SECONDS: Final = 5.0
+"""If that row remains, the erasure is repeated after this long."""
 CALLERS_MAX: Final = 10_000
 """How many callers :meth:`Retention.note_start` remembers. At this number, it forgets them all."""
 
@@ -58,6 +63,7 @@ class _RecordFields(msgspec.Struct, gc=False):
     ended: float | None = None
     parents: int = 0
     has_results: bool = False
+    row: bytes = b""
 
 
 _decode: Final = msgspec.msgpack.Decoder(_RecordFields).decode
@@ -72,6 +78,7 @@ class Retention(WorkKind):
     def __init__(self, host: Host) -> None:
         self._host = host
         self._clock = host.storage.clock
+        self.sources: Final[RowSources] = host.inbox.sources
         self._answered_below: dict[str, int] = {}
         """For each recent caller, the call number below which all its calls have been answered or abandoned."""
 
@@ -102,6 +109,7 @@ class Retention(WorkKind):
         owned, now, next_due = item.owned, self._clock.now(), math.inf
         retention = owned.definition.cls.__quorate_program__.retention  # type: ignore[attr-defined]
         store, batch, errors = owned.state.storage.store, list[Due](), list[QuorateError]()
+        spared: list[Due] = []
         await owned.state.take()
         async for row in getattr(store, "due_erasures", store.due)(owned.slot_id, now):
             if row.due > now:
@@ -109,13 +117,28 @@ class Retention(WorkKind):
             elif row.kind == "reminder" and is_erasure(row.name):
                 batch.append(row)
             if len(batch) == RUNS_PER_BATCH:
-                errors, batch = (errors + await self._erase_all(owned, batch, retention))[:1], []
-        if errors := errors + await self._erase_all(owned, batch, retention):
+                errors, batch = (errors + await self._erase_all(owned, batch, retention, spared))[:1], []
+        if errors := errors + await self._erase_all(owned, batch, retention, spared):
             raise errors[0]
+        if spared:
+            next_due = min(next_due, now + ROW_RETRY_SECONDS)
         delay = 0.0 if self._clock.is_manual else min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
         return Done(due=None if next_due == math.inf else max(next_due, now + delay))
 
-    async def _erase_all(self, owned: OwnedSlot, rows: list[Due], retention: float) -> list[QuorateError]:
+    async def _find_gone_rows(self, workflow: str, states: list[KeyState]) -> set[bytes]:
+        """Return those of the runs' ``RunRecord.row`` that can start no run again; see ``delivery/row_starts.py``."""
+        rows = {state.address.key: row for state in states if state.is_loaded and (row := _record_of(state.latest).row)}
+        remaining = await self.sources.find_remaining(workflow, rows)
+        for seconds in ROW_PAUSES_SECONDS:
+            if remaining:
+                await asyncio.sleep(seconds)
+                remaining = await self.sources.find_remaining(workflow, {key: rows[key] for key in sorted(remaining)})
+        return {row for key, row in rows.items() if key not in remaining}
+
+    async def _erase_all(
+        self, owned: OwnedSlot, rows: list[Due], retention: float, spared: list[Due]
+    ) -> list[QuorateError]:
+        """Erase runs, and add those to ``spared`` whose incoming rows remain."""
         if owned.closing:
             raise Moved(f"the slot of {owned.definition.name} is moving")
         states = [owned.open(row.key) for row in rows]
@@ -124,12 +147,19 @@ class Retention(WorkKind):
             await asyncio.gather(*loads, return_exceptions=True)
             errors, slow_erasures = list[BaseException | None](), []
             note_outcome = errors.append
+            try:
+                gone_rows = await self._find_gone_rows(owned.definition.name, states)
+            except QuorateError as error:
+                errors.append(error)
+                gone_rows = set()
             for state, row in zip(states, rows, strict=True):
                 try:
                     if not state.is_loaded:
                         await state.load()
                     record = _record_of(state.latest)
-                    if row.key in owned.activations or _may_have_rows(state.latest, record):
+                    if record.row and record.row not in gone_rows:
+                        spared.append(row)
+                    elif row.key in owned.activations or _may_have_rows(state.latest, record):
                         slow_erasures.append(
                             functools.partial(self._erase_with_rows, owned, state, row.name, retention)
                         )

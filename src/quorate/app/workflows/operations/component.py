@@ -12,8 +12,9 @@ from typing import Any, ClassVar, Final
 import msgspec
 
 from quorate.app.core.records.runs import INPUT, SCHEMA, Holder, JournalEntry, RunRecord
-from quorate.app.core.records.wire import STEP
 from quorate.app.core.transient import is_transient
+from quorate.app.delivery.row_starts import ROW_HEADER, RowStart
+from quorate.app.delivery.step_calls import StepCall
 from quorate.app.limits.records import PREFIX
 from quorate.app.model.component import Component
 from quorate.app.model.context import current
@@ -202,9 +203,14 @@ class Runs(Component[str]):
                 stored.state.edit().advances_task = True
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
+            row = context.row if type(context) is RowStart else b""
             if headers is not None or (options is not None and options.since is not None):
                 options = self._count_from_row(options, headers or {})
+                if headers and (row_header := headers.pop(ROW_HEADER, "")) and not row and _is_message():
+                    row = row_header.encode("latin-1", "replace")
                 headers = headers or None
+            if row:
+                options = _with_row(options, row)
             permit = None if program.queued is None else self._admit_new_task(options)
             await driver.request(events.Start(data, digest, shape, headers, options, parent, bool(permit)), permit)
         except _REFUSALS as error:
@@ -613,6 +619,12 @@ class Runs(Component[str]):
         await self._request(events.Terminate())
 
 
+def _with_row(options: StartOptions | None, row: bytes) -> RelayedOptions:
+    if isinstance(options, RelayedOptions):
+        return msgspec.structs.replace(options, row=row)
+    return RelayedOptions(**msgspec.structs.asdict(options or StartOptions()), row=row)
+
+
 def _copy_secret_flags(input: bytes) -> bytes:
     """Return the encoded ``input``, with its parts flagged as secret as they were in the caller's request.
 
@@ -634,4 +646,4 @@ def _is_message() -> bool:
     A direct call is not a stored message, even if another run makes it.
     """
     context = current.get()
-    return isinstance(context, Invocation) and context.kind == "message" and context.extra.message != STEP
+    return isinstance(context, Invocation) and context.kind == "message" and not isinstance(context, StepCall)

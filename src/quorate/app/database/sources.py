@@ -1,0 +1,57 @@
+"""Finds out whether the row that starts a run exists: in an outbox, or among the rows of ``enqueue``."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, final
+
+from quorate.aio import Client
+from quorate.app.calling.caller import Caller
+from quorate.app.database.relay import PREFIX, define_relay
+from quorate.app.delivery.relay import RelayState
+from quorate.app.delivery.row_starts import SourceRow, read_relay_head
+from quorate.app.model.definition import Declarer, Definition
+from quorate.app.placement.table import Table
+from quorate.app.state.key import Storage
+from quorate.app.tasks.intake.lookups import has_enqueued_rows
+from quorate.app.tasks.intake.relay import RELAY
+from quorate.errors import Unreachable
+
+__all__ = ["SourceReader"]
+
+RELAY_SECONDS: Final = 10.0
+"""The timeout of a request to a relay. It allows for a failover."""
+_OUTBOX_ROW: Final = re.compile(rb"(-?[0-9a-f]{1,16})\.(-?[0-9a-f]{1,16})")
+
+
+@final
+class SourceReader:
+    """The reads of one worker's ``RowSources``. This worker need not declare the databases."""
+
+    def __init__(self, app: Declarer, client: Client, table: Table, caller: Caller, storage: Storage) -> None:
+        self._app, self._client, self._table, self._caller, self._storage = app, client, table, caller, storage
+        self._relays: dict[str, Definition] = {}
+
+    async def has_rows(self, relay: str, rows: list[SourceRow]) -> list[bool]:
+        """Return whether each row can still start a run. Raises the errors of a read."""
+        if relay == RELAY:
+            return await has_enqueued_rows(self._client, rows)
+        database = relay.removeprefix(PREFIX)
+        if not any(relay in worker.offers for worker in self._table.workers.values()):
+            # The app has dropped the database, and may declare it again.
+            if (
+                relay in self._table.declarations
+                and RelayState.of(await read_relay_head(self._storage, relay)).is_sending
+            ):
+                raise Unreachable(
+                    f"no worker declares the database {database}, whose outbox may still have the rows of ended runs: "
+                    f"run a version that declares it, or `quorate app remove {self._app.name} {relay}`"
+                )
+            return [False] * len(rows)
+        if relay not in self._relays:
+            self._relays[relay] = define_relay(self._app, database)
+        definition, matches = self._relays[relay], [_OUTBOX_ROW.fullmatch(row.id) for row in rows]
+        ids = [(int(match[1], 16), int(match[2], 16)) if match else (0, 0) for match in matches]
+        reference = self._caller.reference(definition, b"", 0, RELAY_SECONDS)
+        answers: list[bool] = await self._caller.call(reference, definition.methods["has_rows"], (ids,), {})
+        return answers

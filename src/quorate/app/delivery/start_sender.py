@@ -1,0 +1,114 @@
+"""Sends the starts of a relay's rows to the owners of their runs, once each. ``row_starts.py`` has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Hashable, Sequence
+from typing import Final, NamedTuple, final
+
+import msgspec
+
+from quorate.app.core.records.messages import StoredMessage
+from quorate.app.core.records.slots import Claim, Slot
+from quorate.app.core.records.wire import ROW, Call, Extra
+from quorate.app.delivery.outbox import Outbox
+from quorate.app.delivery.row_starts import STARTED
+from quorate.app.runtime.tasks import Tasks
+from quorate.errors import CallFailed, QuorateError
+
+__all__ = ["RelayedRow", "StartSender"]
+
+ANSWER_SECONDS = 5.0
+"""A start that has no answer after this long counts as failed."""
+
+
+class RelayedRow(NamedTuple):
+    """A row of a relay's source. ``id`` is what the relay needs to delete it."""
+
+    id: Hashable
+    message: StoredMessage
+    start: bytes
+    """The value for ``RunRecord.row``, or empty if the row starts no run."""
+
+
+@final
+class StartSender:
+    """The starts of one relay, from their sending until it takes their answers. ``on_answer`` is called for a batch."""
+
+    def __init__(self, outbox: Outbox, tasks: Tasks, on_answer: Callable[[], None]) -> None:
+        self.open: Final[dict[tuple[str, bytes], RelayedRow]] = {}
+        """The rows whose answers have not been taken, by the workflow and the key of their runs."""
+        self.counts: Final = Counter[str]()
+        self.sizes: Final = Counter[str]()
+        """The number of those rows and the bytes of their arguments, by workflow."""
+        self._outbox, self._tasks, self._on_answer = outbox, tasks, on_answer
+        self._batches: dict[asyncio.Task[None], None] = {}
+        self._started: list[RelayedRow] = []
+        self._failed: list[RelayedRow] = []
+
+    def send(self, rows: Sequence[RelayedRow]) -> list[asyncio.Task[None]]:
+        """Send rows whose runs have no open start. Each returned task sends those of one owner, in order."""
+        definitions, table = self._outbox.definitions, self._outbox.table
+        claims: dict[tuple[str, Slot], Claim | None] = {}
+        batches: dict[tuple[str, str], tuple[list[RelayedRow], list[Call]]] = {}
+        for row in rows:
+            message = row.message
+            workflow, key = message.component, message.key
+            self.open[workflow, key] = row
+            self.counts[workflow] += 1
+            self.sizes[workflow] += len(message.arguments)
+            slot = (definition := definitions[workflow]).slot_of(key)
+            if (claim := claims.get((workflow, slot)) or table.claim(workflow, slot)) is None:
+                self._failed.append(row)
+                continue
+            claims[workflow, slot] = claim
+            batch_rows, calls = batches.setdefault((workflow, claim.worker), ([], []))
+            batch_rows.append(row)
+            calls.append(Call(
+                0, definition.methods[message.method].path, key, slot, claim.epoch, ANSWER_SECONDS, message.arguments,
+                extra=Extra(message.headers, 0.0, row.start, ROW), signature=message.signature,
+            ))  # fmt: skip
+        tasks = [self._tasks.start(self._send_batch(worker, *batch)) for (_, worker), batch in batches.items()]
+        for task in tasks:
+            self._batches[task] = None
+            task.add_done_callback(self._batches.pop)
+        return tasks
+
+    async def _send_batch(self, worker: str, rows: list[RelayedRow], calls: list[Call]) -> None:
+        try:
+            outcomes = await self._outbox.caller.send_to_worker(worker, calls)
+        except QuorateError:
+            outcomes = []
+        for row, outcome in zip(rows, outcomes, strict=False):
+            if outcome == STARTED:
+                self._started.append(row)
+            elif isinstance(outcome, CallFailed) and outcome._has_run and not outcome._is_prevented:
+                self._failed.append(row._replace(message=msgspec.structs.replace(row.message, failures=1)))
+            else:
+                self._failed.append(row)
+        self._failed += rows[len(outcomes) :]
+        self._on_answer()
+
+    async def wait(self, seconds: float) -> None:
+        """Wait for all answers, at most ``seconds``."""
+        if self._batches:
+            await asyncio.wait(self._batches, timeout=seconds)
+
+    def take_answers(self) -> tuple[list[RelayedRow], list[RelayedRow]]:
+        """Return the rows whose runs are durable, and the rows that may or may not have runs."""
+        started, failed, self._started, self._failed = self._started, self._failed, [], []
+        for _, message, _ in started + failed:
+            del self.open[message.component, message.key]
+            self.counts[message.component] -= 1
+            self.sizes[message.component] -= len(message.arguments)
+        return started, failed
+
+    def forget(self) -> None:
+        """Stop waiting for all starts. Their rows remain, and are read again."""
+        for batch in self._batches:
+            batch.cancel()
+        self._started, self._failed = [], []
+        self.open.clear()
+        self.counts.clear()
+        self.sizes.clear()

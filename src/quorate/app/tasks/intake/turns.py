@@ -1,0 +1,171 @@
+"""Reads the rows that the relay starts next: tasks in turn, then the highest priority, then its groups in turn.
+
+``rows.py`` explains sections, levels and lanes. Usually one page holds all rows. If a section has more, its turn takes
+the first rows of a few lanes, and its next turn goes on with the following lanes. So a turn costs the same however many
+rows wait. Each lane is read from its beginning, because a sender with a slow clock may add a row there at any time.
+
+Rows that cannot be started would hide those behind them. So a turn that may have met some also reads one more page of
+a *search*, which goes through the whole section.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from typing import Final, NamedTuple, Protocol, final
+
+from quorate.aio import Client
+from quorate.api.core import Found
+from quorate.app.delivery.relay import COMMIT_BYTES
+from quorate.app.tasks.intake.rows import INCOMING, end_of, lane_of, level_of, rank_of, section_of, task_of
+from quorate.client.keys import prefix_end
+from quorate.store import KeyValue
+
+__all__ = ["RowTurn", "RowTurns", "in_fair_order"]
+
+PAGE_ROWS: Final = 254
+"""Their deletion fills two transactions of nodes."""
+FIRST_PAGE_ROWS: Final = 16
+"""Rows come with their values, whose size is not known before the first page."""
+LANES_PER_TURN: Final = 16
+
+_END: Final = prefix_end(INCOMING)
+
+
+class RowTurn(NamedTuple):
+    """The rows of one turn."""
+
+    rows: list[KeyValue]
+    has_read_all: bool
+    """Whether the turn has seen all rows that could be started at ``revision``."""
+    is_empty: bool
+    """Whether no rows exist at all."""
+    revision: int
+
+
+class RowFilter(Protocol):
+    """What the relay knows about the rows."""
+
+    def may_start(self, task: str) -> bool:
+        """Return whether any row of a task can be started now."""
+
+    def is_blocked(self, row: KeyValue) -> bool:
+        """Return whether a row cannot be started now, although others of its task can."""
+
+    def has_many_failures(self, task: str) -> bool:
+        """Return whether the rows of a task stay in place if their starts fail."""
+
+
+@final
+class _Section:
+    """Where the next turn of a section with many rows goes on."""
+
+    def __init__(self) -> None:
+        self.next_lanes: dict[bytes, bytes] = {}
+        """A position in each level that has had a turn, and may still have rows."""
+        self.lane_count = LANES_PER_TURN
+        """Among how many lanes the last turn has shared its rows."""
+        self.search = b""
+
+
+@final
+class RowTurns:
+    """The reads of one relay. ``client`` is in the app's namespace."""
+
+    def __init__(self, client: Client, filter: RowFilter) -> None:
+        self._client = client
+        self._filter = filter
+        self._position = INCOMING
+        """Where the next turn begins to read."""
+        self._page_rows = FIRST_PAGE_ROWS
+        self._sections: dict[bytes, _Section] = {}
+        self._open_names: Collection[bytes] = ()
+
+    async def read_next(self, open_names: Collection[bytes]) -> RowTurn:
+        """Return the rows of the next turn, without the ``open_names``, whose starts have no answer yet."""
+        self._open_names = open_names
+        # Read from the position to the end, and then from the beginning, until a page has rows that can be relayed.
+        is_whole_pass, is_searching, revision = self._position == INCOMING, False, 0
+        while True:
+            start = self._position
+            page = await self._read(start, _END, self._page_rows)
+            revision = revision or page.revision
+            if not page.more:
+                rows, self._position = self._select(page), INCOMING
+                if start == INCOMING:
+                    self._sections.clear()
+            elif (last := section_of(page[-1].key)) != section_of(page[0].key):
+                rows, self._position = self._select([row for row in page if row.key < last]), last
+            elif self._filter.may_start(task_of(last)):
+                rows, self._position = await self._read_section(last, page), end_of(last)
+                is_searching |= bool(self._sections[last].search)
+            else:
+                rows, self._position = [], end_of(last)
+            if rows or (is_whole_pass and not page.more):
+                has_read_all = is_whole_pass and not (page.more or is_searching)
+                return RowTurn(rows, has_read_all, start == INCOMING and not page, revision)
+            is_whole_pass |= not page.more
+
+    async def _read(self, start: bytes, end: bytes, count: int) -> Found:
+        """Return at least ``count`` rows besides the open ones, if the range has so many."""
+        page = await self._client.range(start, end, limit=count)
+        if page.more and page[0].key in self._open_names:
+            lane = lane_of(page[0].key)
+            page = await self._client.range(
+                start, end, limit=count + sum(name.startswith(lane) for name in self._open_names)
+            )
+        if page:
+            fitting = 1 + COMMIT_BYTES // max([len(row.value) + 1 for row in page])
+            self._page_rows = min(PAGE_ROWS, 2 * self._page_rows, fitting)
+        return page
+
+    def _select(self, rows: list[KeyValue]) -> list[KeyValue]:
+        tasks = [task_of(row.key) for row in rows]
+        may_start = {task: self._filter.may_start(task) for task in dict.fromkeys(tasks)}
+        return [
+            row
+            for row, task in zip(rows, tasks, strict=True)
+            if may_start[task] and row.key not in self._open_names and not self._filter.is_blocked(row)
+        ]
+
+    async def _read_section(self, prefix: bytes, page: Found) -> list[KeyValue]:
+        """Return the turn of a section whose first rows have filled a page."""
+        section, usable = self._sections.setdefault(prefix, _Section()), self._select(page)
+        # The levels that end within the page need no turns.
+        level = level_of(page[-1].key)
+        urgent = [row for row in usable if not row.key.startswith(level)]
+        first_lane = lane_of(next(row.key for row in page if row.key.startswith(level)))
+        section.next_lanes = {lower: position for lower, position in section.next_lanes.items() if lower >= level}
+        share, rows = max(self._page_rows // section.lane_count, 1), list[KeyValue]()
+        position, section.lane_count = max(section.next_lanes.pop(level, b""), end_of(first_lane)), 0
+        while section.lane_count < LANES_PER_TURN and len(rows) < 2 * self._page_rows:
+            part = await self._read(position, end_of(level), share) if position < end_of(level) else []
+            section.lane_count += 1
+            if not part:  # the first lane has its turn last, because the page has its rows already
+                rows += [row for row in usable if row.key.startswith(first_lane)][:share]
+                break
+            rows += part
+            position = end_of(lane_of(part[-1].key))
+        else:
+            section.next_lanes[level] = position
+        if self._filter.has_many_failures(task_of(prefix)) or any(map(self._filter.is_blocked, rows + page)):
+            rows += await self._search(section, max(section.search, prefix), end_of(prefix))
+        else:
+            section.search = b""
+        return self._select(list({row.key: row for row in urgent + rows}.values()))
+
+    async def _search(self, section: _Section, start: bytes, end: bytes) -> Found:
+        page = await self._read(start, end, self._page_rows)
+        section.search = page[-1].key + b"\0" if page.more else b""
+        return page
+
+
+def in_fair_order(names: list[bytes]) -> list[bytes]:
+    """Sort the names of rows by priority, and then by their places in their lanes. Ties keep their order."""
+    if len(names) < 2 or lane_of(min(names)) == lane_of(max(names)):
+        return names
+    counts, ranks = Counter[bytes](), {}
+    for name in names:
+        counts[lane := lane_of(name)] += 1
+        ranks[name] = rank_of(name), counts[lane]
+    return sorted(names, key=ranks.__getitem__)
