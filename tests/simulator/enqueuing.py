@@ -17,10 +17,10 @@ from simulator.story import Event, Story
 SEEDS = range(2_000_000, 2_000_040)
 """From the first of these seeds on, each story enqueues. Even ones have only queues, and odd ones all features."""
 KNOBS = {
-    "tasks.relay.PAGE_ROWS": 2,
-    "tasks.relay.TASK_MESSAGES_MAX": 2,
-    "tasks.relay.BUSY_SECONDS": 1.0,
-    "tasks.enqueuing.BATCH_ROWS": 2,
+    "tasks.intake.relay.PAGE_ROWS": 2,
+    "tasks.intake.relay.TASK_MESSAGES_MAX": 2,
+    "tasks.intake.relay.BUSY_SECONDS": 1.0,
+    "tasks.intake.enqueuing.BATCH_ROWS": 2,
 }
 """With these, a few rows need several rounds, wait for earlier starts, and are deleted only after their runs."""
 

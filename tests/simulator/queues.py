@@ -15,11 +15,11 @@ BUSY_SEEDS = range(1_000_040, 2_000_000, 2)
 CROWDED_SEEDS = range(1_000_061, 2_000_000, 2)
 """In these seeds, many steps and tasks wait at one limit, and the workers have room for all of them."""
 KNOBS = {
-    "tasks.windows.LANE_ROWS_MAX": 2,
-    "tasks.dispatcher.SURVEY_ROWS": 1,
-    "tasks.backlog.TASK_LANES_MAX": 1,
-    "tasks.backlog.LANE_OFFERS_MAX": 1,
-    "tasks.link.TAKES_MAX": 2,
+    "tasks.dispatch.windows.LANE_ROWS_MAX": 2,
+    "tasks.dispatch.dispatcher.SURVEY_ROWS": 1,
+    "tasks.dispatch.choice.TASK_LANES_MAX": 1,
+    "tasks.dispatch.choice.LANE_OFFERS_MAX": 1,
+    "tasks.dispatch.link.TAKES_MAX": 2,
 }
 """With these, a backlog of a few tasks is larger than what a dispatcher keeps in memory."""
 _PLANS = [("fail",), ("fail",), ("fail",) * 2, ("retry later",), ("decline",), ("give up",)]

@@ -14,7 +14,7 @@ def story(sign, plan=("retry later",), delays=(1,) * 8):
     clocks = [Event(0, "jump", worker=0, seconds=sign * 22.5), Event(0, "jump", worker=1, seconds=-sign * 22.5)]
     starts = [Event(12 + n / 1000, "start", run=f"T/r{n}", after=after) for n, after in enumerate(delays)]
     task = Node("task", [Node("step", plan=plan)], slots=4)
-    knobs = {"tasks.windows.LANE_ROWS_MAX": 2}
+    knobs = {"tasks.dispatch.windows.LANE_ROWS_MAX": 2}
     return Story({"T": task}, clocks + starts, queues={}, workers=2, seconds=20.0, knobs=knobs)
 
 

@@ -63,7 +63,7 @@ BUGS = {
 
 @pytest.mark.parametrize(("rule", "patch", "events"), BUGS.values(), ids=BUGS)
 def test_law_sees_a_bug_of_the_relay(rule, patch, events, monkeypatch):
-    knobs = {"tasks.relay.BUSY_SECONDS": 1.0}  # the row outlasts its run
+    knobs = {"tasks.intake.relay.BUSY_SECONDS": 1.0}  # the row outlasts its run
     story = Story({"T": Node("task", [Node("step")], retention=0)}, events, queues={}, workers=1, knobs=knobs)
     assert not judge(story).violations
     monkeypatch.setattr(*patch)

@@ -172,7 +172,7 @@ def _check_order(judge, wait, executions):
     """Check the tasks that have overtaken a waiting one, although their workers could have taken that one instead."""
     seconds, turns = hand_out_seconds(judge.story), []
     # Of two tasks, the older one goes first only if the dispatcher has the lanes of both in memory.
-    has_few_lanes = "tasks.backlog.TASK_LANES_MAX" in judge.story.knobs
+    has_few_lanes = "tasks.dispatch.choice.TASK_LANES_MAX" in judge.story.knobs
     for other in sorted(executions, key=lambda stay: stay.since):
         begin, end = other.since - seconds, other.since + seconds
         is_rival = queue_of(judge, other.task) == queue_of(judge, wait.task) and not _has_limit(judge, other.task)
