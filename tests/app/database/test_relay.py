@@ -129,11 +129,11 @@ async def test_two_names_for_one_database_relay_each_row_once(open_till, monkeyp
     """An app needs two names if it has both plain and async transactional steps."""
     commit, may_commit = relay.OutboxRelay._commit, asyncio.Event()
 
-    async def commit_late(self, *arguments):
+    async def commit_late(self, *arguments, **named):
         if self._name == "db":
             reading.append(True)
             await may_commit.wait()
-        await commit(self, *arguments)
+        await commit(self, *arguments, **named)
 
     reading = []
     monkeypatch.setattr(relay.OutboxRelay, "_commit", commit_late)
@@ -265,6 +265,61 @@ async def test_result_waits_for_a_run_that_is_not_started_yet(open_till):
 # Exactly once
 
 
+@in_event_loop
+async def test_start_needs_a_message_only_beside_other_rows_for_its_run(open_till, monkeypatch):
+    monkeypatch.setattr("quorate.app.delivery.start_sender.ANSWER_SECONDS", 60.0)
+    stored, convert = [], relay.OutboxRelay._message_to_store
+    monkeypatch.setattr(
+        relay.OutboxRelay, "_message_to_store", lambda self, row: stored.append(row.message.key) or convert(self, row)
+    )
+    async with open_till() as till, till.run(workers=2) as rig:
+        late = till.double.at("late", after=3600)
+        await till.send(
+            (till.double.at("a").start, 1), (till.Checkout.at("b").start, 5), (late.start, 1), (late.cancel,)
+        )
+        await rig.settle()
+        assert (await till.double.at("a").result(), await till.Checkout.at("b").result()) == (2, 5)
+        assert (stored, (await late.status()).status, await till.count()) == ([b"late"] * 2, "canceled", 0)
+
+
+@in_event_loop
+async def test_later_row_waits_for_the_answer_to_a_start(open_till):
+    async with open_till() as till:
+        may_start, methods = asyncio.Event(), []
+
+        @till.app.middleware
+        async def hold_start(call, proceed):
+            methods.append(call.method)
+            if call.method == "start":
+                await may_start.wait()
+                if methods.count("start") == 1:
+                    raise OSError("try again")
+            return await proceed()
+
+        async with till.run() as rig:
+            await till.send(((run := till.double.at("a", after=3600)).start, 1))
+            await until(lambda: methods, ["start"])
+            await till.send((run.cancel,), (till.Account.at("anna").add, "passes"))
+            await until(lambda: "add" in methods)
+            may_start.set()
+            await rig.settle()
+            assert (await run.status()).status == "canceled"
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+@in_event_loop
+async def test_runs_from_a_dropped_database_are_erased_unless_their_rows_may_remain(open_till, has_crashed):
+    async with open_till() as till, till.run(workers=1) as rig:
+        assert await (await till.send((till.Checkout.at("o1").start, 5))).result() == 5
+        await rig.settle()
+        await (rig.kill(rig.workers[0]) if has_crashed else rig.workers.pop().__aexit__())
+        del till.app.databases["db"], till.app.definitions["outbox:db"]
+        await rig.start_worker()
+        await rig.clock.advance(3 * 86_400)
+        with contextlib.nullcontext() if has_crashed else pytest.raises(q.NoSuchRun):
+            await till.Checkout.at("o1").status()
+
+
 @pytest.mark.parametrize("fault", ["before", "after"])
 @in_event_loop
 async def test_row_takes_effect_once_although_its_deletion_fails_for_longer_than_any_retention(open_till, fault):
@@ -280,6 +335,7 @@ async def test_row_takes_effect_once_although_its_deletion_fails_for_longer_than
         await till.send((anna.add, "next"))
         await rig.settle()
         assert (await anna.entries(), await till.count(), await rig.running.health()) == (["once", "next"], 0, {})
+        await rig.clock.advance(60)  # the erasure has waited for the deletion
         with pytest.raises(q.NoSuchRun):
             await run.status()
 

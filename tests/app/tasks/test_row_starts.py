@@ -166,7 +166,7 @@ async def test_waiting_rows_are_suspects_only_after_a_crash(end, expected, messa
     async with run_app(shop.app, workers=1) as rig:
         await shop.work.aenqueue("first")
         await rig.settle()
-        await getattr(rig, end)(rig.workers[0])
+        await (rig.kill(rig.workers[0]) if end == "kill" else rig.workers.pop().__aexit__())
         await shop.work.at("waiting").aenqueue("waiting")
         await rig.start_worker()
         await rig.settle()

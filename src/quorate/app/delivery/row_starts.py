@@ -37,11 +37,14 @@ from quorate.app.stores.batcher import Batcher
 from quorate.client.keys import prefix_end
 
 __all__ = [
-    "RELAY_PREFIX", "ROW_HEADER", "STARTED", "RowSources", "RowStart", "SourceRow", "message_id_of", "read_relay_head",
+    "ENQUEUE_SOURCE", "RELAY_PREFIX", "ROW_HEADER", "STARTED", "RowSources", "RowStart", "SourceRow", "message_id_of",
+    "read_relay_head",
 ]  # fmt: skip
 
 RELAY_PREFIX: Final = "outbox:"
 """The name of a relay's component is this prefix plus the name of its source."""
+ENQUEUE_SOURCE: Final = b":enqueue/"
+"""The prefix of ``RunRecord.row`` for a row of ``enqueue``. No database can have this name."""
 ROW_HEADER: Final = "quorate-row"
 """Names the row of a start that has become a message. Its value is that of ``RunRecord.row``, decoded as Latin-1."""
 STARTED: Final = msgspec.Raw(msgspec.msgpack.encode(None))

@@ -24,7 +24,7 @@ from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.slots import Declaration, claim_key
 from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.relay import OVERHEAD_BYTES_MAX, Relay, Round
-from quorate.app.delivery.row_starts import RELAY_PREFIX
+from quorate.app.delivery.row_starts import ENQUEUE_SOURCE
 from quorate.app.delivery.start_sender import RelayedRow
 from quorate.app.health.status import Backlog
 from quorate.app.model.clock import Clock
@@ -53,7 +53,6 @@ WAIT_SECONDS: Final = 0.05
 BLOCKED_SECONDS: Final = 0.5
 """The pause if all rows wait for a worker that can take them."""
 
-_SOURCE: Final = RELAY.removeprefix(RELAY_PREFIX).encode() + b"/"
 _create_revision: Final = operator.attrgetter("create_revision")
 _decode_row: Final = msgspec.msgpack.Decoder(IncomingRow).decode
 
@@ -250,7 +249,7 @@ def _decode(row: KeyValue) -> RelayedRow:
     message = StoredMessage(
         "", task, key, "", "start_with", start.arguments, 0.0, start.headers, signature=start.signature
     )
-    return RelayedRow(name, message, _SOURCE + name.split(b"/", 2)[-1])
+    return RelayedRow(name, message, ENQUEUE_SOURCE + name.split(b"/", 2)[-1])
 
 
 def find_missing_relay(app: Declarer, definitions: Mapping[str, Definition], table: Table) -> dict[str, Definition]:

@@ -13,7 +13,7 @@ import msgspec
 
 from quorate.app.core.records.runs import INPUT, SCHEMA, Holder, JournalEntry, RunRecord
 from quorate.app.core.transient import is_transient
-from quorate.app.delivery.row_starts import ROW_HEADER, RowStart
+from quorate.app.delivery.row_starts import ENQUEUE_SOURCE, ROW_HEADER, RowStart
 from quorate.app.delivery.step_calls import StepCall
 from quorate.app.limits.records import PREFIX
 from quorate.app.model.component import Component
@@ -199,7 +199,7 @@ class Runs(Component[str]):
             if not engine.is_finalized:
                 await stored.state.prepare("a workflow", format=3)
             queues = engine.queues if program.queued is not None and engine.has_queues else None
-            if queues is not None and queues.is_room_in_doubt() and await queues.check_room(is_relayed=_is_message()):
+            if queues is not None and queues.is_room_in_doubt() and await queues.check_room(is_relayed=_is_stored()):
                 stored.state.edit().advances_task = True
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
@@ -638,6 +638,12 @@ def _copy_secret_flags(input: bytes) -> bytes:
     if context.name == "follow":  # a parent or a schedule passes the encoded arguments of `start`
         original = msgspec.msgpack.decode(flags.items_of(bytes(context.call.arguments))[1], type=bytes)
     return flags.copy_flags(input, original if flags.is_secret(original) else flags.items_of(original)[0])
+
+
+def _is_stored() -> bool:
+    """Return whether the running start takes room in the cluster already. A row of an outbox can wait where it is."""
+    context = current.get()
+    return context.row.startswith(ENQUEUE_SOURCE) if type(context) is RowStart else _is_message()
 
 
 def _is_message() -> bool:
