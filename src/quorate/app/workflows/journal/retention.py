@@ -145,6 +145,10 @@ class Retention(WorkKind):
         try:
             loads = [state.load() for state in states if not state.prefetch()]
             await asyncio.gather(*loads, return_exceptions=True)
+            for state in states:  # a prefetch may still be under way, and only its record names the row
+                if not state.is_loaded:
+                    with contextlib.suppress(QuorateError):  # the loop below reports an error that lasts
+                        await state.load()
             errors, slow_erasures = list[BaseException | None](), []
             note_outcome = errors.append
             try:
