@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, Protocol, final
 from quorate.aio import Client
 from quorate.api.core import Found
 from quorate.app.delivery.relay import COMMIT_BYTES
-from quorate.app.tasks.intake.rows import INCOMING, end_of, lane_of, level_of, rank_of, section_of, task_of
+from quorate.app.tasks.intake.rows import INCOMING, end_of, lane_for, lane_of, level_of, rank_of, section_of, task_of
 from quorate.client.keys import prefix_end
 from quorate.store import KeyValue
 
@@ -101,10 +101,24 @@ class RowTurns:
                 is_searching |= bool(self._sections[last].search)
             else:
                 rows, self._position = [], end_of(last)
+            if rows and page.more:
+                rows += await self._finish_task(task_of(rows[-1].key))
             if rows or (is_whole_pass and not page.more):
                 has_read_all = is_whole_pass and not (page.more or is_searching)
                 return RowTurn(rows, has_read_all, start == INCOMING and not page, revision)
             is_whole_pass |= not page.more
+
+    async def _finish_task(self, task: str) -> list[KeyValue]:
+        """Return the turn of a task's new section, if its old one has just had a turn.
+
+        The two have to share a turn. Otherwise the old rows would take all room whenever the task has some again.
+        """
+        prefix = section_of(lane_for(task, 0, ""))
+        if self._position > prefix:
+            return []
+        page = await self._read(prefix, end_of(prefix), self._page_rows)
+        self._position = end_of(prefix)
+        return await self._read_section(prefix, page) if page.more else self._select(page)
 
     async def _read(self, start: bytes, end: bytes, count: int) -> Found:
         """Return at least ``count`` rows besides the open ones, if the range has so many."""
