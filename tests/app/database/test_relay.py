@@ -315,14 +315,17 @@ async def test_runs_from_a_dropped_database_are_erased_unless_their_rows_may_rem
         await (rig.kill(rig.workers[0]) if has_crashed else rig.workers.pop().__aexit__())
         del till.app.databases["db"], till.app.definitions["outbox:db"]
         await rig.start_worker()
-        await rig.clock.advance(3 * 86_400)
+        await rig.clock.advance(till.Checkout.__quorate__.cls.__quorate_program__.retention + 1)
         with contextlib.nullcontext() if has_crashed else pytest.raises(q.NoSuchRun):
             await till.Checkout.at("o1").status()
 
 
 @pytest.mark.parametrize("fault", ["before", "after"])
 @in_event_loop
-async def test_row_takes_effect_once_although_its_deletion_fails_for_longer_than_any_retention(open_till, fault):
+async def test_row_takes_effect_once_although_its_deletion_fails_for_longer_than_any_retention(
+    open_till, fault, monkeypatch
+):
+    monkeypatch.setattr("quorate.app.workflows.journal.retention.ROW_PAUSES_SECONDS", ())
     async with open_till() as till, till.run(pool := FaultyPool(till.team.pool), workers=2) as rig:
         pool.fault, anna = fault, till.Account.at("anna")
         run = await till.send((anna.add, "once"), (till.Checkout.at("o1").start, 5))
@@ -335,7 +338,7 @@ async def test_row_takes_effect_once_although_its_deletion_fails_for_longer_than
         await till.send((anna.add, "next"))
         await rig.settle()
         assert (await anna.entries(), await till.count(), await rig.running.health()) == (["once", "next"], 0, {})
-        await rig.clock.advance(60)  # the erasure has waited for the deletion
+        await rig.clock.advance(3600)  # the erasure has waited for the deletion
         with pytest.raises(q.NoSuchRun):
             await run.status()
 

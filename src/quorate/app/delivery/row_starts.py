@@ -74,8 +74,8 @@ def message_id_of(row: bytes) -> str:
 
 async def read_relay_head(storage: Storage, relay: str) -> Head:
     """Return the stored head of a relay, which may run in another worker."""
-    version, data = await storage.read(storage.store.load(Address(relay, 0, b"")))
-    return decode_head(data) if version else Head()
+    _, data = await storage.read(storage.store.load(Address(relay, 0, b"")))
+    return decode_head(data)
 
 
 @final

@@ -52,7 +52,8 @@ be changing that row. The erasure then deletes none of the run's rows itself, an
 ROW_PAUSES_SECONDS: Final = (0.005, 0.02, 0.1, 0.5)
 """An erasure waits for the deletion of the row that has started its run, and looks again after each of these pauses."""
 ROW_RETRY_SECONDS: Final = 5.0
-"""If that row remains, the erasure is repeated after this long."""
+ROW_RETRY_SECONDS_MAX: Final = 3600.0
+"""If that row remains, the erasure is repeated after as long as it is overdue, within these bounds."""
 CALLERS_MAX: Final = 10_000
 """How many callers :meth:`Retention.note_start` remembers. At this number, it forgets them all."""
 
@@ -121,7 +122,8 @@ class Retention(WorkKind):
         if errors := errors + await self._erase_all(owned, batch, retention, spared):
             raise errors[0]
         if spared:
-            next_due = min(next_due, now + ROW_RETRY_SECONDS)
+            overdue = now - max(row.due for row in spared)
+            next_due = min(next_due, now + min(max(overdue, ROW_RETRY_SECONDS), ROW_RETRY_SECONDS_MAX))
         delay = 0.0 if self._clock.is_manual else min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
         return Done(due=None if next_due == math.inf else max(next_due, now + delay))
 
