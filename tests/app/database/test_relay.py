@@ -314,8 +314,9 @@ async def test_runs_from_a_dropped_database_are_erased_unless_their_rows_may_rem
         await rig.settle()
         await (rig.kill(rig.workers[0]) if has_crashed else rig.workers.pop().__aexit__())
         del till.app.databases["db"], till.app.definitions["outbox:db"]
-        await rig.start_worker()
-        await rig.clock.advance(till.Checkout.__quorate__.cls.__quorate_program__.retention + 1)
+        await rig._start_worker()  # start_worker() would wait for a host of each component
+        await till.Checkout.at("o1").status()
+        await rig.clock.advance(61)
         with contextlib.nullcontext() if has_crashed else pytest.raises(q.NoSuchRun):
             await till.Checkout.at("o1").status()
 
