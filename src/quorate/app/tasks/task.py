@@ -32,7 +32,7 @@ from quorate.app.core.cached import cached_property
 from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage
-from quorate.app.core.variables import direct_call_id
+from quorate.app.core.variables import DirectCall, direct_call
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import Context, current
 from quorate.app.model.function_types import FunctionTypes
@@ -208,7 +208,7 @@ class Task(Generic[P, R]):
         """Call the function."""
         if self._enqueuer.substitute is None:  # outside of run_inline()
             return self.function(*arguments, **named)
-        return call_directly(self.function, *arguments, **named)
+        return call_directly(None, self.function, *arguments, **named)
 
     def input(self, /, *arguments: P.args, **named: P.kwargs) -> Any:
         """Pack ``arguments`` and ``named`` into the input of :attr:`workflow`. For errors, see :meth:`start`."""
@@ -323,23 +323,28 @@ class Task(Generic[P, R]):
         return f"<Task {self.workflow.__name__}>"
 
 
-def call_directly(function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-    """Call a task's function without a worker, so that ``q.step_id()`` and ``q.attempt()`` still work in it."""
-    token = direct_call_id.set(id := new_message_id())
+def call_directly(run_id: str | None, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
+    """Call a task's function without a worker, so that ``q.step_id()`` and its relatives still work in it.
+
+    Without a ``run_id``, the call belongs to the run of the calling task, as in a worker, or else gets a random one.
+    """
+    if run_id is None:
+        run_id = new_message_id() if (outer := direct_call.get()) is None else outer.run_id
+    token = direct_call.set(ids := DirectCall(run_id, new_message_id()))
     try:
         result = function(*arguments, **named)
     finally:
-        direct_call_id.reset(token)
-    return _await_directly(result, id) if inspect.iscoroutine(result) else result
+        direct_call.reset(token)
+    return _await_directly(result, ids) if inspect.iscoroutine(result) else result
 
 
-async def _await_directly(coroutine: Coroutine[Any, Any, T], id: str) -> T:
-    outer_id = direct_call_id.get()
-    direct_call_id.set(id)
+async def _await_directly(coroutine: Coroutine[Any, Any, T], ids: DirectCall) -> T:
+    outer_ids = direct_call.get()
+    direct_call.set(ids)
     try:
         return await coroutine
     finally:
-        direct_call_id.set(outer_id)  # reset() would raise if the garbage collector closed this in another context
+        direct_call.set(outer_ids)  # reset() would raise if the garbage collector closed this in another context
 
 
 def workflow_of(target: Any) -> Any:
@@ -484,12 +489,12 @@ class TaskHandle(Generic[P, R]):
         return self.run.result(timeout=timeout, missing=missing)
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
-        """Return the status of the run. Raises NoSuchRun."""
+        """Return the status of the run. Raises NoSuchRun, but first waits for the earlier rows of ``enqueue``."""
         return self.run.status()
 
     @_forward_to_workflow_handle
     def cancel(self) -> Coroutine[Any, Any, None]:
-        """Cancel the run. Does nothing if it has ended. Raises NoSuchRun if it does not exist."""
+        """Cancel the run. Does nothing if it has ended. Raises NoSuchRun as :meth:`status` does."""
         return self.run.cancel()
 
     @_forward_to_workflow_handle
