@@ -58,7 +58,7 @@ from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.app.workflows.logs import is_replaying, logger
 from quorate.app.workflows.mapping import map
 from quorate.app.workflows.outputs import Output, Retried
-from quorate.app.workflows.workflow import Workflow, attempt, step, step_id
+from quorate.app.workflows.workflow import Workflow, attempt, run_id, step, step_id
 from quorate.errors import Canceled, NoSuchRun, RunEnded, StepFailed, WaitTimeout
 
 __all__ = [
@@ -115,6 +115,7 @@ __all__ = [
     "read",
     "request",
     "resource",
+    "run_id",
     "step",
     "step_id",
     "stream",

@@ -82,4 +82,4 @@ class _InlineDestination:
                 self._taken_ids.add((name, row.id))
                 input = bytes(msgspec.msgpack.decode(row.arguments, type=list[msgspec.Raw])[0])
                 resources = {resource: self._resources[resource] for resource in task._resource_names}
-                yield task, functools.partial(call_directly, task._call_function, input, (), resources)
+                yield task, functools.partial(call_directly, row.id, task._call_function, input, (), resources)

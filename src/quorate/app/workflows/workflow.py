@@ -22,7 +22,7 @@ from typing import (
 )
 
 from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
-from quorate.app.core.variables import direct_call_id
+from quorate.app.core.variables import DirectCall, direct_call
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import current
 from quorate.app.model.methods import Decorator, call
@@ -41,7 +41,7 @@ from quorate.app.workflows.replay.program import (
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.errors import ConfigError, InvalidArgument
 
-__all__ = ["ID_BYTES_MAX", "Workflow", "attempt", "step", "step_id"]
+__all__ = ["ID_BYTES_MAX", "Workflow", "attempt", "run_id", "step", "step_id"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -294,6 +294,15 @@ def step(
     return decorate if function is None else decorate(function)
 
 
+def run_id() -> str:
+    """Return the id of the running task, as ``enqueue()`` has returned it. In a step, return the id of its run.
+
+    Inside :func:`~quorate.testing.run_inline`, a direct call of a task gets a random id. Raises ConfigError where
+    :func:`step_id` does. The ``run()`` of a workflow has ``self.id`` instead.
+    """
+    return _current_step("q.run_id()").run_id
+
+
 def step_id() -> str:
     """Return the id of the running step, which is the same in each attempt: pass it on as an idempotency key.
 
@@ -301,7 +310,7 @@ def step_id() -> str:
     unless a worker is running the step or task.
     """
     running = _current_step("q.step_id()")
-    return running if isinstance(running, str) else compute_step_id(*running.step)
+    return running.step_id if isinstance(running, DirectCall) else compute_step_id(*running.step)
 
 
 def attempt() -> int:
@@ -311,17 +320,17 @@ def attempt() -> int:
     ConfigError where :func:`step_id` does.
     """
     running = _current_step("q.attempt()")
-    return 1 if isinstance(running, str) else running.attempt
+    return 1 if isinstance(running, DirectCall) else running.attempt
 
 
-def _current_step(action: str) -> StepContext | str:
-    """Return the context of the running step, or else the id of a task's direct call."""
+def _current_step(action: str) -> StepContext | DirectCall:
+    """Return the context of the running step, or else the ids of a task's direct call."""
     context = current.get()
     if isinstance(context, StepContext):
         return context
-    if (id := direct_call_id.get()) is None or isinstance(context, RunContext):  # a replay would get another id
+    if (ids := direct_call.get()) is None or isinstance(context, RunContext):  # a replay would get another id
         raise ConfigError(
             f"{action} works only inside a method that is marked with @q.step, or a task that a worker runs: in a "
             "test, call the task inside `with run_inline(app):`"
         )
-    return id
+    return ids

@@ -52,6 +52,11 @@ def fan_out_in_forks() -> None:
         enqueue_in_fork("fork")
 
 
+@app.task(slots=2, process=True)
+def name_run() -> str:
+    return q.run_id()
+
+
 def enqueue_in_fork(text: str) -> None:
     fork = multiprocessing.get_context("fork").Process(target=send.enqueue, args=[text])
     fork.start()

@@ -85,6 +85,16 @@ def misbehave(context, how):
 
 
 @task
+def name_run():
+    return q.run_id()
+
+
+@task
+async def name_run_async():
+    return q.run_id()
+
+
+@task
 def be_late():
     """Return when the worker has noticed the timeout."""
     while not current.get().runtime.threads.overdue():

@@ -410,6 +410,12 @@ class Tasks(TransactionTestCase):
             rig.settle()
             self.assertEqual((fresh(result).return_value, sorted(result.worker_ids)), ("a", ["test", "test-2"]))
 
+    def test_run_id_is_the_id_of_the_result(self):
+        with worker() as rig:
+            results = [tasks.name_run.enqueue(), tasks.name_run_async.enqueue()]
+            rig.settle()
+            self.assertEqual([fresh(result).return_value for result in results], [result.id for result in results])
+
     def test_task_reads_the_result_of_another(self):
         with worker() as rig:
             first = tasks.add.enqueue(20, 22)
@@ -504,6 +510,9 @@ class Children(TransactionTestCase):
             sent = ["RUNNING", "SUCCESSFUL", "RUNNING", "SUCCESSFUL", "RUNNING"]
             self.assertEqual(run(tasks.pass_on, "second").return_value, [child, sent])
             self.assertEqual(self.names(), {"first", "second"})
+
+            result = run(tasks.name_run)
+            self.assertEqual(result.return_value, result.id)
 
             result = run(tasks.fail, 2)
             self.assertEqual((result.return_value, result.worker_ids), ([result.id, "RUNNING", 2], ["test"] * 3))
