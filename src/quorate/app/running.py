@@ -105,6 +105,7 @@ from quorate.app.tasks.counting.reporter import WorkerCounts
 from quorate.app.tasks.counting.undeclared import add_undeclared_runs
 from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.tasks.intake.enqueuing import store_with_client
+from quorate.app.tasks.intake.pending import PendingStarts
 from quorate.app.tasks.intake.relay import IncomingTasks, find_missing_relay
 from quorate.app.tasks.programs import store_programs
 from quorate.app.tasks.queue import TaskQueue
@@ -404,7 +405,8 @@ class Running:
                 self.engine.step_pools[program] = TaskChildren(processes, program.name, self.engine)
             self.engine.app_version = options.worker.version
             if (task_programs := [one for one in programs if one.queued]) and isinstance(self.store, IndexStore):
-                self.queues = WorkerQueues(self.engine, task_programs, self.store, clients, options.threads)
+                pending = PendingStarts(self.client, self.store, table)
+                self.queues = WorkerQueues(self.engine, task_programs, self.store, clients, options.threads, pending)
                 stack.callback(self.queues.close)
             self.resources.add({Engine: self.engine})
             if self.on_engine is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
+from quorate.app.calling.arrival import Arrival
 from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry
 from quorate.app.model.methods import call, read, stream
 from quorate.app.runtime.invocation import Refused
@@ -13,7 +14,7 @@ from quorate.app.workflows.journal.commit import NO_ROWS
 from quorate.app.workflows.journal.output_log import OutputPage
 from quorate.app.workflows.machine import events
 from quorate.app.workflows.operations.component import Runs
-from quorate.errors import QuorateError, Rejected
+from quorate.errors import QuorateError, Rejected, Unreachable
 
 __all__ = ["TaskRuns"]
 
@@ -108,6 +109,21 @@ class TaskRuns(Runs):
         except QuorateError as error:
             raise Refused(error) from None
         return entry is not None and entry.runner == runner
+
+    @stream
+    async def arrival(self, seconds: float, revision: int | None) -> AsyncIterator[Arrival]:
+        """Wait for the start of an enqueued run; see ``calling/arrival.py``. A stream leaves the key's turn free."""
+        stored, queues = (await self._load()).stored, self.engine.queues
+        if queues is None:
+            yield Arrival("absent")
+            return
+        task, key = self.__quorate_program__.name, self._activation.key
+        try:
+            arrival = await queues.pending.wait(task, key, lambda: stored.record is not None, seconds, revision)
+            await stored.state.wait_until_durable()
+        except QuorateError as error:
+            raise Refused(Unreachable(str(error))) from None
+        yield arrival
 
     # A task that lists its attempts in an output stores no item if the first one succeeds. Its record has that item.
 

@@ -326,7 +326,7 @@ def end(workflow: str, id: str, yes: bool, as_json: bool, **target: Any) -> None
 
     async def survey() -> tuple[str, str]:
         async with connect_runs("cluster", action="end", **target) as reader:
-            run = await control_runs(reader.admin).status(await reader.workflow_of(workflow, id), id)
+            run = await control_runs(reader.admin).status(await reader.find_run(workflow, id), id)
         if run.ended is not None:
             raise InvalidArgument(f"{workflow} {id!r} has ended as {run.status}, so nothing was changed")
         return run.workflow, run.status
