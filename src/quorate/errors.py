@@ -215,7 +215,10 @@ class Canceled(QuorateError):
 
 
 class NoSuchRun(InvalidArgument):
-    """A workflow has no run with this id: it was never started, or its retention has passed."""
+    """A workflow has no run with this id: it was never started, or its retention has passed.
+
+    The text says so if a task may still be among the rows of ``enqueue`` that remained after the timeout.
+    """
 
 
 class RunEnded(InvalidArgument):

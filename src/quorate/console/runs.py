@@ -11,6 +11,7 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.admin.arrivals import wait_for_id
 from quorate.app.admin.offline import known_programs
 from quorate.app.admin.run_reader import open_runs
 from quorate.app.admin.run_rows import RESUMABLE, STAGES, RunFilter, RunRow
@@ -171,6 +172,9 @@ class RunPages:
                 return None
 
             runs = await read_each(workflows, describe)
+            if not any(runs.values()) and self._admin.table.has_incoming:
+                await wait_for_id(reader, workflows, id)
+                runs = await read_each(workflows, describe)
         workflow = next((workflow for workflow in workflows if runs[workflow]), None)
         if workflow is None or (state := runs[workflow]) is None:
             raise NoSuchRun(f"the run {id!r} does not exist: check the id, or search for a text in its arguments")

@@ -1,12 +1,13 @@
 """Waits until the tasks that were stored earlier have become runs. A cancel would miss them otherwise.
 
-Such a task is first a row, either of ``enqueue`` or of an outbox table, then a message of a relay, and then a run. The
-wait follows that order, so it cannot miss a task that moves on meanwhile. Later tasks do not prolong it.
+Such a task is first a row, either of ``enqueue`` or of an outbox table, then perhaps a message of a relay, and then a
+run. The wait follows that order, so it cannot miss a task that moves on meanwhile. Later tasks do not prolong it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import time
 from collections.abc import Awaitable, Callable, Collection
@@ -23,12 +24,13 @@ from quorate.app.database.relay import PREFIX, define_relay
 from quorate.app.model.definition import Declarer
 from quorate.app.model.extensions import Extensions
 from quorate.app.state.scan import PacedScan
+from quorate.app.tasks.intake.pending import EarlierRows
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import INCOMING, folder_of, task_of
 from quorate.client.keys import prefix_end
-from quorate.errors import Unreachable, Unsupported
+from quorate.errors import NoSuchRun, Unreachable, Unsupported
 
-__all__ = ["describe_omissions", "wait_for_arrivals"]
+__all__ = ["describe_omissions", "wait_for_arrivals", "wait_for_id"]
 
 POLL_SECONDS: Final = 0.1
 STALL_SECONDS: Final = 30.0
@@ -45,12 +47,18 @@ async def wait_for_arrivals(
     """
     admin, names = reader.admin, {name for name in workflows if not reader.admin.table.is_undeclared(name)}
     revision = (await admin.client.range(INCOMING, prefix_end(INCOMING), limit=1)).revision
+    enqueued = {
+        folder: EarlierRows(admin.client, task_of(folder), revision) for folder in await _find_folders(admin, names)
+    }
     relays = reader.relays
     last_rows = {relay: await _read_last_rows(admin, relay, names) for relay in relays if relay != RELAY}
 
     async def count_rows() -> int:
         counts = [await _ask_outbox(admin, relay, "count_rows", rows) for relay, rows in last_rows.items() if rows]
-        return int(sum(counts)) + await _count_earlier_rows(admin, names, revision)
+        counts += [
+            await admin.client.count(prefix=folder) for folder, rows in enqueued.items() if not await rows.are_gone()
+        ]
+        return int(sum(counts))
 
     await _wait_for_none(admin, count_rows, on_progress)
     earlier = await _find_undelivered(reader, relays, names)
@@ -59,6 +67,26 @@ async def wait_for_arrivals(
         return len(earlier and earlier & await _find_undelivered(reader, relays, names))
 
     await _wait_for_none(admin, count_messages, on_progress)
+
+
+async def wait_for_id(reader: AppRuns, workflows: Collection[str], id: str) -> None:
+    """Wait until one of these workflows has a run with an id, or none can get it from an earlier row of ``enqueue``.
+
+    Raises NoSuchRun if such rows remain after the timeout.
+    """
+    if len(workflows) > 1:  # an app may have a thousand tasks
+        workflows = [task_of(folder) for folder in await _find_folders(reader.admin, workflows)]
+    waits = [asyncio.ensure_future(reader.find_run(workflow, id)) for workflow in workflows]
+    try:
+        for wait in asyncio.as_completed(waits):
+            workflow = await wait
+            with contextlib.suppress(NoSuchRun):
+                await reader.load(workflow, id.encode(errors="backslashreplace"))
+                return
+    finally:
+        for task in waits:
+            task.cancel()
+        await asyncio.gather(*waits, return_exceptions=True)
 
 
 async def describe_omissions(reader: AppRuns, filter: RunFilter) -> list[str]:
@@ -117,22 +145,6 @@ async def _find_folders(admin: Admin, workflows: Collection[str]) -> list[bytes]
         folders += [folder] * (task in workflows)
         start = max(prefix_end(folder), rows[0].key + b"\0")
     return folders
-
-
-async def _count_earlier_rows(admin: Admin, workflows: Collection[str], revision: int) -> int:
-    """Return the number of rows of each task that still has a row from before a revision.
-
-    The names of the rows do not show their order, because they follow the clocks of the senders.
-    """
-    count = 0
-    for folder in await _find_folders(admin, workflows):
-        start, limit = folder, 1
-        while rows := await admin.client.range(start, prefix_end(folder), limit=limit):
-            if any(row.create_revision <= revision for row in rows):
-                count += await admin.client.count(folder, prefix_end(folder))
-                break
-            start, limit = rows[-1].key + b"\0", min(4 * limit, PAGE_ROWS)
-    return count
 
 
 async def _read_last_rows(admin: Admin, relay: str, workflows: Collection[str]) -> dict[str, int]:

@@ -35,6 +35,7 @@ from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.dispatch.roster import explain_wait, find_pause
 from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.tasks.intake.relay import RELAY
+from quorate.app.tasks.intake.rows import folder_of
 from quorate.app.tasks.programs import Programs
 from quorate.app.workflows.journal.reading import JournalReader
 from quorate.app.workflows.journal.records import Journal, to_datetime
@@ -188,6 +189,22 @@ class AppRuns:
             raise NoSuchRun(f"the run {id!r} does not exist, because no worker has declared {name!r}: check the name")
         if (workflow := DJANGO_PREFIX + id.rpartition("-")[0]) not in names:
             raise NoSuchRun(f"{name} {id!r} does not exist: the id of a task of Django begins with its queue")
+        return workflow
+
+    async def find_run(self, name: str, id: str) -> str:
+        """Like :meth:`workflow_of`, but wait for a task that may still be enqueued. Raises NoSuchRun if rows remain."""
+        admin, workflow = self.admin, await self.workflow_of(name, id)
+        if not admin.table.has_incoming or await self.queue_of(workflow) is None:
+            return workflow
+        if decode_head((await self.store.load(self._address(workflow, id.encode(errors="backslashreplace"))))[1]).value:
+            return workflow
+        if not self.is_idle(workflow):
+            await RunControl(admin.name, admin.caller(), admin.table, admin.timeout).wait_for_run(workflow, id)
+        elif await admin.client.range(prefix=folder_of(workflow), limit=1):
+            raise NoSuchRun(
+                f"{workflow} {id!r} does not exist yet, but may be enqueued: earlier incoming rows of its task remain; "
+                "start a worker that has this task"
+            )
         return workflow
 
     async def may_skip(self, workflow: str, filter: RunFilter) -> bool:
@@ -346,7 +363,7 @@ class AppRuns:
 
         ``name`` is as in :meth:`workflow_of`. Raises NoSuchRun.
         """
-        admin, workflow = self.admin, await self.workflow_of(name, id)
+        admin, workflow = self.admin, await self.find_run(name, id)
         if not self.is_idle(workflow):
             try:
                 return await RunControl(admin.name, admin.caller(), admin.table, admin.timeout).read(workflow, id)

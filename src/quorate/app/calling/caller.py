@@ -18,6 +18,7 @@ import msgspec
 
 from quorate._forks import after_fork
 from quorate.app.calling import refusals
+from quorate.app.calling.arrival import ARRIVAL, wait_for_run
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
@@ -48,6 +49,7 @@ from quorate.errors import (
     Indeterminate,
     InvalidArgument,
     Moved,
+    NoSuchRun,
     NotHappened,
     Overloaded,
     QuorateError,
@@ -63,6 +65,8 @@ MOVED_SECONDS: Final = 0.1
 PUBLISH_SECONDS: Final = 5.0
 FORWARD_SECONDS: Final = 30.0
 """How long a cast waits for the next owner of its slot."""
+ARRIVAL_SECONDS: Final = 30.0
+"""How long one attempt at a call from ``run()`` waits for a task that may be enqueued."""
 HAND_OVER_SECONDS: Final = 2.0
 """How long the next owner of slots may take to claim them."""
 
@@ -188,6 +192,9 @@ class Caller(BaseCaller):
         """Return when a call whose attempt has failed may be routed again. Otherwise raise its error."""
         if isinstance(error, CallFailed) and error._has_run:
             raise error
+        if isinstance(error, NoSuchRun) and await self._wait_for_enqueued_task(outgoing):
+            outgoing.call = copy.copy(outgoing.call)
+            return
         # Other requests than starts may be refused for a lasting reason, such as too many unread signals.
         is_crowded_out = isinstance(error, Overloaded) and (error._is_too_late or outgoing.method.name == "start")
         if is_crowded_out and self._is_in_burst(outgoing):
@@ -201,6 +208,22 @@ class Caller(BaseCaller):
         else:
             outgoing.successor = None
             await self._wait_for_owner(outgoing)
+
+    async def _wait_for_enqueued_task(self, outgoing: Outgoing) -> bool:
+        """If a call from ``run()`` has found no run of a task, wait for it. Return whether it exists now.
+
+        Such a call has no timeout. So rows that remain raise Unreachable, and the calling run tries again later.
+        """
+        reference, began = outgoing.reference, time.monotonic()
+        is_from_run = not outgoing.first_deadline  # the handle of a run waits for its other callers
+        if not is_from_run or ARRIVAL not in reference.definition.methods:
+            return False
+        try:
+            has_run = await wait_for_run(reference, began + ARRIVAL_SECONDS)
+        except NoSuchRun as error:
+            raise Unreachable(str(error)) from None
+        outgoing.deadline += time.monotonic() - began
+        return has_run
 
     async def _wait_for_owner(self, outgoing: Outgoing) -> None:
         if outgoing.claim is not None and self._is_in_burst(outgoing):

@@ -269,6 +269,9 @@ class RouteHandler:
                 result = run.result(timeout=parsed.wait)
                 value = await (until_shutdown(result) if parsed.wait else result)
                 return Response(self._encode(value), media_type=_JSON)
+            except NoSuchRun:
+                if self._operation.task is None or parsed.wait >= self._timeout:
+                    raise  # otherwise status() gives an enqueued task more time
             except QuorateError as error:
                 if not is_transient(error):
                     raise

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, final, 
 
 import msgspec
 
+from quorate.app.calling.arrival import wait_for_run
 from quorate.app.calling.reference import Reference
 from quorate.app.core._core import new_message
 from quorate.app.core.durations import FOREVER_SECONDS, Duration, to_seconds
@@ -171,6 +172,23 @@ async def _await_in_order(first: Coroutine[Any, Any, None], second: Coroutine[An
         return await second
 
 
+def _call_existing(run: WorkflowHandle[Any, Any], name: str, *arguments: Any) -> Coroutine[Any, Any, Any]:
+    """Make a request that needs the run to exist. Inside ``run()`` it is a step, whose attempt waits for a task."""
+    if run._program.task is None or isinstance(current.get(), RunContext):
+        return run._call(name, *arguments)  # type: ignore[no-any-return]
+    return _call_task(run, name, arguments)
+
+
+async def _call_task(run: WorkflowHandle[Any, Any], name: str, arguments: tuple[Any, ...]) -> Any:
+    deadline = time.monotonic() + run.timeout
+    try:
+        return await run._call(name, *arguments)
+    except NoSuchRun:
+        if not await wait_for_run(run, deadline):
+            raise
+    return await run._call(name, *arguments)
+
+
 # Type checkers see a stand-in for Reference. With the real class they would accept any attribute of a handle, even
 # `handle.some_step()`.
 if TYPE_CHECKING:
@@ -316,7 +334,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
     def cancel(self) -> Coroutine[Any, Any, None]:
         """Raise Canceled inside the run, once. Does nothing for an ended run. Raises NoSuchRun for an unknown id."""
-        return self._call("cancel")  # type: ignore[no-any-return]
+        return _call_existing(self, "cancel")
 
     def resume(self, *, from_step: int | None = None, deadline: Duration | None = None) -> Coroutine[Any, Any, None]:
         """Continue a stuck run, or a failed run whose compensations have not run. Failed steps get fresh attempts.
@@ -338,12 +356,12 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             raise InvalidArgument(f"invalid from_step={from_step!r}: expected the position of a step, from 1")
         if deadline is not None:
             seconds = min(to_seconds(deadline, "deadline", may_be_infinite=True), FOREVER_SECONDS)
-            return self._call("resume_with", from_step, seconds)  # type: ignore[no-any-return]
-        return self._call("resume") if from_step is None else self._call("repair", from_step)  # type: ignore[no-any-return]
+            return _call_existing(self, "resume_with", from_step, seconds)
+        return _call_existing(self, "resume") if from_step is None else _call_existing(self, "repair", from_step)
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
         """Return the status of the run. Raises NoSuchRun."""
-        return self._call("status")  # type: ignore[no-any-return]
+        return _call_existing(self, "status")
 
     def events(self, output: Output[T], *, after: int | None = None) -> Listing[tuple[int, T | Retried]]:
         """Yield (number, item) for each item of an ``output``, until the run has ended. The numbers start at 1.
@@ -381,7 +399,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         The wait continues if the run moves to another worker, if a worker dies, and during outages. After ``timeout``
         it raises RequestTimeout. If no worker serves the run at that time, it raises a subclass of NotHappened instead.
-        Raises NoSuchRun for an unknown id.
+        Raises NoSuchRun for an unknown id. For a task, it first waits for the rows that ``enqueue`` has stored earlier.
 
         If ``missing`` is "wait", an unknown id is not an error: the call waits for the run to be started. That is the
         default for a handle from :meth:`Database.send`. Inside another run, "wait" raises InvalidArgument.
@@ -446,6 +464,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
             deadline = min(deadline, context.deadline)
         identity: str | None = None
         miss_count = refusal_count = 0
+        may_be_enqueued = started_with is None and self._program.task is not None
         while True:
             # The first answer tells this run from later runs with the same id. Keep the first wait short, so that the
             # answer arrives before the run can be erased and its id reused.
@@ -470,6 +489,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                         min(backoff(miss_count := miss_count + 1, *MISSING_RUN_PAUSE_SECONDS), seconds_left)
                     )
                     continue
+                if may_be_enqueued and isinstance(error, NoSuchRun) and await wait_for_run(self, deadline):
+                    may_be_enqueued = False
+                    continue
                 if not is_transient(error):
                     raise
                 if time.monotonic() >= deadline:
@@ -482,7 +504,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                 pause = backoff(refusal_count or 1, PAUSE_SECONDS, OVERLOAD_PAUSE_SECONDS_MAX)
                 await asyncio.sleep(min(pause, max(deadline - time.monotonic(), PAUSE_SECONDS)))
                 continue
-            may_be_missing, refusal_count = False, 0
+            may_be_missing, may_be_enqueued, refusal_count = False, False, 0
             if entry.error is not None:
                 raise restore_error(entry.error, self._program.extensions.exceptions)
             if entry.ended is not None:

@@ -27,6 +27,7 @@ from quorate.app.tasks.dispatch.messenger import Messenger
 from quorate.app.tasks.dispatch.reader import QUEUED_RUNS, RUNNING_RUNS, BacklogReader
 from quorate.app.tasks.dispatch.roster import Roster, explain_wait, find_pause, may_execute
 from quorate.app.tasks.intake.headroom import Headroom
+from quorate.app.workflows.attempts.admission import StartWaiter
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.backlog import WAITING
 from quorate.app.workflows.replay.program import Program
@@ -47,8 +48,10 @@ class WorkerQueues:
     """The queues of a worker with these tasks. It implements ``PermitSource``. ``threads`` is that of ``app.run()``."""
 
     def __init__(
-        self, engine: Engine, tasks: Sequence[Program], store: IndexStore, clients: LimitClients, threads: int | None
-    ) -> None:
+        self, engine: Engine, tasks: Sequence[Program], store: IndexStore, clients: LimitClients, threads: int | None,
+        pending: StartWaiter,
+    ) -> None:  # fmt: skip
+        self.pending = pending
         self.offers: Final = {program.name: _describe_task(program) for program in tasks}
         self.was_finalized = False
         self._engine, self._table = engine, engine.table

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import msgspec
 
+from quorate.app.calling.arrival import Arrival
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.client import Ticket
 
@@ -26,9 +27,19 @@ class AttemptPermit(Protocol):
         """Give the room and the tickets back. Further calls do nothing."""
 
 
+class StartWaiter(Protocol):
+    """Waits for the starts of enqueued tasks."""
+
+    async def wait(
+        self, task: str, key: bytes, has_run: Callable[[], bool], seconds: float, revision: int | None
+    ) -> Arrival:
+        """See ``tasks/intake/pending.py``."""
+
+
 class PermitSource(Protocol):
     """The queues of one worker."""
 
+    pending: StartWaiter
     was_finalized: bool
     """Whether this worker has seen the app finalized for queues. An older worker that joins later has none of its
     tasks. So they keep their backlog, without which their owner would execute them even if it lacks their labels."""

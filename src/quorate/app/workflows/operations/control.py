@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Any, Final, Literal, NoReturn, final
 
 import msgspec
 
+from quorate.app.calling.arrival import wait_for_run
 from quorate.app.calling.caller import Caller
 from quorate.app.core.durations import FOREVER_SECONDS, to_seconds
 from quorate.app.core.names import list_names
@@ -180,6 +182,10 @@ class RunControl:
         """Return the status of a run."""
         status: WorkflowStatus = await self._reference(workflow, id).status()
         return status
+
+    async def wait_for_run(self, task: str, id: str) -> bool:
+        """Wait for a task that may be enqueued, and return whether it has a run. Raises NoSuchRun if rows remain."""
+        return await wait_for_run(self._reference(task, id), time.monotonic() + self._timeout)
 
     async def journal(self, workflow: str, id: str) -> bytes:
         """Return a run as JSON, for :func:`quorate.testing.replay`."""

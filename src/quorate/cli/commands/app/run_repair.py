@@ -162,7 +162,7 @@ def _resume_one(
 
     async def survey() -> tuple[str, list[Effects]]:
         async with connect_runs(store, action="resume", **target) as reader:
-            admin, workflow = reader.admin, await reader.workflow_of(name, id)
+            admin, workflow = reader.admin, await reader.find_run(name, id)
             if from_step is not None:
                 _check_resumable(await control_runs(admin).report(workflow, id), from_step)
             return workflow, [effects async for effects in read_effects(admin, workflow, [id], from_step)]

@@ -1,0 +1,141 @@
+"""Finds out whether the rows that ``enqueue`` has stored up to some moment have become runs.
+
+That moment is a revision of the coordination service. The names of the rows cannot tell it, because they follow
+priorities, groups and the clocks of the senders.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator
+from typing import Final, final
+
+from quorate.aio import Client
+from quorate.app.calling.arrival import Arrival
+from quorate.app.core.records.head import decode_head
+from quorate.app.core.records.messages import pair_name
+from quorate.app.model.retry import backoff
+from quorate.app.placement.table import COMPONENTS, Table
+from quorate.app.state.store import Address, StateStore
+from quorate.app.tasks.intake.relay import RELAY
+from quorate.app.tasks.intake.rows import folder_of
+from quorate.client.keys import prefix_end
+
+__all__ = ["EarlierRows", "PendingStarts"]
+
+PAGE_ROWS: Final = 256
+PAGE_BYTES: Final = 1 << 20
+PAUSE_SECONDS: Final = (0.002, 0.5)
+"""The first and the longest pause of a request that waits."""
+READ_PAUSE_SECONDS: Final = 0.02
+"""The least time between a worker's checks of one task's rows, however many requests wait."""
+
+_RELAY_ADDRESS: Final = Address(RELAY, 0, b"")
+
+
+@final
+class EarlierRows:
+    """The rows of a task that were stored up to a ``revision``.
+
+    No such row can appear any more, so a check continues where the last one has stopped. It reads one row while the
+    first of them waits, however many follow. All checks together pass each later row once.
+    """
+
+    def __init__(self, client: Client, task: str, revision: int) -> None:
+        self.revision: Final = revision
+        self._client = client
+        self._start = folder_of(task)
+        self._end = prefix_end(self._start)
+
+    async def are_gone(self, deadline: float = math.inf) -> bool:
+        """Return whether all are deleted. Returns False if that is still unknown at the ``deadline``."""
+        limit = 1
+        while rows := await self._client.range(self._start, self._end, limit=limit):
+            for row in rows:
+                if row.create_revision <= self.revision:
+                    self._start = row.key
+                    return False
+            if not rows.more:
+                break
+            self._start = rows[-1].key + b"\0"
+            if time.monotonic() >= deadline:
+                return False
+            limit = min(4 * limit, PAGE_ROWS, 1 + PAGE_BYTES // max(len(row.value) + 1 for row in rows))
+        return True
+
+
+@final
+class _SharedCheck:
+    """Checks one task's rows for many requests. Those that arrive during a pass over the rows share the next pass."""
+
+    def __init__(self, client: Client, task: str) -> None:
+        self.request_count = 0
+        self._client, self._task = client, task
+        self._rows: EarlierRows | None = None
+        self._wanted_revision = self._gone_revision = -1
+        self._next_read_at = -math.inf
+
+    async def are_gone(self, revision: int, deadline: float) -> bool:
+        """Return whether the rows up to a revision are known to be deleted."""
+        self._wanted_revision = max(self._wanted_revision, revision)
+        if revision > self._gone_revision and time.monotonic() >= self._next_read_at:
+            rows = self._rows = self._rows or EarlierRows(self._client, self._task, self._wanted_revision)
+            self._next_read_at = math.inf
+            try:
+                if await rows.are_gone(deadline):
+                    self._gone_revision, self._rows = rows.revision, None
+            finally:
+                self._next_read_at = time.monotonic() + READ_PAUSE_SECONDS
+        return revision <= self._gone_revision
+
+
+@final
+class PendingStarts:
+    """Serves the requests of ``calling/arrival.py`` in one worker. It keeps nothing while none waits."""
+
+    def __init__(self, client: Client, store: StateStore, table: Table) -> None:
+        self._client, self._store, self._table = client, store, table
+        self._checks: dict[str, _SharedCheck] = {}
+
+    async def wait(
+        self, task: str, key: bytes, has_run: Callable[[], bool], seconds: float, revision: int | None
+    ) -> Arrival:
+        """Wait until a key has a run, or cannot get one from the rows up to ``revision``, which defaults to now."""
+        deadline, folder = time.monotonic() + seconds, folder_of(task)
+        rows = await self._client.range(folder, prefix_end(folder), limit=1)
+        revision = rows.revision if revision is None else revision
+        has_rows, check_count = bool(rows), 0
+        del rows  # its value may be large
+        with self._share_check(task) as check:
+            while not has_run():
+                # A start moves from its row to a message, if any, and then to its run. Looking in that order cannot
+                # miss one that moves meanwhile.
+                has_rows = has_rows and not await check.are_gone(revision, deadline)
+                if not (has_rows or await self._may_be_message(task, key) or has_run()):
+                    return Arrival("absent")
+                if (seconds_left := deadline - time.monotonic()) <= 0 and not has_run():
+                    return Arrival("pending", revision)
+                await asyncio.sleep(min(backoff(check_count := check_count + 1, *PAUSE_SECONDS), seconds_left))
+        return Arrival("started")
+
+    @contextlib.contextmanager
+    def _share_check(self, task: str) -> Iterator[_SharedCheck]:
+        check = self._checks.setdefault(task, _SharedCheck(self._client, task))
+        check.request_count += 1
+        try:
+            yield check
+        finally:
+            check.request_count -= 1
+            if not check.request_count:
+                del self._checks[task]
+
+    async def _may_be_message(self, task: str, key: bytes) -> bool:
+        """Return whether the relay may have a stored message for a run, as it has before the app is finalized."""
+        if RELAY not in self._table.declarations:  # the table may be behind
+            return await self._client.get(COMPONENTS + RELAY) is not None
+        head = decode_head((await self._store.load(_RELAY_ADDRESS))[1])
+        pair = pair_name(_RELAY_ADDRESS, task, key, "", head.series)
+        return bool(head.unsent and await self._store.scan(_RELAY_ADDRESS, "message", pair, prefix_end(pair), 1))
