@@ -148,8 +148,11 @@ def releases(session: nox.Session) -> None:
 
 @stage
 def upgrades(session: nox.Session) -> None:
-    """Replace the running nodes and workers of the last release, one at a time."""
-    upgrade_from(session, LAST_RELEASE, "check_mixed.py", [], ["--postgres"])
+    """Replace the running nodes and workers of the last release, one at a time, and kill relays meanwhile."""
+    script = str(TREE / "tests/releases" / LAST_RELEASE / "check_mixed.py")
+    with installed_release(session, LAST_RELEASE) as old_python:
+        mixed = [script, old_python, active_python()]
+        run_scripts(session, mixed, [*mixed, "--postgres"], ["tests/nightly/arrivals", old_python, "--kills=3"])
 
 
 @stage
@@ -220,6 +223,8 @@ def history(session: nox.Session) -> None:
     with installed_release(session, "d0edf7ed") as old_python:
         for options in [], ["--postgres"]:
             run_and_report(session, "python", "tests/nightly/queue_upgrade", old_python, *options)
+    with installed_release(session, "60881cc4") as old_python:
+        run_scripts(session, *(["tests/nightly/arrivals", old_python, *options] for options in ([], ["--postgres"])))
 
 
 @stage
@@ -272,10 +277,16 @@ def run_and_report(session: nox.Session, *command: str) -> str:
 
 
 def upgrade_from(session: nox.Session, release: str, script: str, *variants: list[str]) -> None:
-    """Run the upgrade script of a release with each list of options. The runs mostly wait, so they overlap."""
-    with installed_release(session, release) as old_python, ThreadPoolExecutor() as pool:
-        command = ["python", str(TREE / "tests/releases" / release / script), old_python, active_python()]
-        for run in [pool.submit(run_and_report, session, *command, *options) for options in variants]:
+    """Run the upgrade script of a release with each list of options."""
+    with installed_release(session, release) as old_python:
+        command = [str(TREE / "tests/releases" / release / script), old_python, active_python()]
+        run_scripts(session, *([*command, *options] for options in variants))
+
+
+def run_scripts(session: nox.Session, *commands: list[str]) -> None:
+    """Run Python scripts with their arguments. They mostly wait, so they overlap."""
+    with ThreadPoolExecutor() as pool:
+        for run in [pool.submit(run_and_report, session, "python", *command) for command in commands]:
             run.result()
 
 
