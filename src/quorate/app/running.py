@@ -405,7 +405,7 @@ class Running:
                 self.engine.step_pools[program] = TaskChildren(processes, program.name, self.engine)
             self.engine.app_version = options.worker.version
             if (task_programs := [one for one in programs if one.queued]) and isinstance(self.store, IndexStore):
-                pending = PendingStarts(self.client, self.store, table)
+                pending = PendingStarts(self.client, sources, table)
                 self.queues = WorkerQueues(self.engine, task_programs, self.store, clients, options.threads, pending)
                 stack.callback(self.queues.close)
             self.resources.add({Engine: self.engine})

@@ -119,7 +119,7 @@ async def test_copy_of_a_start_that_arrives_after_the_erasure_is_declined(monkey
 @in_event_loop
 async def test_run_is_kept_while_the_message_for_a_lost_answer_is_undelivered(monkeypatch):
     shop, may_deliver, send = Shop(retention=0), asyncio.Event(), Caller.send_to_worker
-    receivers, find_receivers = [], RowSources._find_receivers
+    receivers, find_receivers = [], RowSources.find_receivers
 
     async def lose_answer(self, worker, calls):
         if calls[0].extra.message == ROW:
@@ -134,7 +134,7 @@ async def test_run_is_kept_while_the_message_for_a_lost_answer_is_undelivered(mo
         return keys
 
     monkeypatch.setattr(Caller, "send_to_worker", lose_answer)
-    monkeypatch.setattr(RowSources, "_find_receivers", note)
+    monkeypatch.setattr(RowSources, "find_receivers", note)
     async with run_app(shop.app) as rig:
         client = rig.client
         await shop.work.at("a").aenqueue("a")

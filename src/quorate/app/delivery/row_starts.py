@@ -111,10 +111,10 @@ class RowSources:
                 answers = await self._read(_relay_of(source), [source_rows[key] for key in keys])
                 remaining.update(key for key, exists in zip(keys, answers, strict=True) if exists)
             # A message is stored before its row is deleted, so messages have to be read second.
-            remaining.update(await self._find_receivers(_relay_of(source), workflow, list(source_rows)))
+            remaining.update(await self.find_receivers(_relay_of(source), workflow, list(source_rows)))
         return remaining
 
-    async def _find_receivers(self, relay: str, workflow: str, keys: list[bytes]) -> list[bytes]:
+    async def find_receivers(self, relay: str, workflow: str, keys: list[bytes]) -> list[bytes]:
         """Return those of the runs for which a relay has an undelivered message."""
         storage, sender = self._storage, Address(relay, 0, b"")
 
