@@ -15,11 +15,9 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.app.calling.arrival import Arrival
-from quorate.app.core.records.head import decode_head
-from quorate.app.core.records.messages import pair_name
+from quorate.app.delivery.row_starts import RowSources
 from quorate.app.model.retry import backoff
 from quorate.app.placement.table import COMPONENTS, Table
-from quorate.app.state.store import Address, StateStore
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import folder_of
 from quorate.client.keys import prefix_end
@@ -32,8 +30,6 @@ PAUSE_SECONDS: Final = (0.002, 0.5)
 """The first and the longest pause of a request that waits."""
 READ_PAUSE_SECONDS: Final = 0.02
 """The least time between a worker's checks of one task's rows, however many requests wait."""
-
-_RELAY_ADDRESS: Final = Address(RELAY, 0, b"")
 
 
 @final
@@ -96,8 +92,8 @@ class _SharedCheck:
 class PendingStarts:
     """Serves the requests of ``calling/arrival.py`` in one worker. It keeps nothing while none waits."""
 
-    def __init__(self, client: Client, store: StateStore, table: Table) -> None:
-        self._client, self._store, self._table = client, store, table
+    def __init__(self, client: Client, sources: RowSources, table: Table) -> None:
+        self._client, self._sources, self._table = client, sources, table
         self._checks: dict[str, _SharedCheck] = {}
 
     async def wait(
@@ -133,9 +129,7 @@ class PendingStarts:
                 del self._checks[task]
 
     async def _may_be_message(self, task: str, key: bytes) -> bool:
-        """Return whether the relay may have a stored message for a run, as it has before the app is finalized."""
+        """Return whether the relay may have a stored message for a run: before ``finalize``, or after a failure."""
         if RELAY not in self._table.declarations:  # the table may be behind
             return await self._client.get(COMPONENTS + RELAY) is not None
-        head = decode_head((await self._store.load(_RELAY_ADDRESS))[1])
-        pair = pair_name(_RELAY_ADDRESS, task, key, "", head.series)
-        return bool(head.unsent and await self._store.scan(_RELAY_ADDRESS, "message", pair, prefix_end(pair), 1))
+        return bool(await self._sources.find_receivers(RELAY, task, [key]))
