@@ -11,8 +11,8 @@ import asyncpg
 import quorate.app as q
 from quorate import QuorateError
 
-PAUSE_SECONDS = 0.1
-BURST = 8
+PAUSE_SECONDS = 0.3
+BURST = 3
 
 app = q.App("arrivals")
 shop = app.database("shop")
