@@ -253,8 +253,13 @@ cdef int continue_queue(Loop *loop, deque[Request *] *queue, uint64_t most) exce
 
 
 cdef int answer_status(Loop *loop, Request *request) except -1 nogil:
-    """Answer with the status. All requests of one turn get the same bytes."""
+    """Answer with the status. All requests of one turn that name no client get the same bytes."""
     cdef sink *out
+    if request.command != NULL and request.command.length:
+        out = new_answer(loop)
+        write_client_status(loop, request.command, out)
+        answer_bytes(loop, request, out)
+        return QUERY_HANDLED
     if loop.queries.status == NULL:
         out = new_answer(loop)
         write_status(loop, out)

@@ -26,6 +26,7 @@ cdef int owns_session(void *context, const Identity *identity, uint64_t session)
 
 cdef int check_right(Loop *loop, rights_check *check, uint8_t kind, const buffer *body, const command *decoded) noexcept nogil:
     """Return RIGHT_GRANTED, or which right the client of `check` lacks."""
+    cdef view label
     check.owns = owns_session
     check.context = loop
     if check.client.is_operator:
@@ -40,6 +41,10 @@ cdef int check_right(Loop *loop, rights_check *check, uint8_t kind, const buffer
         return rights_of_await(check, body.bytes, body.length)
     if kind == REQUEST_RENEW:
         return rights_of_renewal(check, body.bytes, body.length)
+    if kind == REQUEST_STATUS and body != NULL and body.length:
+        label.bytes = <const uint8_t *>body.bytes
+        label.length = body.length
+        return RIGHT_GRANTED if identity_owns(check.client, label) else RIGHT_OPERATOR
     return RIGHT_GRANTED if kind in (REQUEST_READ, REQUEST_STATUS, REQUEST_MEMBERS) else RIGHT_OPERATOR
 
 

@@ -138,6 +138,17 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     return 0
 
 
+cdef int write_client_status(Loop *loop, const buffer *label, sink *out) except -1 nogil:
+    """Write the answer to a REQUEST_STATUS with a session's label: the bytes of the client that the label names."""
+    cdef const StoreClient *client = client_of_label(loop.store, label.bytes, label.length)
+    if sink_u16(out, 1) < 0:
+        raise_no_memory()
+    put_number(out, b"client.bytes", client.bytes if client != NULL else 0)
+    if sink_u16(out, 0) < 0:
+        raise_no_memory()
+    return 0
+
+
 cdef int publish_stats(Loop *loop) except -1 nogil:
     """Update what other threads may see of the loop."""
     cdef LoopStats *status = &loop.shared.stats
