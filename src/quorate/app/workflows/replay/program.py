@@ -181,6 +181,10 @@ class Program:
         """The string literals that the workflow's methods pass to ``patched()``."""
         return tuple(sorted({name for member in self._members.values() for name in _patches_of(member)}))
 
+    def retention_of(self, status: str) -> float:
+        """Return how many seconds a run is kept that has ended with this status."""
+        return self.failed_retention if status == "failed" else self.retention
+
     def method(self, policy: StepPolicy) -> Method:
         """Return the :class:`Method` of a step.
 
