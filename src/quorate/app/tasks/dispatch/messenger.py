@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, final
@@ -10,6 +11,7 @@ from typing import Any, Final, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core.cancel_scope import CancelScope
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.placement.clock_offsets import owner_of
@@ -59,15 +61,14 @@ class Messenger:
             lease: Lease | None = await self._call_owner(row, "take", row.name, runner)
             return lease
         if self.find_silence(row) is None:
-            request: asyncio.Task[Lease | None] = asyncio.ensure_future(self._call_owner(row, "take", row.name, runner))
+            scope = CancelScope()
+            self._check_later(row, scope)
             try:
-                while self.find_silence(row) is None:
-                    await asyncio.wait([request], timeout=CHECK_SECONDS)
-                    if request.done():
-                        return request.result()
-                    self._check_owner(self._owner_of(row))
+                with scope:
+                    lease = await self._call_owner(row, "take", row.name, runner)
+                    return lease
             finally:
-                request.cancel()
+                self._engine.deadlines.remove(scope)
         raise Unreachable(f"the worker that stores {row.task} {row.key.decode()!r} does not answer: try again")
 
     def find_silence(self, row: TaskRow) -> asyncio.Task[None] | None:
@@ -81,10 +82,19 @@ class Messenger:
         """Return how many seconds the clock of a row's owner is ahead of this worker's."""
         return self._engine.environment.clock_offsets.of_owner(self._engine.table, row.task, row.key)
 
-    def _check_owner(self, owner: str) -> None:
-        if owner not in self._silences and self._engine.caller.is_silent(owner):
+    def _check_later(self, row: TaskRow, scope: CancelScope) -> None:
+        self._engine.deadlines.add(time.monotonic() + CHECK_SECONDS, functools.partial(self._check_owner, row), scope)
+
+    def _check_owner(self, row: TaskRow, scope: CancelScope) -> None:
+        """End the request for a task if its owner is silent, and otherwise check again later."""
+        owner = self._owner_of(row)
+        if owner not in self._silences and owner != self._engine.worker_name() and self._engine.caller.is_silent(owner):
             silence = self._silences[owner] = self._engine.tasks.start(self._wait_for_end_of_silence(owner))
             silence.add_done_callback(lambda _: self._silences.pop(owner))
+        if owner in self._silences:
+            scope.cancel()
+        else:
+            self._check_later(row, scope)
 
     async def _wait_for_end_of_silence(self, owner: str) -> None:
         until = time.monotonic() + SILENCE_SECONDS

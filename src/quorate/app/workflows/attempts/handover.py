@@ -21,6 +21,7 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.core.cancel_scope import CancelScope
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.placement.table import QUEUES_FORMAT
@@ -59,22 +60,18 @@ class RemoteAttempt(AttemptResult):
         self._epoch = epoch
         self._attempt_token = action.entry.runner
         self._is_abandoned, self._time_limit = action.is_abandoned, action.time_limit
-        self._request_task: asyncio.Task[bytes] | None = None
+        self._request_scope = CancelScope()
 
     def abandon(self) -> None:
         """Ask the other worker to interrupt the attempt, and keep waiting for its result."""
         if not self._is_abandoned:
             self._is_abandoned = True
-            self._cancel_request()
+            self._request_scope.cancel()
 
     def stop(self) -> None:
         """Stop waiting. The attempt continues, and its result is requested again the next time the run is loaded."""
         self.is_stopped = True
-        self._cancel_request()
-
-    def _cancel_request(self) -> None:
-        if self._request_task is not None:
-            self._request_task.cancel()
+        self._request_scope.cancel()
 
     async def run(self) -> None:
         """Wait until the attempt ends, or is given away."""
@@ -119,16 +116,10 @@ class RemoteAttempt(AttemptResult):
 
     async def _request_result(self) -> Collected:
         request = Collect(self._attempt_token.token, self._is_abandoned, takes_setback=True)
-        request_task = self._request_task = asyncio.ensure_future(
-            _ask_worker(self._engine, self._attempt_token.worker, request)
-        )
-        try:
-            await asyncio.wait([request_task])
-        finally:
-            request_task.cancel()
-        if not request_task.cancelled():
+        with self._request_scope:
             with contextlib.suppress(QuorateError):
-                return msgspec.msgpack.decode(request_task.result(), type=Collected)
+                reply = await _ask_worker(self._engine, self._attempt_token.worker, request)
+                return msgspec.msgpack.decode(reply, type=Collected)
             await self._engine.watcher.change(RETRY_SECONDS)
         return Collected(is_running=True)
 
