@@ -54,7 +54,10 @@ cdef inline BaseKeyState key_of(BaseStoredRun stored):
 
 @cython.nonecheck(True)
 cdef class BaseStoredRun:
-    """A run as stored in the state of its key. Call the ``add`` methods only if ``is_prepared()`` is true."""
+    """A run as stored in the state of its key. Call the ``add`` methods only if ``is_prepared()`` is true.
+
+    ``retention`` returns how long a run is kept that has ended with a given status.
+    """
 
     def __init__(self, BaseStateView state not None, retention, clock):
         store = state.key.store
@@ -96,7 +99,7 @@ cdef class BaseStoredRun:
             if needs_owner(record) != needs_owner(old):
                 changes.add(reminder(RUNNING_REMINDER, self._clock.now() if needs_owner(record) else None))
         elif awaits_erasure(record) and not awaits_erasure(old):
-            erase_at = record.ended + self.retention
+            erase_at = record.ended + self.retention(record.status)
             changes.add(reminder(ERASURE_NAME(erase_at // 1), erase_at))
         self.record = record
 

@@ -505,7 +505,7 @@ def end(
     run.change(
         status=status, ended=now, reason=reason if error is None else error.message[:500], line=line, waits=(),
         is_waiting=False, parents=parents_left, steps=run.position if run.replay is not None else record.steps,
-        timer=now if parents_left else now + _retention_of(run, status) if record.version == 1 else None,
+        timer=now if parents_left else now + run.program.retention_of(status) if record.version == 1 else None,
         stage=None, ticket=0, due=0, traceback="", holder=None,
     )  # fmt: skip
     run.phase = "failed" if status == "failed" else "ended"
@@ -536,11 +536,7 @@ def erasure_time(run: RunState) -> float | None:
     record = run.record
     if record.version != 1 or record.ended is None:
         return None
-    return record.ended + _retention_of(run, record.status)
-
-
-def _retention_of(run: RunState, status: str) -> float:
-    return run.program.failed_retention if status == "failed" else run.program.retention
+    return record.ended + run.program.retention_of(record.status)
 
 
 # Messages

@@ -125,9 +125,8 @@ class Runs(Component[str]):
         """
         if self._driver is None:
             program, engine = self.__quorate_program__, self.engine
-            stored = StoredRun(
-                self._activation.state, program.retention, program.failed_retention, bool(program.outputs), engine.clock
-            )
+            state, task_key = self._activation.state, program.task_key if program.queued else ""
+            stored = StoredRun(state, program.retention_of, task_key, bool(program.outputs), engine.clock)
             try:
                 if not stored.is_absent():
                     await stored.load()
