@@ -14,6 +14,9 @@ import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
+from app.tasks.test_queues import Shop
+from app.tasks.test_stored_tokens import owner_beside_executor
+from quorate.app.delivery import start_sender
 from quorate.app.workflows.machine import commits
 from quorate.app.workflows.operations import answers
 
@@ -148,3 +151,38 @@ async def test_run_stays_within_its_budget(kind, monkeypatch):
         await until(lambda: all(indexer.written for indexer in worker.host.storage.indexers.values()))
         cost = await Meter(worker).measure(kinds[kind], BUDGETS[kind])
     assert cost.is_within(BUDGETS[kind]), cost
+
+
+WHOLE_LIFE = {
+    "enqueue": "incoming",
+    "start": "search search state",
+    "deletion of the row": "incoming",
+    "take": "reminders search state",
+    "end": "reminders reminders search search state",
+    "erasure": "reminders search state",
+}
+"""The folder of each row that each commit writes or deletes."""
+
+
+@in_event_loop
+async def test_whole_life_of_an_enqueued_task_on_another_worker(monkeypatch):
+    monkeypatch.setattr(start_sender, "ANSWER_SECONDS", PATIENCE)
+    shop, writes = Shop(retention=0), collections.defaultdict(list)
+    async with quorate.aio.local() as client, owner_beside_executor(shop, client) as (owner, id):
+
+        async def live():
+            count = len(shop.begun)
+            await shop.work.at(id, timeout=PATIENCE).aenqueue("x" * 200)
+            await until(lambda: len(shop.begun), count + 1)
+            await until(lambda: owner.client.count(prefix="state/work/"), 0)
+
+        await live()  # the first task also starts the relay
+        async with owner.client.watch("", prefix=True) as watch:
+            await live()
+            await owner.client.put("end", b"")
+            async for event in watch:
+                if event.key == b"end":
+                    break
+                if b"/work/" in event.key or b"outbox" in event.key:
+                    writes[event.revision].append(event.key.partition(b"/")[0].decode())
+    assert sorted(" ".join(sorted(folders)) for folders in writes.values()) == sorted(WHOLE_LIFE.values())
