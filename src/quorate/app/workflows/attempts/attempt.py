@@ -771,8 +771,8 @@ class Attempt(AttemptResult):
             extra.sender, extra.after = (address.component, address.slot, b""), site.activation.owned.epoch
             # ``inherited`` warns the receiver that an earlier attempt at this call may have crashed its worker.
             extra.inherited = int(self.is_inherited or entry.prevented + entry.attempts > 0)
+        return bytes(await engine.caller.send(reference, method, call, functools.partial(_note_answer, extra)))
 
-        def note_answer(answer: object) -> None:
-            extra.inherited |= isinstance(answer, QuorateError)  # this call may have crashed the receiver
 
-        return bytes(await engine.caller.send(reference, method, call, note_answer))
+def _note_answer(extra: Extra, answer: object) -> None:
+    extra.inherited |= isinstance(answer, QuorateError)  # this call may have crashed the receiver

@@ -441,34 +441,33 @@ class Driver:
     async def _queue_for_turn(self) -> None:
         """Wait until the key's earlier calls have ended, send ``Turn`` to the state machine, and store its commit."""
         commits: list[RunCommit] = []
-
-        async def use_turn() -> None:
-            rows = await self.read_rows()
-            if self._activation.ending is not None:
-                raise Moved(f"{self.run.shown} is being deactivated")
-            decision = self._decide(self._turn_event(rows))
-            self._perform(decision)
-            if decision.commit is not None:
-                await self.stored.write(decision.commit)
-                self._after_write(decision.commit)
-                commits.append(decision.commit)
-
         # One commit then serves all children whose outcomes are waiting.
-        await self._with_exclusive_access(use_turn, lets_messages_pass=True)
+        await self._with_exclusive_access(partial(self._use_turn, commits), lets_messages_pass=True)
         self._engine.failing_since = None
         for commit in commits:
             self._queue_event(Committed(commit))
+
+    async def _use_turn(self, commits: list[RunCommit]) -> None:
+        rows = await self.read_rows()
+        if self._activation.ending is not None:
+            raise Moved(f"{self.run.shown} is being deactivated")
+        decision = self._decide(self._turn_event(rows))
+        self._perform(decision)
+        if decision.commit is not None:
+            await self.stored.write(decision.commit)
+            self._after_write(decision.commit)
+            commits.append(decision.commit)
 
     async def _with_exclusive_access(
         self, function: Callable[[], Awaitable[None]], *, lets_messages_pass: bool = False
     ) -> None:
         """Call ``function`` in a transaction, with exclusive access to the run's key."""
-
-        async def run() -> None:
-            self.run.program.extensions.resume(self.run.record.headers)
-            await function()
-
+        run = partial(self._call_in_trace, function)
         await self._activation.transact("run", TRANSACTION_SECONDS, run, lets_messages_pass=lets_messages_pass)
+
+    async def _call_in_trace(self, function: Callable[[], Awaitable[None]]) -> None:
+        self.run.program.extensions.resume(self.run.record.headers)
+        await function()
 
     # The journal
 
