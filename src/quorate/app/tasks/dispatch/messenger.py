@@ -58,18 +58,19 @@ class Messenger:
     async def take(self, row: TaskRow, runner: AttemptToken) -> Lease | None:
         """See :meth:`TaskRuns.take`. Does not wait for a frozen or dead owner, because the sender keeps room free."""
         if self._owner_of(row) == runner.worker:
-            lease: Lease | None = await self._call_owner(row, "take", row.name, runner)
-            return lease
+            return await self._request_lease(row, runner)
         if self.find_silence(row) is None:
             scope = CancelScope()
             self._check_later(row, scope)
             try:
                 with scope:
-                    lease = await self._call_owner(row, "take", row.name, runner)
-                    return lease
+                    return await self._request_lease(row, runner)
             finally:
                 self._engine.deadlines.remove(scope)
         raise Unreachable(f"the worker that stores {row.task} {row.key.decode()!r} does not answer: try again")
+
+    def _request_lease(self, row: TaskRow, runner: AttemptToken) -> Awaitable[Lease | None]:
+        return self._call_owner(row, "take", row.name, runner)
 
     def find_silence(self, row: TaskRow) -> asyncio.Task[None] | None:
         """If the owner of a row does not answer, return an asyncio task that ends when it may be asked again."""
