@@ -54,7 +54,7 @@ class AppDatabase:
 
     def __init__(self, world, latency, *, reuses_numbers=False, dialect="sqlite"):
         self.world, self.latency, self.dialect = world, latency, dialect
-        self.down_until = self.flaky_until = 0.0
+        self.down_until = self.flaky_until = self.deletions_refused_until = 0.0
         self.rng = world.rng("the team's database")
         self.sqlite = sqlite3.connect(":memory:", isolation_level=None)
         self.locks = {}
@@ -170,6 +170,8 @@ class Transaction(SqlConnection):
 
     async def execute(self, text, *parameters):
         await self._reach_server()
+        if text.startswith("DELETE FROM quorate_outbox") and self._world.now < self._database.deletions_refused_until:
+            raise self._failure("the rows cannot be deleted")
         inserts_mark = text.startswith("INSERT INTO quorate_marks") and "DO NOTHING" in text
         for sql_by_dialect in (rows._IN_LIST, marks._IS_STEP_IN_LIST):
             text = text.replace(sql_by_dialect["postgresql"], sql_by_dialect["sqlite"])

@@ -16,7 +16,7 @@ from quorate.app.admin.requests import Erase, Settle
 from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import address_of
 from quorate.errors import QuorateError
-from simulator import enqueuing, outbox, schedules
+from simulator import incoming, outbox, schedules
 from simulator.library import Declined, with_options
 from simulator.program import SHARED_ID, SHARED_INPUT
 
@@ -123,9 +123,15 @@ class Caller:
             self._make_input(run, input), group=group, priority=priority, after=after, deadline=deadline
         )
 
-    async def enqueue(self, run, count=None, group=None, priority=None, after=None, deadline=None):
+    async def enqueue(
+        self, run, input=None, count=None, form="new", then=None, group=None, priority=None, after=None, deadline=None
+    ):
+        """Enqueue a task; see ``incoming.enqueue``. ``then`` names a request for its id that follows at once."""
         options = {"group": group, "priority": priority, "after": after, "deadline": deadline}
-        await enqueuing.enqueue(self._stage, self._globals, self._request, run, count, options)
+        self._make_input(run, input)
+        await incoming.enqueue(self._stage, self._globals, self._request, run, count, form, options)
+        if then is not None:
+            submit(self._stage, then, run=run)
 
     async def execute(self, run, input=None, timeout=None, group=None, priority=None, after=None, deadline=None):
         if task := self._task_handle(run, group=group, priority=priority, after=after, deadline=deadline):

@@ -13,7 +13,7 @@ import urllib.parse
 
 from quorate.api.aio_client import Client
 from quorate.api.core import Core
-from quorate.client.backend import Events
+from quorate.client.backend import Events, Rows
 from quorate.client.flow import Pause
 from quorate.client.native import GOODBYE_SECONDS
 from quorate.client.outcomes import checked
@@ -43,7 +43,7 @@ class Cluster:
     """The simulated cluster: one real store. The base classes from ``quorate.testing`` refer to it as ``rig``.
 
     ``on_rows(rows, process, sent_at)`` is called for each commit that changes rows of components. ``process`` sent the
-    commit at ``sent_at``. ``fate_of(command, process)`` returns the fault to inject into a commit, or None.
+    commit at ``sent_at``. ``fate_of(command, process, cue)`` returns the fault to inject into a write, or None.
     """
 
     def __init__(self, world, latency, commit_latency, on_rows, fate_of):
@@ -64,6 +64,9 @@ class Cluster:
         """
         self.incoming_rows = {}
         """The task of each row that ``enqueue`` has stored, by the name of the row."""
+        self.row_stored_at = {}
+        """When each of these rows was stored, also after its deletion."""
+        self.row_deletion_times = []
         self.clients = []
         self.has_local_node = True
         self.outages = []
@@ -98,9 +101,11 @@ class Cluster:
         for event in incoming_events:
             task, _, name = event.name.partition(b"/incoming/")[2].decode().partition("/")
             if event.kind is EventKind.PUT:
-                self.incoming_rows[name] = task
+                self.incoming_rows[name], self.row_stored_at[name] = task, self.now
             else:
                 del self.incoming_rows[name]
+                self.row_deletion_times.append(self.now)
+                self.world.note(f"deletes the row {task}/{name}", self.sender[0])
         if placement_events or incoming_events:
             for event in placement_events:
                 self.on_placement(event)
@@ -141,6 +146,15 @@ class Cluster:
         """Make the store refuse writes for lack of space, or give it its normal size again."""
         size = max(self.store.figures()["bytes"] - 2000, 1) if is_full else NORMAL_STORE_BYTES
         self.apply(commands.set_limits({Limit.STORE_BYTES: size}))
+
+
+def _cue_of(command):
+    """Return the cue that the sending of a command triggers, or None. See ``spelling.CUES``."""
+    if b"/state/" in command:
+        return "commit"
+    if b"/incoming/" in command:
+        return "row" if b"/live/incoming" in command else "deletion"
+    return None
 
 
 def _decode_row(event):
@@ -270,7 +284,8 @@ class Session(RigSession):
         process, world = self.client.process, self._world
         sent = Command(self, command, world.now + timeout)
         sent.sent_at = process.wall_time()
-        fate = self.rig.fate_of(command, process) if b"/state/" in command and self.state == "open" else None
+        cue = _cue_of(command)
+        fate = self.rig.fate_of(command, process, cue) if cue and self.state == "open" else None
         if process.is_dead:
             return sent
         if self.state != "open":
@@ -361,6 +376,14 @@ class Backend(RigBackend):
         page = yield from super().events(start, end, after, permits, timeout)
         self._promotions_seen[start] = self._rig.promotions
         return page if seen == self._rig.promotions else Events([], after, True, self._rig.store.reader.revision)
+
+    def range(self, start, end, limit, local, timeout, *, keys_only=False):
+        def read(reader):
+            if b"/incoming/" in start and not self._rig.incoming_rows:
+                self._rig.world.on_cue("no rows", "", self._client.process)
+            return Rows(*reader.range(start, end, limit=limit), reader.revision)
+
+        return self._read(read, timeout)
 
     def status(self, timeout):
         return self._read(lambda _: {"store": {"version": STORE_VERSION}}, timeout)

@@ -1,92 +1,72 @@
-"""Adds tasks that are enqueued to a story with queues, and faults that aim at their relay.
+"""Lets the tasks of a story arrive by ``enqueue``, and adds faults that aim at their rows."""
 
-``laws/rows.py`` checks what becomes of their rows, as it does for those of the outbox.
-"""
-
-import math
-import random
-import types
-
-from quorate.app.tasks.intake.relay import RELAY
-from quorate.errors import Indeterminate, QuorateError
-from simulator.library import with_options
-from simulator.outbox import SentRow
+from simulator.features import Features
 from simulator.program import QUEUED_TASKS
 from simulator.story import Event, Story
 
 SEEDS = range(2_000_000, 2_000_040)
-"""From the first of these seeds on, each story enqueues. Even ones have only queues, and odd ones all features."""
-KNOBS = {
-    "tasks.intake.relay.PAGE_ROWS": 2,
-    "tasks.intake.relay.TASK_MESSAGES_MAX": 2,
-    "tasks.intake.relay.BUSY_SECONDS": 1.0,
-    "tasks.intake.enqueuing.BATCH_ROWS": 2,
-}
-"""With these, a few rows need several rounds, wait for earlier starts, and are deleted only after their runs."""
+"""From the first of these seeds on, each story has more rows and faults. Even ones have only queues besides."""
+TURN_KNOB = "tasks.intake.relay.PAGE_ROWS"
+NARROW_RELAY = {TURN_KNOB: 2, "tasks.intake.relay.FIRST_PAGE_ROWS": 2, "tasks.intake.relay.TASK_MESSAGES_MAX": 2}
+"""With these knobs, a few rows need several turns, and wait for earlier starts."""
+KNOBS = NARROW_RELAY | {"tasks.intake.enqueuing.BATCH_ROWS": 2}
 
 
-async def enqueue(stage, names, request, run, count, options):
-    """Enqueue the task ``run``, such as ``T/e1``. With ``count``, enqueue that many under new ids instead."""
-    name, id = run.split("/", 1)
-    if name not in names:
-        return
-    labels = [request.token] if count is None else [f"[{request.token[1:-1]}.{number}]" for number in range(count)]
-    receiver, world = run if count is None else f"{name}/", stage.world
-    options = {option: value for option, value in options.items() if value is not None}
-    # Each row counts as a transaction that commits at once. Until it is acknowledged, it may also never arrive.
-    writes = [types.SimpleNamespace(committed_at=world.now) for _ in labels]
-    rows = [
-        SentRow(
-            write, receiver, label, world.now, request.process.wall_time(), options, is_enqueued=True, is_in_doubt=True
-        )
-        for write, label in zip(writes, labels, strict=True)
-    ]
-    stage.sent_rows += rows
-
-    def orders():
-        for row in rows:
-            row.wall_time = request.process.wall_time()
-            yield (names["Order"](token=row.label),)
-
-    handle, stored_count = with_options(names[name], id if count is None else None, options)[0], len(rows)
-    try:
-        await (handle.aenqueue(*next(orders())) if count is None else handle.aenqueue_many(orders()))
-    except QuorateError as error:
-        stored_count = error.stored
-        for write in () if isinstance(error, Indeterminate) else writes[stored_count:]:
-            write.committed_at = math.inf
-    for row in rows[:stored_count]:
-        row.is_in_doubt = False
+def replace_starts(story):
+    """Return the story with none, half or all of the requests that start a task turned into ``enqueue``."""
+    features = Features(f"{story.seed}/enqueue", {"moves": 1})
+    share, events = features.one_of(0, 0, 0.5, 1, 1), []
+    for event in story.events:
+        is_start = event.action in ("start", "execute")
+        is_task = is_start and story.workflows[event.options["run"].partition("/")[0]].kind == "task"
+        if is_task and features.happens(share):
+            options = {name: value for name, value in event.options.items() if name != "timeout"}
+            events.append(Event(event.at, "enqueue", **options, **features.maybe(0.15, form=["old"])))
+            events[-1].options |= {"then": "result"} if event.action == "execute" else {}
+        else:
+            events.append(event)
+    return Story(story.workflows, events, **story.settings)
 
 
 def add_to(story):
-    """Return the story with tasks that are enqueued, and with faults at the commits of their relay."""
-    rng, events = random.Random(f"{story.seed}/enqueuing"), []
-
-    def maybe(chance, **choices):
-        return {name: rng.choice(values) for name, values in choices.items() if rng.random() < chance}
+    """Return a story that has queues with more tasks that are enqueued, and with faults on their way."""
+    features, events = Features(f"{story.seed}/enqueuing", {"moves": 1}), list(story.events)
 
     def random_time():
-        return round(story.seconds * 0.8 * rng.random() ** 1.5, 2)
+        return round(story.seconds * 0.8 * features.rng.random() ** 1.5, 2)
 
-    for number in range(rng.choice([2, 4, 7])):
-        options = maybe(0.25, count=[2, 5], via=[0, 1], after=[0.3, 2], deadline=[0.3, 4], priority=[1], group=["g"])
-        events.append(Event(random_time(), "enqueue", run=f"{rng.choice(QUEUED_TASKS)}/e{number}", **options))
-    for _ in range(rng.choice([0, 1, 2, 4])):
-        seconds, action = rng.choice([0.3, 2.0, 7.0]), rng.choice(["kill", "kill", "pause", "stop", "spoil"])
-        cue = {"cue": "commit" if action == "spoil" else rng.choice(["commit", "landed"]), "of": f"{RELAY}/"}
-        if action == "kill" and rng.random() < 0.5:
-            cue = {"cue": "erased"}
-        options = {
-            "pause": {"seconds": seconds},
-            "spoil": {"seconds": seconds, "fate": rng.choice(["refused", "lost", "unanswered", "overtaken"])},
-        }.get(action, {})
-        events.append(Event(random_time() * rng.choice([0, 1]), action, **options, **cue, **maybe(0.5, skip=[1, 2, 4])))
-    if rng.random() < 0.4:  # then only the relay knows that a row has had its run
-        story.workflows[rng.choice(QUEUED_TASKS)].options["retention"] = 0
+    for _ in range(features.one_of(2, 4, 7)):
+        run = f"{features.one_of(*QUEUED_TASKS)}/e{features.rng.randrange(8)}"
+        events.append(draw_request(features, random_time(), run))
+    events += [draw_fault(features, features.one_of(0.0, random_time())) for _ in range(features.one_of(0, 1, 2, 4))]
+    if features.happens(0.4):
+        story.workflows[features.one_of(*QUEUED_TASKS)].options["retention"] = 0
     for node in story.nodes():  # is_behind_flag is not allowed with the faults above; see generator._make_consistent
         node.options.pop("is_behind_flag", None)
-    knobs = story.knobs | maybe(0.35, **{name: [value] for name, value in KNOBS.items()})
-    return Story(
-        story.workflows, sorted(story.events + events, key=lambda event: event.at), **story.settings | {"knobs": knobs}
-    )
+    events.sort(key=lambda event: event.at)
+    return Story(story.workflows, events, **story.settings | {"knobs": story.knobs | draw_knobs(features)})
+
+
+def draw_knobs(features):
+    return {name: value for name, value in KNOBS.items() if features.happens(0.35)}
+
+
+def draw_request(features, at, run):
+    options = features.maybe(0.2, count=[2, 5], via=[0, 1], priority=[1, -1], group=["x", "y"])
+    options |= features.maybe(0.15, after=[0.3, 2], deadline=[0.3, 4], form=["old", "old", "garbled"])
+    if "count" not in options:
+        options |= features.maybe(0.3, input=[1], then=["status", "cancel", "result"])
+    return Event(at, "enqueue", run=run, **options)
+
+
+def draw_fault(features, at):
+    """Return a fault of the relay or of an owner, at a moment between the write of a row and the erasure of its run."""
+    action = features.one_of("kill", "kill", "pause", "stop", "reset", "end_session", "spoil", "spoil")
+    options = {"seconds": features.one_of(0.3, 2.0, 7.0)} if action in ("pause", "spoil") else {}
+    if action == "spoil":
+        options["cue"] = features.one_of("row", "commit", "deletion", "deletion")
+        options["fate"] = features.one_of("slow", "refused", "lost", "unanswered", "overtaken")
+    else:
+        options["cue"] = features.one_of("commit", "running", "deletion", "erased")
+        options |= features.maybe(0.5, worker=["relay"])
+    return Event(at, action, **options, **features.maybe(0.4, skip=[1, 2]))

@@ -6,7 +6,9 @@ import collections
 from quorate.app.admin import operations
 from quorate.app.admin.removal import open_removal
 from quorate.app.placement.formats import FormatGuard
+from quorate.app.tasks.intake.relay import RELAY
 from quorate.errors import InvalidArgument, QuorateError
+from simulator import outbox
 from simulator.app_database import COMMIT_FATES, LATE_SECONDS
 
 Fate = collections.namedtuple("Fate", "kind seconds")
@@ -23,6 +25,7 @@ FATES = {
 
 After an unknown outcome, Quorate sends a write called a *fence*. The store refuses the commit if the fence came first.
 """
+RELAYS = {"relay": RELAY, "outbox": outbox.RELAY}
 RECOVERY_SECONDS = 6.0
 """How long a worker may need to notice that a fault is over, or that it has lost its session."""
 REMOVAL_ATTEMPTS_MAX = 20
@@ -48,13 +51,17 @@ class Faults:
         """Return the worker that a fault should hit, or None if there is no suitable worker.
 
         ``number`` is an index into the live workers, or "stopping" for a worker that is shutting down. If it is None,
-        choose the worker that triggered the event (``cued_process``), or else the first live worker.
+        choose the worker that triggered the event (``cued_process``), or else the first live worker. A key of
+        ``RELAYS`` stands for the worker that hosts that relay.
         """
         workers = self._stage.live_workers()
         if number == "stopping":
             return next(
                 (worker for worker in self._stage.workers if not worker.is_dead and worker not in workers), None
             )
+        if number in RELAYS:
+            owner = self._stage.placement.owners.get((RELAYS[number], 0))
+            return next((worker for worker in workers if worker.name == owner), None)
         if number is None and self.cued_process in workers:
             return self.cued_process
         return workers[(number or 0) % len(workers)] if workers else None
@@ -264,10 +271,17 @@ class Faults:
     # The store
 
     def spoil(self, fate="unanswered", seconds=1.0):
-        """Inject a fault from ``FATES`` into the store commit that triggered this event, which has ``cue="commit"``."""
+        """Inject a fault from ``FATES`` into the write that triggered this event; see ``spelling.WRITE_CUES``."""
         if self.cued_process is not None:
             self._stage.fate = Fate(fate, seconds)
             self._record_fault(f"sends a commit that {FATES[fate]} ({seconds} s)", self.cued_process, seconds)
+
+    def refuse_deletions(self, seconds=4.0):
+        """Let each deletion of rows of ``enqueue`` or of the outbox fail."""
+        stage, until = self._stage, self._record_fault(f"no row can be deleted for {seconds} s", None, seconds)
+        stage.deletions_refused_until = max(stage.deletions_refused_until, until)
+        if stage.app_database is not None:
+            stage.app_database.deletions_refused_until = stage.deletions_refused_until
 
     def fill_store(self, seconds=2.0):
         def make_room():

@@ -9,7 +9,7 @@
 The events are timed requests and faults. ``idioms.py`` adds both statements and events.
 """
 
-from simulator import coincidences, enqueuing, hosting, outbox, policies, queues, schedules, tasks
+from simulator import arrivals, coincidences, enqueuing, hosting, outbox, policies, queues, schedules, tasks
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -41,6 +41,10 @@ IDIOM_SHARE = 0.75
 
 
 def generate(seed):
+    return enqueuing.replace_starts(_generate_with_starts(seed))
+
+
+def _generate_with_starts(seed):
     if seed >= coincidences.SEEDS.start:
         return coincidences.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= hosting.SEEDS.start:
@@ -53,9 +57,12 @@ def generate(seed):
 
 
 def _generate_without_incident(seed):
+    if seed >= arrivals.SEEDS.start:
+        return arrivals.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= enqueuing.SEEDS.start:
         number = seed - enqueuing.SEEDS.start
-        return enqueuing.add_to(generate(tasks.SEEDS.start + number if seed % 2 else queues.SEEDS.start + number + 1))
+        base_seed = tasks.SEEDS.start + number if seed % 2 else queues.SEEDS.start + number + 1
+        return enqueuing.add_to(_generate_with_starts(base_seed))
     if seed >= queues.SEEDS.start:
         return queues.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     story = _draw_story(seed)

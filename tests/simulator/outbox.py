@@ -41,11 +41,9 @@ class SentRow:
     at: float
     wall_time: float
     options: dict
-    is_enqueued: bool = False
-    """Whether the row is one of ``enqueue`` instead. A ``receiver`` like ``T/`` then stands for a new id of a task."""
-    is_in_doubt: bool = False
-    """Whether the sender does not know if the row is stored."""
     is_planned_to_fail: bool = False
+    signal: str = ""
+    """For a start, the value of the signal that follows it in its transaction."""
 
 
 def declare(app):
@@ -74,10 +72,12 @@ async def transact(stage, names, request, accounts, plan, starts, signals, after
             workflow, id = starts.split("/", 1)
             options = {name: value for name, value in {"after": after, "deadline": deadline}.items() if value}
             order = names["Order"](token=record_row(starts, request.token, **options))
+            row = stage.sent_rows[-1]
             handle, options = with_options(names[workflow], id, options)
             run = await names[NAME].send(transaction, handle.start, order, **options)
             if signals:
-                await names[NAME].send(transaction, run.signal, names[workflow].go, stage.witness.token("m"))
+                row.signal = stage.witness.token("m")
+                await names[NAME].send(transaction, run.signal, names[workflow].go, row.signal)
         await asyncio.sleep(pause)
         if commits:
             await transaction.commit()

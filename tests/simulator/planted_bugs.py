@@ -1,4 +1,4 @@
-"""Invented bugs in attempts, queues, limits and absences. They test the laws that no fixed bug has broken."""
+"""Invented bugs in attempts, queues, limits, absences and relays, for the laws that no fixed bug has broken."""
 
 from simulator.mutations import Edit, Mutation
 
@@ -18,6 +18,7 @@ MEMBERSHIP = "quorate.app.placement.membership"
 PATIENCE = "quorate.app.placement.patience"
 PERMITS = "quorate.app.workflows.attempts.permits"
 QUEUES = "quorate.app.tasks.dispatch.worker_queues"
+RELAY = "quorate.app.tasks.intake.relay"
 REQUESTS = "quorate.app.workflows.machine.requests"
 ROWS = "quorate.app.workflows.journal.backlog"
 STEPS = "quorate.app.workflows.machine.steps"
@@ -196,4 +197,25 @@ ABSENCE_BUGS = (
     ),
 )
 
-PLANTED_BUGS = (*ATTEMPT_BUGS, *DISPATCHER_BUGS, *TOKEN_BUGS, *LIMIT_BUGS, *ABSENCE_BUGS)
+RELAY_BUGS = (
+    _plant(
+        "valid-row-is-set-aside",
+        "No enqueued task runs, because the relay sets each row aside.",
+        Edit(RELAY, "start.version != VERSION", "start.version == VERSION"),
+    ),
+    _plant(
+        "relay-loses-wake-up",
+        "A task that is enqueued just when the relay becomes idle waits for the next enqueue.",
+        Edit(
+            RELAY, "INCOMING, True, revision)", "INCOMING, True, (await self._client.range(INCOMING, _END)).revision)"
+        ),
+    ),
+    _plant(
+        "relay-takes-no-turns",
+        "The rows of a task wait for a burst of another task.",
+        Edit(RELAY, "INCOMING if is_last else _after_task_of(rows[-1])", "INCOMING"),
+        Edit(RELAY, "self._position = _after_task_of(page[-1]) if page.more else INCOMING", "break"),
+    ),
+)
+
+PLANTED_BUGS = (*ATTEMPT_BUGS, *DISPATCHER_BUGS, *TOKEN_BUGS, *LIMIT_BUGS, *ABSENCE_BUGS, *RELAY_BUGS)

@@ -146,12 +146,12 @@ class Director:
     def _on_cue(self, cue, subject, process):
         for entry in [entry for entry in self._waiting_events if entry[0].options["cue"] == cue]:
             options = entry[0].options
-            prefix = options.get("of") or options.get("run", "")
+            prefix = options.get("of", options.get("run", ""))
             if (f"/state/{prefix}".encode() in subject) if cue == "commit" else subject.startswith(prefix):
                 entry[1] -= 1
                 if entry[1] < 0 and entry in self._waiting_events:
                     self._waiting_events.remove(entry)
-                    if options.get("delay") or cue not in ("commit", "attempt", "call"):
+                    if options.get("delay") or cue not in (*spelling.WRITE_CUES, "attempt", "call"):
                         when = self.world.now + options.get("delay", 0.0)
                         self._last_delayed_event_at = max(self._last_delayed_event_at, when)
                         self.world.at(when, self._perform, entry[0], process)

@@ -10,15 +10,17 @@ import json
 import math
 from pathlib import Path
 
-from simulator import coincidences, enqueuing, hosting, outbox, policies, queues, schedules, search, tasks
+from simulator import arrivals, coincidences, enqueuing, hosting, outbox, policies, queues, schedules, search, tasks
 from simulator.generator import generate
 from simulator.laws.keeping import LEASE_SECONDS
 
-_EXTENSIONS = (schedules, outbox, tasks, policies, queues, enqueuing, hosting, coincidences)
+_EXTENSIONS = (schedules, outbox, tasks, policies, queues, enqueuing, arrivals, hosting, coincidences)
 ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
 """For bugs of ``old_bugs.py``, a seed that catches each."""
-OPTIONS_WITH_KINDS = ("cue", "dialect", "fate", "frozen_seconds", "how", "machines", "method", "on_exhausted", "store")
+OPTIONS_WITH_KINDS = (
+    "cue", "dialect", "fate", "form", "frozen_seconds", "how", "machines", "method", "on_exhausted", "store", "then",
+)  # fmt: skip
 """The options of which each value is a feature of its own."""
 CAUSES_OF_ABSENCE = {"outage": {"outage", "promote"}, "freeze": {"pause", "block", "cut_off"}}
 DECISIVE_ACTIONS = {"kill", "stop", "deploy", "cancel", "end", "isolate"}
@@ -52,6 +54,7 @@ def _pairs_in_incident(story):
     if 0 in story.frozen_seconds or "placement.membership.NEW_APP_FORMAT" in story.knobs:
         return set()
     actions = {event.action for event in story.events if event.options.get("seconds", math.inf) > LEASE_SECONDS}
+    actions -= {"enqueue"}  # the incident hits attempts, however their runs have arrived
     causes = {cause for cause, names in CAUSES_OF_ABSENCE.items() if actions & names}
     pairs = {(cause, action) for cause in causes for action in actions & DECISIVE_ACTIONS}
     for workflow in story.workflows.values():

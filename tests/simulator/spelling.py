@@ -2,7 +2,7 @@
 
 import inspect
 
-from simulator import schedules
+from simulator import incoming, schedules
 from simulator.accounts import declare_accounts
 from simulator.app_database import COMMIT_FATES
 from simulator.callers import Caller
@@ -41,9 +41,11 @@ PLAN_WORDS = (
     "return a huge result", "decline with a huge error", "decline with half an emoji",
 )  # fmt: skip
 """What an attempt at a step can do. A step's ``plan`` has one word per attempt; attempts beyond its end succeed."""
+WRITE_CUES = ("commit", "row", "deletion")
+"""A process sends the commit of a key, rows of ``enqueue``, or their deletion. ``Faults.spoil`` can hit these."""
 CUES = (
-    "commit", "landed", "read", "attempt", "attempt ends", "call", "returns", "erased", "absent", "given away",
-    "sql begin", "marked", "sql commit", "sql committed",
+    *WRITE_CUES, "landed", "read", "attempt", "attempt ends", "call", "returns", "erased", "absent", "given away",
+    "sql begin", "marked", "sql commit", "sql committed", "no rows",
     "queued", "running", "stuck", "completed", "failed", "canceled",
 )  # fmt: skip
 """The moments for which an event can wait with its option ``cue``.
@@ -52,8 +54,8 @@ CUES = (
 "database" store. "attempt" and "attempt ends": a step's code begins or ends. "call": ``Account.store()`` begins.
 "returns": ``run()`` ends. "erased": a run is erased. "sql begin", "sql commit" and "sql committed": a step's
 transaction begins, sends its commit, or has committed. "marked": Quorate inserts a step's row into its table
-quorate_marks. "absent" and "given away": a worker has lost its session, or also its attempts. The remaining names are
-statuses, and mean that a run is stored with that status.
+quorate_marks. "absent" and "given away": a worker has lost its session, or also its attempts. "no rows": a read finds
+that no row of ``enqueue`` is left. The remaining names are statuses, and mean that a run is stored with that status.
 """
 LIMIT_OPTIONS = ("concurrency", "per_group", "rate", "since", "until", "rate_since")
 """The options of a limit in a story.
@@ -95,10 +97,12 @@ def _check_event(story, event):
     _require_known(
         f"option of {event.action}", options, [*keywords, *TIMING_OPTIONS, *["via"] * hasattr(Caller, event.action)]
     )
+    if "form" in options:
+        _require_known("form of a row", [options["form"]], incoming.FORMS)
     if "cue" in options:
         _require_known("cue", [options["cue"]], CUES)
     if event.action == "spoil":
-        _require_known("cue of spoil", [options.get("cue")], ["commit"])
+        _require_known("cue of spoil", [options.get("cue")], WRITE_CUES)
         _require_known("fate", [options.get("fate", "unanswered")], FATES)
     if event.action == "spoil_commit":
         _require_known("fate", [options.get("fate", "unanswered")], COMMIT_FATES)

@@ -14,11 +14,12 @@ from quorate.app.state.key import KeyState
 from quorate.app.tasks.dispatch.roster import Roster
 from quorate.app.workflows.replay.program import StepPolicy
 from quorate.errors import QuorateError
-from simulator import library, outbox, schedules, seam, shortcuts
+from simulator import incoming, library, outbox, schedules, seam, shortcuts
 from simulator.accounts import declare_accounts
 from simulator.app_database import AppDatabase, Pool
 from simulator.cluster import Cluster
 from simulator.database import Database, Store
+from simulator.faults import Fate
 from simulator.laws.placement import Placement
 from simulator.network import Network
 from simulator.presence import Presence
@@ -92,6 +93,7 @@ class Stage:
         self.story, self.program = story, Program(story)
         self.world = world = World(story.seed, story.pass_seconds)
         seam.install(world)
+        incoming.install()
         shortcuts.install_caches()
         for name, value in story.knobs.items():
             module, _, constant = name.rpartition(".")
@@ -111,6 +113,8 @@ class Stage:
         """The app's own SQL database, for the outbox and transactional steps, or None."""
         self.sent_rows = []
         """The messages that callers have written to the outbox table of the app's SQL database."""
+        self.enqueued_rows = []
+        self.deletions_refused_until = 0.0
         self.version = story.version
         """The version of the program that workers run if they start from now on."""
         self.workers, self.fault_intervals, self.moves, self.requests = [], [], [], []
@@ -148,11 +152,18 @@ class Stage:
                 self.placement.check_writer(component, key, process)
         self.store_history.record_commit(rows, process, sent_at)
 
-    def _choose_commit_fault(self, command, process):
-        """Trigger the events that wait for a commit. Return the fault that they have chosen for it, or None."""
-        self.fate = None
-        self.world.on_cue("commit", command, process)
+    def _choose_commit_fault(self, command, process, cue="commit"):
+        """Trigger the events that wait for a write. Return the fault that they have chosen for it, or None."""
+        self.fate = (
+            Fate("refused", 0.0) if cue == "deletion" and self.world.now < self.deletions_refused_until else None
+        )
+        self.world.on_cue(cue, command if cue == "commit" else "", process)
         return self.fate
+
+    async def _delay_message(self, call, proceed):
+        if call.kind == "message":
+            await asyncio.sleep(self.story.message_seconds)
+        return await proceed()
 
     def globals_of(self, version):
         """Return the globals of one version of the program. All processes with that version share them."""
@@ -162,6 +173,8 @@ class Stage:
             if self.story.is_observed:
                 app.middleware(lambda call, proceed: proceed())
                 app.statistics()
+            if self.story.message_seconds:
+                app.middleware(self._delay_message)
             program_globals = self._globals_by_version[version] = {}
             if self.app_database is not None:
                 program_globals |= outbox.declare(app)

@@ -27,6 +27,7 @@ SETTINGS = {
     "value_max": 1 << 20,  # the largest value that the "database" store accepts, in bytes
     "outbox": None,  # the options of AppDatabase, the app's own SQL database; None leaves it out
     "is_observed": False,  # whether the app declares a middleware and app.statistics()
+    "message_seconds": 0.0,  # how long a middleware delays each message, and so each start from a row
     "knobs": {},  # overrides for constants of quorate.app, so that a small story reaches rare code paths
 }
 

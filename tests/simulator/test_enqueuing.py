@@ -33,18 +33,18 @@ ENQUEUE, OF_RELAY = Event(0.1, "enqueue", run="T/e1"), f"{relay.RELAY}/"
 LOST_COMMIT = Event(0, "spoil", cue="commit", of=OF_RELAY, fate="lost", seconds=0.3)
 BUGS = {
     "twice": (
-        "a committed row takes effect once",
+        "a row gets only one run",
         (relay.IncomingRelay, "_relay_one_round", forget_the_last_round),
         [Event(0, "kill", cue="erased"), ENQUEUE],
     ),
     "never": (
-        "a committed row takes effect once",
+        "a row gets a run",
         (relay.IncomingRelay, "_relay", delete_before_the_commit),
         [LOST_COMMIT, ENQUEUE],
     ),
     "set aside": ("a row is set aside only for a cause", (relay, "VERSION", -1), [ENQUEUE]),
     "asleep": (
-        "a committed row is relayed",
+        "a row is relayed without a further request",
         (relay.IncomingRelay, "_wake_at_change", never_wake),
         [ENQUEUE, Event(3, "enqueue", run="T/e2")],
     ),

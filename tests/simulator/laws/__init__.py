@@ -14,6 +14,7 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
     due_times.py   checks the runs that schedules start
     leftovers.py   looks for rows and objects that remain after all runs have been erased
     rows.py        checks the rows of the app's outbox table, for *once* and *progress*
+    arrival.py     checks the rows of ``enqueue``
     tasks.py       checks the ids that Quorate derives for tasks, for *once*
     transactions.py checks transactional steps, for *once*, *truth* and *nothing stays*
     placement.py   checks how slots are assigned to workers, on which all other laws depend
@@ -21,6 +22,7 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
 
 from simulator.laws import (
     absences,
+    arrival,
     attempts,
     cancel,
     due_times,
@@ -48,6 +50,7 @@ def check_history(judge):
         same_story,
         progress,
         once,
+        arrival,
         attempts,
         absences,
         queues,

@@ -161,8 +161,15 @@ class Judge:
     def starts_of(self, history):
         """Return the time and the options of each start that may have created a run, by a caller or by a parent.
 
-        The options of ``enqueue`` count from an earlier time, so ``rows.py`` checks those.
+        The options of ``enqueue`` count from an earlier time, so ``arrival.py`` checks those.
         """
+        return [] if self._has_come_from_enqueue(history) else self.other_starts_of(history)
+
+    def _has_come_from_enqueue(self, history):
+        return history.writes[0].record.enqueued and any(row.label == history.input for row in self.stage.enqueued_rows)
+
+    def other_starts_of(self, history):
+        """Return the time and the options of each start with a run's id and input, except for ``enqueue``."""
         starts = [
             (request.began, request.options)
             for request in self.requests

@@ -54,8 +54,9 @@ def find_stays(judge, stage):
 def _stays_of(judge, history):
     writes = [next(same) for _, same in itertools.groupby(history.writes, lambda write: write.stage)]
     due = history.writes[0].record.begins or history.writes[0].record.started
-    if any(row.label == history.input and (row.is_enqueued or row.options) for row in judge.stage.sent_rows):
-        due = history.writes[0].record.due or due  # it was due before its row was relayed; rows.py checks that time
+    rows = judge.stage.enqueued_rows + [row for row in judge.stage.sent_rows if row.options]
+    if any(row.label == history.input for row in rows):
+        due = history.writes[0].record.due or due  # it was due before its row was relayed; arrival.py checks that
     for write, until in zip(writes, [*(write.at for write in writes[1:]), judge.world.now], strict=True):
         if write.stage == "retrying" or write.record.repairs or write.has_retry:
             due = write.record.due
