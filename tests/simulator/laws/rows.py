@@ -82,7 +82,7 @@ def check_times(judge, row, history):
     if abs(record.enqueued - row.wall_time) > spread + 1e-6:
         text = f"{history.name} counts as enqueued {record.enqueued - row.wall_time:.3f} s after it"
         yield Violation("time", "the age of a run counts from its row", text)
-    for option, stored in (("after", record.begins or record.started), ("deadline", record.deadline)):
+    for option, stored in (("after", record.begins or record.started), ("deadline", record.deadline or math.inf)):
         if option in row.options and abs(stored - max(row.wall_time + row.options[option], record.started)) > spread:
             yield Violation("time", f"{option}= counts from send", f"{history.name} has {stored - row.wall_time:.3f} s")
 
