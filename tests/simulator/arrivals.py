@@ -13,6 +13,7 @@ from simulator.story import Event, Node, Story
 SEEDS = range(2_500_000, 2_500_048)
 """From the first of these seeds on, the stories take the patterns in turn."""
 SECONDS = 12.0
+BEFORE_FINALIZE = {"placement.membership.NEW_APP_FORMAT": 6}
 FIRST, SECOND = QUEUED_TASKS
 
 
@@ -61,7 +62,8 @@ def _backlog(features):
     ]
     events += [Event(features.between(0.1, 0.6), "enqueue", **options) for options in requests]
     fast = {"latency": 0.001, "commit_latency": 0.002, "pass_seconds": 20e-6}
-    return events, fast | {"message_seconds": 0.5, "knobs": enqueuing.NARROW_RELAY}
+    knobs = enqueuing.NARROW_RELAY | (BEFORE_FINALIZE if features.happens(0.25) else {})
+    return events, fast | {"message_seconds": 0.5, "knobs": knobs}
 
 
 def _trickle(features):
@@ -120,7 +122,7 @@ def _finalize(features):
     events, settings = features.one_of(_rows_outlast_runs, _late_copies, _faults)(features, has_outbox=has_outbox)
     at = features.between(0.0, 3.0)
     events += [Event(at, "finalize"), *_draw_rows(features, at, at + 1.0, has_outbox=has_outbox)]
-    return events, settings | {"knobs": {"placement.membership.NEW_APP_FORMAT": 6}}
+    return events, settings | {"knobs": BEFORE_FINALIZE}
 
 
 _PATTERNS = (_backlog, _trickle, _rows_outlast_runs, _late_copies, _outbox, _faults, _finalize, _outbox)

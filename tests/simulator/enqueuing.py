@@ -6,10 +6,19 @@ from simulator.story import Event, Story
 
 SEEDS = range(2_000_000, 2_000_040)
 """From the first of these seeds on, each story has more rows and faults. Even ones have only queues besides."""
-TURN_KNOB = "tasks.intake.relay.PAGE_ROWS"
-NARROW_RELAY = {TURN_KNOB: 2, "tasks.intake.relay.FIRST_PAGE_ROWS": 2, "tasks.intake.relay.TASK_MESSAGES_MAX": 2}
+TURN_KNOB = "tasks.intake.turns.PAGE_ROWS"
+NARROW_RELAY = {
+    TURN_KNOB: 2,
+    "tasks.intake.turns.FIRST_PAGE_ROWS": 2,
+    "tasks.intake.relay.TASK_MESSAGES_MAX": 2,
+    "delivery.relay.OPEN_STARTS_MAX": 2,
+}
 """With these knobs, a few rows need several turns, and wait for earlier starts."""
-KNOBS = NARROW_RELAY | {"tasks.intake.enqueuing.BATCH_ROWS": 2}
+KNOBS = NARROW_RELAY | {
+    "tasks.intake.enqueuing.BATCH_ROWS": 2,
+    "tasks.intake.turns.LANES_PER_TURN": 2,
+    "delivery.relay.SUSPECT_ROWS": 0,
+}
 
 
 def replace_starts(story):

@@ -13,15 +13,20 @@ EXECUTION = "quorate.app.tasks.dispatch.execution"
 HANDOVER = "quorate.app.workflows.attempts.handover"
 HAPPENINGS = "quorate.app.workflows.machine.happenings"
 INQUIRIES = "quorate.app.workflows.attempts.inquiries"
+INTAKE = "quorate.app.tasks.intake.relay"
+LANES = "quorate.app.tasks.intake.rows"
 LINK = "quorate.app.tasks.dispatch.link"
 MEMBERSHIP = "quorate.app.placement.membership"
 PATIENCE = "quorate.app.placement.patience"
 PERMITS = "quorate.app.workflows.attempts.permits"
 QUEUES = "quorate.app.tasks.dispatch.worker_queues"
-RELAY = "quorate.app.tasks.intake.relay"
+RELAY = "quorate.app.delivery.relay"
 REQUESTS = "quorate.app.workflows.machine.requests"
 ROWS = "quorate.app.workflows.journal.backlog"
+ROW_STARTS = "quorate.app.delivery.row_starts"
+START_SENDER = "quorate.app.delivery.start_sender"
 STEPS = "quorate.app.workflows.machine.steps"
+TURNS = "quorate.app.tasks.intake.turns"
 WINDOWS = "quorate.app.tasks.dispatch.windows"
 
 
@@ -201,20 +206,60 @@ RELAY_BUGS = (
     _plant(
         "valid-row-is-set-aside",
         "No enqueued task runs, because the relay sets each row aside.",
-        Edit(RELAY, "start.version != VERSION", "start.version == VERSION"),
+        Edit(INTAKE, "start.version != VERSION", "start.version == VERSION"),
     ),
     _plant(
         "relay-loses-wake-up",
         "A task that is enqueued just when the relay becomes idle waits for the next enqueue.",
         Edit(
-            RELAY, "INCOMING, True, revision)", "INCOMING, True, (await self._client.range(INCOMING, _END)).revision)"
+            INTAKE, "True, revision)", "True, (await self._client.range(prefix=INCOMING)).revision)"
         ),
     ),
     _plant(
         "relay-takes-no-turns",
         "The rows of a task wait for a burst of another task.",
-        Edit(RELAY, "INCOMING if is_last else _after_task_of(rows[-1])", "INCOMING"),
-        Edit(RELAY, "self._position = _after_task_of(page[-1]) if page.more else INCOMING", "break"),
+        Edit(TURNS, "_read_section(last, page), end_of(last)", "_read_section(last, page), INCOMING"),
+        Edit(TURNS, "rows, self._position = [], end_of(last)", "return RowTurn([], False, False, revision)"),
+    ),
+    _plant(
+        "relay-ignores-priority",
+        "An urgent task takes turns with a burst, or waits behind it.",
+        Edit(LANES, "PRIORITY_MAX - priority, group_hash", "PRIORITY_MAX, group_hash"),
+    ),
+    _plant(
+        "relay-ignores-groups",
+        "The task of a small group waits for the burst of another group.",
+        Edit(LANES, "if group else", "if False else"),
+    ),
+    _plant(
+        "owner-does-not-check-row",
+        "A late copy of a start runs a task again after its run was erased.",
+        Edit(ROW_STARTS, " and await self._sources.has_row(self.method.component, self.row)", ""),
+    ),
+    _plant(
+        "erasure-does-not-wait-for-row",
+        "A run is erased before its row is deleted, so the next relay starts it again.",
+        Edit(ROW_STARTS, "strict=True) if exists)", "strict=True) if False)"),
+    ),
+    _plant(
+        "erasure-does-not-wait-for-message",
+        "A run is erased while the repetition of its start waits as a message, which then starts it again.",
+        Edit(ROW_STARTS, ".items() if is_found]", ".items() if False]"),
+    ),
+    _plant(
+        "row-is-deleted-before-start-is-durable",
+        "A task is lost if the commit of its start fails.",
+        Edit(START_SENDER, "if outcome == STARTED:", "if outcome == STARTED or isinstance(outcome, QuorateError):"),
+    ),
+    _plant(
+        "later-row-overtakes-start",
+        "A signal from an outbox arrives before the start that was sent ahead of it.",
+        Edit(RELAY, "if row.start and is_alone else", "if row.start else"),
+    ),
+    _plant(
+        "later-row-overtakes-open-start",
+        "A row of an outbox does not wait for the answer to an earlier start of its run, and wins if that fails.",
+        Edit(RELAY, "if (component, receiver) in self.starting:", "if False:"),
     ),
 )
 
