@@ -11,7 +11,7 @@ LAW = "nothing stays"
 _SKIPPED_TYPES = (type, types.ModuleType, types.FunctionType, types.BuiltinFunctionType, types.FrameType, BaseException)
 """The types that ``_find_reference_chain`` does not follow, because they lead to everything in the process."""
 _SKIPPED_TYPES += (types.CodeType,)  # in free-threaded Python, gc lists code constants, which may equal a run's id
-_SHARED_CLASSES = ("App", "Definition", "Extensions", "Limit", "Method", "Program")
+_SHARED_CLASSES = ("App", "Declarer", "Definition", "Extensions", "Limit", "Method", "Program")
 """The classes that ``_find_reference_chain`` also skips, because all workers of a version share their instances."""
 
 
