@@ -4,13 +4,15 @@ The order of rows shows only behind a backlog, and a second run only if the firs
 Independent random choices rarely lead to either.
 """
 
+import functools
+
 from simulator import enqueuing, outbox
 from simulator.features import FAULTS, Features
 from simulator.plot import Plot
 from simulator.program import QUEUED_TASKS
 from simulator.story import Event, Node, Story
 
-SEEDS = range(2_500_000, 2_500_048)
+SEEDS = range(2_500_000, 2_500_064)
 """From the first of these seeds on, the stories take the patterns in turn."""
 SECONDS = 12.0
 BEFORE_FINALIZE = {"placement.membership.NEW_APP_FORMAT": 6}
@@ -99,8 +101,25 @@ def _late_copies(features, *, has_outbox=False):
     return events + _draw_rows(features, 3.0, 8.0, has_outbox=has_outbox)[:1], {"workers": features.one_of(2, 3)}
 
 
-def _outbox(features):
-    return features.one_of(_rows_outlast_runs, _late_copies, _faults)(features, has_outbox=True)
+def _lost_answers(features, *, has_outbox=False):
+    """A run is stored, but the relay does not learn of it, and cannot deliver the message that it stores instead."""
+    relay, seconds = "outbox" if has_outbox else "relay", features.one_of(3.0, 8.0, 13.0)
+    actions = features.one_of(["isolate"], ["isolate", "reset"])
+    events = [Event(0.0, action, worker=relay, cue="running") for action in actions]
+    events[0].options["seconds"] = seconds
+    return events + _draw_rows(features, 0.1, 0.1, has_outbox=has_outbox), {"workers": 3}
+
+
+def _rivals(features, *, has_outbox=False):
+    """A second row for an id follows while the start of the first is under way, which then fails."""
+    events = []
+    for number in range(2):
+        run = f"{'A' if has_outbox else FIRST}/r{number}"
+        events.append(Event(0.0, "spoil", cue="commit", of=run, fate=features.one_of("refused", "lost"), seconds=0.0))
+        for at in (4.0 * number + 0.1, 4.0 * number + features.one_of(0.2, 0.8, 0.8, 1.8)):
+            signals = features.maybe(0.5 * number, signals=[True])
+            events.append(Event(at, "transact", starts=run, **signals) if has_outbox else Event(at, "enqueue", run=run))
+    return events, {"message_seconds": 1.0}
 
 
 def _faults(features, *, has_outbox=False):
@@ -119,10 +138,12 @@ def _faults(features, *, has_outbox=False):
 def _finalize(features):
     """The app is finalized while some rows have become stored messages, and others have not."""
     has_outbox = features.happens(0.4)
-    events, settings = features.one_of(_rows_outlast_runs, _late_copies, _faults)(features, has_outbox=has_outbox)
+    events, settings = features.one_of(*_MISHAPS)(features, has_outbox=has_outbox)
     at = features.between(0.0, 3.0)
     events += [Event(at, "finalize"), *_draw_rows(features, at, at + 1.0, has_outbox=has_outbox)]
     return events, settings | {"knobs": BEFORE_FINALIZE}
 
 
-_PATTERNS = (_backlog, _trickle, _rows_outlast_runs, _late_copies, _outbox, _faults, _finalize, _outbox)
+_MISHAPS = (_rows_outlast_runs, _late_copies, _lost_answers, _rivals, _faults)
+_MISHAPS_OF_OUTBOX = [functools.partial(pattern, has_outbox=True) for pattern in _MISHAPS]
+_PATTERNS = (_backlog, _trickle, *_MISHAPS, _finalize, _backlog, _faults, *_MISHAPS_OF_OUTBOX, _finalize)

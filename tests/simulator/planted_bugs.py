@@ -218,7 +218,7 @@ RELAY_BUGS = (
     _plant(
         "relay-takes-no-turns",
         "The rows of a task wait for a burst of another task.",
-        Edit(TURNS, "_read_section(last, page), end_of(last)", "_read_section(last, page), INCOMING"),
+        Edit(TURNS, "self._open_names = open_names", "self._open_names, self._position = open_names, INCOMING"),
         Edit(TURNS, "rows, self._position = [], end_of(last)", "return RowTurn([], False, False, revision)"),
     ),
     _plant(
@@ -252,14 +252,23 @@ RELAY_BUGS = (
         Edit(START_SENDER, "if outcome == STARTED:", "if outcome == STARTED or isinstance(outcome, QuorateError):"),
     ),
     _plant(
-        "later-row-overtakes-start",
+        "signal-overtakes-start",
         "A signal from an outbox arrives before the start that was sent ahead of it.",
-        Edit(RELAY, "if row.start and is_alone else", "if row.start else"),
+        Edit(
+            RELAY,
+            "counts = Counter([(message.component, message.key) for _, message, _ in rows])",
+            "counts = Counter([(message.component, message.key) for _, message, start in rows if start])",
+        ),
     ),
     _plant(
-        "later-row-overtakes-open-start",
-        "A row of an outbox does not wait for the answer to an earlier start of its run, and wins if that fails.",
-        Edit(RELAY, "if (component, receiver) in self.starting:", "if False:"),
+        "row-overtakes-open-start",
+        "A second row for an id does not wait for the answer to the first one's start, and wins if that fails.",
+        Edit(INTAKE, "if run not in self._starts.open and (", "if ("),
+    ),
+    _plant(
+        "row-overtakes-stored-start",
+        "A second row for an id goes straight to the run, while the first one waits as a message.",
+        Edit(RELAY, " and key not in in_flight.receivers.get(component, ())", ""),
     ),
 )
 

@@ -2,7 +2,7 @@
 
 The features come from the stories alone, so that choice follows the generator by itself. The seeds that catch bugs also
 depend on the timing of the workers. ``tests/nightly/app_stories choose`` checks them, and replaces those that no longer
-catch their bug. An outdated seed fails no test.
+catch their bug. An outdated seed fails a test only for the bugs of the relays.
 """
 
 import functools

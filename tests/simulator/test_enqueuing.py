@@ -1,70 +1,95 @@
 """The laws detect bugs that are put into ``enqueue`` and its relay."""
 
+import collections
+
 import pytest
 
-from quorate.app.core._core import Changes
+from quorate.app.delivery.relay import Relay
 from quorate.app.tasks.intake import relay
 from quorate.app.workflows.journal.records import StartOptions
+from simulator import arrivals, enqueuing, selection
+from simulator.generator import generate
+from simulator.mutations import applied
+from simulator.planted_bugs import RELAY_BUGS
 from simulator.play import judge
 from simulator.story import Event, Node, Story
 
-_round = relay.IncomingRelay._relay_one_round  # the original, before any patch
+
+async def forget_the_last_round(self, load_state=Relay._load_state):
+    """A new relay ignores the stored list of the rows that have become messages."""
+    is_new = self._stored_value is None
+    await load_state(self)
+    if is_new:
+        self._undeleted = []
 
 
-async def forget_the_last_round(self):
-    """A new relay discards the stored list of the rows that were relayed."""
-    if not hasattr(self, "has_forgotten"):
-        self.has_forgotten = True
-        await self._key.commit(Changes(value=()))
-    return await _round(self)
+async def delete_before_the_commit(self, rows):
+    await self._delete([row.id for row in rows])
+    await Relay._store_messages(self, rows)
 
 
-async def delete_before_the_commit(self, state, rows, obstacles, relay_rows=relay.IncomingRelay._relay):
-    for row in rows:
-        await self._client.delete(row.key)
-    await relay_rows(self, state, rows, obstacles)
+def story(*events, retention=0, **settings):
+    return Story({"T": Node("task", [Node("step")], retention=retention)}, list(events), queues={}, **settings)
 
 
-async def never_wake(self, revision):
-    pass
-
-
-ENQUEUE, OF_RELAY = Event(0.1, "enqueue", run="T/e1"), f"{relay.RELAY}/"
-LOST_COMMIT = Event(0, "spoil", cue="commit", of=OF_RELAY, fate="lost", seconds=0.3)
+ENQUEUE, LONG_DEATH = Event(0.1, "enqueue", run="T/e1"), Event(0, "kill", down=4.0)
+LOST_COMMIT = Event(0, "spoil", cue="commit", of=f"{relay.RELAY}/", fate="lost", seconds=0.3)
 BUGS = {
     "twice": (
         "a row gets only one run",
-        (relay.IncomingRelay, "_relay_one_round", forget_the_last_round),
-        [Event(0, "kill", cue="erased"), ENQUEUE],
+        (Relay, "_load_state", forget_the_last_round),
+        story(Event(0, "refuse_deletions"), Event(0, "kill", cue="erased"), ENQUEUE, knobs=arrivals.BEFORE_FINALIZE),
     ),
     "never": (
         "a row gets a run",
-        (relay.IncomingRelay, "_relay", delete_before_the_commit),
-        [LOST_COMMIT, ENQUEUE],
-    ),
-    "set aside": ("a row is set aside only for a cause", (relay, "VERSION", -1), [ENQUEUE]),
-    "asleep": (
-        "a row is relayed without a further request",
-        (relay.IncomingRelay, "_wake_at_change", never_wake),
-        [ENQUEUE, Event(3, "enqueue", run="T/e2")],
+        (relay.IncomingRelay, "_store_messages", delete_before_the_commit),
+        story(LOST_COMMIT, ENQUEUE, knobs=arrivals.BEFORE_FINALIZE),
     ),
     "young": (
         "the age of a run counts from its row",
         (StartOptions, "counted_from", lambda options, now: StartOptions()),
-        [Event(0, "kill", down=4.0), Event(0.1, "enqueue", run="T/e1")],
+        story(LONG_DEATH, ENQUEUE),
     ),
     "late": (
         "after= counts from send",
         (StartOptions, "counted_from", lambda options, now: StartOptions(after=options.after)),
-        [Event(0, "kill", down=4.0), Event(0.1, "enqueue", run="T/e1", after=6)],
+        story(LONG_DEATH, Event(0.1, "enqueue", run="T/e1", after=6)),
     ),
 }
 
 
-@pytest.mark.parametrize(("rule", "patch", "events"), BUGS.values(), ids=BUGS)
-def test_law_sees_a_bug_of_the_relay(rule, patch, events, monkeypatch):
-    knobs = {"tasks.intake.relay.BUSY_SECONDS": 1.0}  # the row outlasts its run
-    story = Story({"T": Node("task", [Node("step")], retention=0)}, events, queues={}, workers=1, knobs=knobs)
+@pytest.mark.parametrize(("rule", "patch", "story"), BUGS.values(), ids=BUGS)
+def test_law_sees_a_bug_of_the_relay(rule, patch, story, monkeypatch):
     assert not judge(story).violations
     monkeypatch.setattr(*patch)
     assert rule in {violation.rule for violation in judge(story).violations}
+
+
+@pytest.mark.parametrize("bug", RELAY_BUGS, ids=lambda bug: bug.name)
+def test_seed_of_the_gate_catches_a_planted_bug(bug):
+    with applied(bug):
+        violations = judge(generate(selection.read_catching_seeds()[bug.name])).violations
+    assert {violation.law for violation in violations} & {"arrival", "once"}, "run `tests/nightly/app_stories choose`"
+
+
+FOUND_FAULTS = {
+    "a run that is not in memory is erased": story(ENQUEUE, Event(1, "stop"), retention=3),
+    "new rows do not wait for a burst of old ones": story(
+        Event(0, "enqueue", run="T/", count=18, form="old"), ENQUEUE, message_seconds=0.5, knobs=enqueuing.NARROW_RELAY
+    ),
+}
+
+
+@pytest.mark.parametrize("story", FOUND_FAULTS.values(), ids=FOUND_FAULTS)
+def test_story_of_a_found_fault_keeps_the_laws(story):
+    assert not judge(story).violations
+
+
+def test_about_half_of_the_requested_tasks_are_enqueued():
+    counts = collections.Counter(
+        event.action
+        for story in map(generate, range(400))
+        for event in story.events
+        if event.action in ("start", "execute", "enqueue") and story.workflows[event.options["run"][0]].kind == "task"
+    )
+    assert 0.4 < counts["enqueue"] / counts.total() < 0.6

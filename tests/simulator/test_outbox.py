@@ -2,14 +2,14 @@
 
 import pytest
 
-from quorate.app.core._core import Changes
 from quorate.app.database import relay, rows
 from simulator import outbox
 from simulator.play import judge
 from simulator.story import Event, Node, Story
+from simulator.test_enqueuing import forget_the_last_round
 
 RELAY_KEY_PREFIX = f"{outbox.RELAY}/"
-_oldest, _round = rows.OutboxTable.oldest, relay.OutboxRelay._relay_one_round  # the originals, before any patch
+_oldest = rows.OutboxTable.oldest  # the original, before any patch
 
 
 def delete_by_number(table, relayed):
@@ -20,17 +20,10 @@ def newest_first(table, component, limit):
     return (yield from _oldest(table, component, limit))[::-1]
 
 
-async def forget_the_last_batch(self):
-    """A faulty ``_relay_one_round``: a new relay discards the stored list of rows that were already relayed."""
-    if self._deleted_row_ids is None:
-        await self._key.commit(Changes(value=()))
-    return await _round(self)
-
-
 BUGS = {
     "a committed row takes effect once": [
         (
-            (relay.OutboxRelay, "_relay_one_round", forget_the_last_batch),
+            (relay.OutboxRelay, "_load_state", forget_the_last_round),
             [Event(0, "kill", cue="landed", of=RELAY_KEY_PREFIX), Event(0.1, "transact", accounts="a")],
         ),
         (
