@@ -14,7 +14,7 @@ from simulator.program import Program
 FIXED_PROGRAM_FILES = (
     "accounts.py",
     "callers.py",
-    "enqueuing.py",
+    "incoming.py",
     "library.py",
     "outbox.py",
     "schedules.py",
