@@ -111,14 +111,18 @@ def _lost_answers(features, *, has_outbox=False):
 
 
 def _rivals(features, *, has_outbox=False):
-    """A second row for an id follows while the start of the first is under way, which then fails."""
+    """A second row for an id follows while the start of the first is under way, which then fails once or twice."""
     events = []
     for number in range(2):
         run = f"{'A' if has_outbox else FIRST}/r{number}"
-        events.append(Event(0.0, "spoil", cue="commit", of=run, fate=features.one_of("refused", "lost"), seconds=0.0))
+        fault = {"cue": "commit", "of": run, "fate": features.one_of("refused", "lost"), "seconds": 0.0}
+        events += [Event(0.0, "spoil", **fault, skip=skip) for skip in range(2 - number)]
         for at in (4.0 * number + 0.1, 4.0 * number + features.one_of(0.2, 0.8, 0.8, 1.8)):
             signals = features.maybe(0.5 * number, signals=[True])
             events.append(Event(at, "transact", starts=run, **signals) if has_outbox else Event(at, "enqueue", run=run))
+        if number == 0 and not has_outbox:  # in the pause before the first one's message is sent again
+            events[-1].options |= {"cue": "commit", "delay": features.one_of(0.01, 0.03)}
+            events[-1].at = 1.8
     return events, {"message_seconds": 1.0}
 
 

@@ -41,10 +41,10 @@ IDIOM_SHARE = 0.75
 
 
 def generate(seed):
-    return enqueuing.replace_starts(_generate_with_starts(seed))
+    return enqueuing.replace_starts(generate_with_starts(seed))
 
 
-def _generate_with_starts(seed):
+def generate_with_starts(seed):
     if seed >= coincidences.SEEDS.start:
         return coincidences.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= hosting.SEEDS.start:
@@ -62,7 +62,7 @@ def _generate_without_incident(seed):
     if seed >= enqueuing.SEEDS.start:
         number = seed - enqueuing.SEEDS.start
         base_seed = tasks.SEEDS.start + number if seed % 2 else queues.SEEDS.start + number + 1
-        return enqueuing.add_to(_generate_with_starts(base_seed))
+        return enqueuing.add_to(generate_with_starts(base_seed))
     if seed >= queues.SEEDS.start:
         return queues.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     story = _draw_story(seed)

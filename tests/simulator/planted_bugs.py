@@ -211,9 +211,7 @@ RELAY_BUGS = (
     _plant(
         "relay-loses-wake-up",
         "A task that is enqueued just when the relay becomes idle waits for the next enqueue.",
-        Edit(
-            INTAKE, "True, revision)", "True, (await self._client.range(prefix=INCOMING)).revision)"
-        ),
+        Edit(INTAKE, "True, revision)", "True, (await self._client.range(prefix=INCOMING)).revision)"),
     ),
     _plant(
         "relay-takes-no-turns",

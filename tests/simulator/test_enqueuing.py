@@ -4,6 +4,7 @@ import collections
 
 import pytest
 
+from quorate.app.core._core import Changes
 from quorate.app.delivery.relay import Relay
 from quorate.app.tasks.intake import relay
 from quorate.app.workflows.journal.records import StartOptions
@@ -16,11 +17,10 @@ from simulator.story import Event, Node, Story
 
 
 async def forget_the_last_round(self, load_state=Relay._load_state):
-    """A new relay ignores the stored list of the rows that have become messages."""
-    is_new = self._stored_value is None
+    """A new relay discards the stored list of the rows that have become messages."""
+    if self._stored_value is None:
+        await self._key.commit(Changes(value=()))
     await load_state(self)
-    if is_new:
-        self._undeleted = []
 
 
 async def delete_before_the_commit(self, rows):

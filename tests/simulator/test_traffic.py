@@ -3,9 +3,10 @@
 import pytest
 
 from quorate.app.tasks.dispatch.dispatcher import QueueDispatcher
-from simulator import seam
-from simulator.generator import generate
+from simulator import queues, seam
+from simulator.generator import generate_with_starts
 from simulator.play import judge
+from simulator.story import Event, Node, Story
 from simulator.traffic import count_traffic
 
 TASKS, SLOTS, WORKERS = 130, 16, 4
@@ -30,6 +31,14 @@ def test_requests_are_shared_by_many_slots_and_an_idle_app_costs_the_same_at_any
     assert extra["idle"]["reads"] <= WORKERS
 
 
+TWO_TASKS_AT_A_LIMIT = Story(
+    {task: Node("task", [Node("step", seconds=2, limit=True)], slots=2) for task in "TU"},
+    [Event(0.1 * number, "start", run=f"{'TUU'[number % 3]}/q{number}") for number in range(18)],
+    workers=2, pool={"rate": (2, 1.0)}, queues={"concurrency": 2},
+    knobs=queues.KNOBS,
+)  # fmt: skip
+
+
 def test_worker_does_not_poll_in_a_loop_for_tasks_that_it_refuses(monkeypatch):
     """In this story, a worker may execute neither of two tasks that share a limit."""
 
@@ -39,10 +48,10 @@ def test_worker_does_not_poll_in_a_loop_for_tasks_that_it_refuses(monkeypatch):
         return await serve(self, poll)
 
     monkeypatch.setattr(QueueDispatcher, "poll", count_polls)
-    assert not judge(generate(2000004)).violations
+    assert not judge(TWO_TASKS_AT_A_LIMIT).violations
 
 
 @pytest.mark.slow
 def test_limit_does_not_write_in_a_loop_while_the_store_is_full():
     """The simulator gives this story up if the workers reopen their streams without a pause."""
-    assert not judge(generate(3003544)).violations
+    assert not judge(generate_with_starts(3003544)).violations
