@@ -31,14 +31,6 @@ def test_requests_are_shared_by_many_slots_and_an_idle_app_costs_the_same_at_any
     assert extra["idle"]["reads"] <= WORKERS
 
 
-TWO_TASKS_AT_A_LIMIT = Story(
-    {task: Node("task", [Node("step", seconds=2, limit=True)], slots=2) for task in "TU"},
-    [Event(0.1 * number, "start", run=f"{'TUU'[number % 3]}/q{number}") for number in range(18)],
-    workers=2, pool={"rate": (2, 1.0)}, queues={"concurrency": 2},
-    knobs=queues.KNOBS,
-)  # fmt: skip
-
-
 def test_worker_does_not_poll_in_a_loop_for_tasks_that_it_refuses(monkeypatch):
     """In this story, a worker may execute neither of two tasks that share a limit."""
 
@@ -48,7 +40,10 @@ def test_worker_does_not_poll_in_a_loop_for_tasks_that_it_refuses(monkeypatch):
         return await serve(self, poll)
 
     monkeypatch.setattr(QueueDispatcher, "poll", count_polls)
-    assert not judge(TWO_TASKS_AT_A_LIMIT).violations
+    tasks = {task: Node("task", [Node("step", seconds=8, limit=True, concurrency=1)], slots=2) for task in "TU"}
+    starts = [Event(0.2 * number, "start", run=f"{task}/q{number}") for number, task in enumerate("TU" * 3)]
+    story = Story(tasks, starts, pool={"rate": (2, 1.0)}, queues={"concurrency": 3}, knobs=queues.KNOBS)
+    assert not judge(story).violations
 
 
 @pytest.mark.slow
