@@ -20,6 +20,7 @@ from simulator import incoming, outbox, schedules
 from simulator.library import Declined, with_options
 from simulator.program import SHARED_ID, SHARED_INPUT
 
+REQUEST_SECONDS = 5.0
 OPERATOR_ACTIONS = ("end", "check", "erase", "settle", "drop_for_limits", "look_at_limit", "pause_queue")
 """The requests that always come from the client process ``Stage.caller``, even if ``via`` names a worker."""
 
@@ -94,7 +95,7 @@ class Caller:
 
     def _handle_of(self, run):
         options = {} if isinstance(self._class_of(run), q.Task) else {"idempotency_key": None}
-        return self._class_of(run).at(run.partition("/")[2], timeout=5.0, **options)
+        return self._class_of(run).at(run.partition("/")[2], timeout=REQUEST_SECONDS, **options)
 
     def _task_handle(self, run, **options):
         """If ``run`` names a task, return its handle with the start ``options`` applied. Return None for a workflow."""

@@ -9,7 +9,9 @@ import itertools
 import math
 from typing import NamedTuple
 
+from quorate.errors import NoSuchRun
 from simulator import enqueuing
+from simulator.callers import REQUEST_SECONDS
 from simulator.laws import rows
 from simulator.laws.judge import Violation
 from simulator.laws.queues import hand_out_seconds
@@ -30,6 +32,7 @@ class Wait(NamedTuple):
 def check(judge):
     for row in judge.stage.enqueued_rows:
         yield from _check_outcome(judge, row)
+        yield from _check_early_requests(judge, row)
     waits = sorted(_find_waits(judge), key=lambda wait: wait.until)
     for wait in waits:
         yield from _check_pace(judge, wait, waits)
@@ -79,6 +82,16 @@ def _check_outcome(judge, row):
         if count > sum(_stored_at(judge, twin) <= run.since for twin in twins):
             yield Violation(LAW, "a row gets only one run", f"{row} has {len(runs)}")
         yield from min((list(_check_options(judge, twin, run)) for twin in twins), key=len)
+
+
+def _check_early_requests(judge, row):
+    """Check that the id of a row works at once: before its run exists, ``NoSuchRun`` comes only after a timeout."""
+    for request in judge.requests if row.form != "garbled" else ():
+        is_for_row = request.run == row.receiver and request.action in ("status", "cancel", "result")
+        if is_for_row and request.began >= row.acknowledged_at and isinstance(request.error, NoSuchRun):
+            has_waited = request.ended - request.began > 0.8 * request.options.get("timeout", REQUEST_SECONDS)
+            if not (has_waited or judge.store_history.histories_of(row.receiver, row.at, request.ended)):
+                yield Violation(LAW, "the id of a row works at once", f"{request} has raised {request.error!r}")
 
 
 def _check_options(judge, row, run):

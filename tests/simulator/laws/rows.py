@@ -61,11 +61,14 @@ def runs_of(judge, row):
 
 def is_set_aside(judge, row):
     label = msgspec.msgpack.encode(row.label)  # with its length, because one label may begin with another
-    component, id = row.receiver.split("/", 1)
-    return any(
-        label in message and id.encode() in message and msgspec.msgpack.decode(message)[1] == component
-        for message in judge.store_history.given_up_messages
-    )
+    for message in judge.store_history.given_up_messages:
+        _, component, key, _, _, arguments, *_ = msgspec.msgpack.decode(message)
+        if key == b"?":  # the row could not be decoded, and the arguments are its whole value
+            id = row.receiver.partition("/")[2]
+            key = id.encode() if msgspec.msgpack.encode(id) in arguments else key
+        if label in message and row.receiver in (f"{component}/{key.decode()}", f"{component}/"):
+            return True
+    return False
 
 
 def is_id_taken(judge, row):
