@@ -182,7 +182,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The cluster's store will be full within a day. See `quorate app status {{ $labels.app }}`."
+          summary: "The cluster's store is full, or will be within a day. See `quorate app status {{ $labels.app }}`."
 
       - alert: QuorateWorkerUnhealthy
         expr: |

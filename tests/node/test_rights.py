@@ -219,3 +219,13 @@ def test_names_of_held_locks_are_listed_within_the_grant(client: Callable[[str],
         assert run(backend.permit_names(names[1], names[-1], 9, 60)) == held[1:2]
         with pytest.raises(AccessDenied):
             run(backend.permit_names(b"", b"", 1, 60))
+
+
+def test_grant_reads_its_own_bytes_and_not_those_of_others(client: Callable[[str], quorate.Client]) -> None:
+    shop = client("shop")
+    backend: Any = shop._core.backend
+    before = run(backend.client_bytes(30))
+    shop.put("shop/measured", bytes(5000))
+    assert 5000 < run(backend.client_bytes(30)) - before < 5100
+    with pytest.raises(AccessDenied):
+        run(backend._ask(Kind.STATUS, b"billing@", 30))

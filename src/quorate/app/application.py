@@ -58,7 +58,7 @@ from quorate.app.tasks.task import (
     TransactionalTaskDecorator,
     workflow_of,
 )
-from quorate.app.workflows.definition import define_workflow
+from quorate.app.workflows.definition import define_workflow, parse_retentions
 from quorate.app.workflows.operations.listing import RunListing, find_runs
 from quorate.app.workflows.replay.program import Isolation, Transactions
 from quorate.app.workflows.workflow import Workflow, step
@@ -80,6 +80,7 @@ M = TypeVar("M", bound=Middleware)
 H = TypeVar("H", bound=ThreadMiddleware)
 F = TypeVar("F", bound=Callable[..., Any])
 
+_WORKFLOW_OPTIONS: Final = {"retention", "failed_retention", "min_retention", "slots", "where"}
 _STEP_OPTIONS: Final = frozenset(inspect.signature(step).parameters)
 
 
@@ -271,7 +272,7 @@ class App:
     @overload
     def workflow(
         self, *, name: str | None = None, retention: Duration = ..., slots: int = 64, where: Sequence[str] = (),
-        limit: Limit | None = None,
+        limit: Limit | None = None, failed_retention: Duration | None = None, min_retention: Duration | None = None,
     ) -> Callable[[W], W]: ...  # fmt: skip
     def workflow(
         self,
@@ -279,6 +280,8 @@ class App:
         *,
         name: str | None = None,
         retention: Duration = timedelta(days=7),
+        failed_retention: Duration | None = None,
+        min_retention: Duration | None = None,
         slots: int = 64,
         where: Sequence[str] = (),
         limit: Limit | None = None,
@@ -287,6 +290,9 @@ class App:
 
         * ``cls``: the class.
         * ``retention``: how long after its end a run is erased.
+        * ``failed_retention``: the same for a failed run; by default ``retention``.
+        * ``min_retention``: while the nodes are above 80% of a limit, completed and canceled runs that have ended this
+          long ago are erased early, oldest first. By default, none is.
         * ``limit``: a run is queued until it has a permit of this limit, and holds the permit until it ends.
         * ``name``, ``slots``, ``where``: as in :meth:`sharded`.
 
@@ -294,7 +300,8 @@ class App:
         """
 
         def decorate(cls: W) -> W:
-            self._define(define_workflow(self._declarer, cls, name, retention, slots, check_labels(where), limit))
+            retentions = parse_retentions(retention, failed_retention, min_retention)
+            self._define(define_workflow(self._declarer, cls, name, retentions, slots, check_labels(where), limit))
             return cls
 
         return decorate if cls is None else decorate(cls)
@@ -325,7 +332,8 @@ class App:
         * ``function``: the function. It runs at least once; a plain ``def`` runs in a thread.
         * ``name``: the name under which its runs are stored; by default that of the function.
         * ``queue``: the result of :meth:`queue`, which may set defaults for the other options; by default ``default``.
-        * ``retention``, ``slots``, ``where``: as in :meth:`workflow`. Without ``slots``, it keeps its stored number.
+        * ``retention``, ``failed_retention``, ``min_retention``, ``slots``, ``where``: as in :meth:`workflow`. Without
+          ``slots``, it keeps its stored number.
         * ``process``: run each attempt in a child process, which a timeout or a cancel ends. The function then cannot
           call components.
         * ``grace``: how long that child may clean up after :class:`Interrupted`, until it is killed; by default 3 s.
@@ -335,7 +343,7 @@ class App:
         """
         # These two have no default in the signature, because `where=()` and `process=False` override those of a queue.
         where, process = options.pop("where", None), options.pop("process", None)
-        if unknown := options.keys() - _STEP_OPTIONS:
+        if unknown := options.keys() - _STEP_OPTIONS - _WORKFLOW_OPTIONS:
             known = sorted([*TaskOptions.__annotations__, "transaction", "isolation"])
             raise ConfigError(f"@app.task has no option {min(unknown)}=: use one of {', '.join(known)}")
         default_slots = SLOTS_WITHOUT_QUEUE if queue is None else SLOTS_WITH_QUEUE
@@ -348,7 +356,7 @@ class App:
         if grace is not None and not in_process:
             raise ConfigError("grace= applies only to a child process: add process=True, or remove it")
         has_slots, options = "slots" in options, {"slots": default_slots, **options}
-        declare_workflow = self.workflow(**{key: options.pop(key) for key in given if key in options})
+        declare_workflow = self.workflow(**{key: options.pop(key) for key in _WORKFLOW_OPTIONS if key in options})
         step_decorator, grace_seconds = step(**options), to_seconds(grace_seconds, "grace")
 
         def decorate(function: Callable[..., Any]) -> Task[Any, Any]:

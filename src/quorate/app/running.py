@@ -46,6 +46,8 @@ from quorate.app.health import checks, growth
 from quorate.app.health.clocks import ClockComparison
 from quorate.app.health.metrics import MetricsFile
 from quorate.app.health.monitor import HealthMonitor
+from quorate.app.history.early import EarlyErasure
+from quorate.app.history.figures import add_history_sizes, add_history_starts
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.job import Job
@@ -98,6 +100,7 @@ from quorate.app.stats.problems import PROBLEMS, Problems
 from quorate.app.stats.sentry import SentryScopes, uses_sentry
 from quorate.app.stores.binding import open_store
 from quorate.app.stores.cluster import ClusterStore
+from quorate.app.stores.reserve import client_name
 from quorate.app.tasks.children.pool import Processes, TaskChildren
 from quorate.app.tasks.counting.census import SearchableStore
 from quorate.app.tasks.counting.offline import MeasureOutboxAt
@@ -123,6 +126,7 @@ from quorate.app.workflows.attempts.inquiries import Inquiries
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.operations.stuck import count_stuck_runs
+from quorate.app.workflows.replay.program import Program
 from quorate.client.reporting.exits import hides_locals
 from quorate.errors import ConfigError, SessionLost
 from quorate.recipes.context import TaskRunner
@@ -463,7 +467,10 @@ class Running:
             offers["jobs"] = self.scheduler.offer()
         for program in programs:
             signals, as_task = tuple(program.signals), self.queues and self.queues.offers.get(program.name)
-            offers[program.name] = msgspec.structs.replace(offers[program.name], signals=signals, task=as_task)
+            eraser = None if program.min_retention is None else client_name(self.client)
+            offers[program.name] = msgspec.structs.replace(
+                offers[program.name], signals=signals, task=as_task, erases_early_for=eraser
+            )
         offers = {
             name: options.worker.restrict(offer, is_internal=definitions[name].is_internal)
             for name, offer in offers.items()
@@ -556,9 +563,7 @@ class Running:
             tasks.repeat(metrics_file.write),
         ):
             stack.callback(task.cancel)
-        if not is_external:
-            monitor.growth = growth.StoreGrowth(self.client)
-            stack.callback(tasks.repeat(monitor.growth.sample, after=growth.SAMPLE_SECONDS).cancel)
+        self._watch_history(monitor, programs, stack)
         if self.deployment is not None:
             self.deployment.start(self.name)
             stack.push_async_callback(self.deployment.stop)
@@ -578,6 +583,20 @@ class Running:
             store_own = functools.partial(store_programs, self.client, table, worker)
             stack.callback(tasks.repeat(store_own, after=await store_own()).cancel)
         await stack.enter_context(closing(self.expiry)).start()
+
+    def _watch_history(self, monitor: HealthMonitor, programs: Sequence[Program], stack: AsyncExitStack) -> None:
+        """Report on ended runs and on the room in the cluster's store, and erase runs early if that is allowed."""
+        store, table, tasks = self.store, self.watcher.table, monitor.host.environment.tasks
+        if isinstance(store, IndexStore):
+            monitor.extra_counters.append(functools.partial(add_history_starts, table, store))
+        if not isinstance(store, ClusterStore):
+            return
+        min_retentions = {one.name: one.min_retention for one in programs if one.min_retention is not None}
+        monitor.growth = growth.StoreGrowth(self.client, store, erases_early=bool(min_retentions))
+        monitor.extra_counters.append(functools.partial(add_history_sizes, table, store, monitor.growth))
+        stack.callback(tasks.repeat(monitor.growth.sample, after=growth.SAMPLE_SECONDS).cancel)
+        if self.engine is not None and min_retentions:
+            stack.callback(tasks.repeat(EarlyErasure(self.engine, self.client, store, min_retentions).update).cancel)
 
     def _add_component(self, definition: Definition) -> None:
         assert self.host is not None, "this process is a worker"

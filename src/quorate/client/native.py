@@ -518,6 +518,18 @@ class NativeBackend(BaseBackend):
         """See :class:`~quorate.client.backend.Backend`."""
         return (yield from self._read(Kind.STATUS, b"", messages.decode_status, timeout))
 
+    @property
+    def client_name(self) -> str:
+        """The client toward whose limits this backend's writes count, or "" if there is none."""
+        name, at, _ = self._label.partition("@")
+        return name if at else ""
+
+    def client_bytes(self, timeout: float) -> Flow[int | None]:
+        """Return the bytes of :attr:`client_name`, or None if the node is too old to report them."""
+        status = yield from self._read(Kind.STATUS, f"{self.client_name}@".encode(), messages.decode_status, timeout)
+        size: int | None = status.get("client", {}).get("bytes")
+        return size
+
     def largest_clients(self, count: int, timeout: float) -> Flow[list[messages.ClientUse]]:
         """Return the clients that use the largest part of one of their limits."""
         try:

@@ -27,6 +27,7 @@ from quorate.store.views import Limit, PermitKind, Result, Status
 
 __all__ = [
     "EXPECTED",
+    "HISTORY_ADVICE",
     "KINDS",
     "check_repeatable",
     "checked",
@@ -60,6 +61,12 @@ _ADVICE: Final = {
     Limit.CLIENT_PERMITS: "release locks that are no longer needed",
     Limit.CLIENT_BYTES: "delete data that is no longer needed",
 }
+
+HISTORY_ADVICE: Final = (
+    "erase ended runs with `quorate app runs erase APP --status completed`, and set min_retention= on tasks and "
+    "workflows"
+)
+"""The remedies for the most common cause of a full store. Any client may be the one whose write is refused."""
 
 KINDS: Final = {
     PermitKind.MUTEX: "a lock",
@@ -121,6 +128,8 @@ def error_of(result: Result) -> QuorateError | None:
 def _limit(result: Result) -> LimitExceeded:
     error = _describe_limit(result)
     error._is_about_size = result.number in (Limit.KEYS, Limit.STORE_BYTES, Limit.CLIENT_BYTES)
+    if error._is_about_size:
+        error.args = (f"{error}. If `quorate app status` shows that an app's history takes the room, {HISTORY_ADVICE}",)
     return error
 
 

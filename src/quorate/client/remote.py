@@ -41,6 +41,12 @@ class RemoteBackend(NativeBackend):
         """The native client of this process."""
         return self._native or self._reconnect()
 
+    @property
+    def client_name(self) -> str:
+        """See :class:`NativeBackend`. A grant's name comes before any label."""
+        secret = self.native.secret
+        return super().client_name if secret is None or secret.name is None else secret.name
+
     def _engine(self) -> Any:
         return self._native or self._reconnect()
 

@@ -127,7 +127,7 @@ async def test_operator_erases_a_run_only_after_its_end(world):
     async def erase():
         host = world.rig.running.host
         owned = host.owned["Flow", child.slot]
-        await erase_key(host, owned, b"child", time.monotonic() + PATIENCE)
+        await erase_key(host, owned, b"child", time.monotonic() + PATIENCE, None)
 
     child = await world.run(lambda self, input: self.go.wait(), "child")
     parent = await world.run(lambda self, input: world.Flow.at("child").result())

@@ -26,6 +26,8 @@ from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.receipts import release_unnamed
 from quorate.app.health.clocks import ClockComparison, ReadClock
 from quorate.app.health.monitor import HealthMonitor
+from quorate.app.history.eraser import RunEraser
+from quorate.app.history.requests import EraseRuns
 from quorate.app.indexes.requests import Prepare, Reindex
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.limits.records import PREFIX, limit_of_message
@@ -67,6 +69,7 @@ class RequestHandler:
         self._counts = counts
         self._clocks = clocks
         self._detached = DetachedAttempts(host.environment.deadlines) if engine is None else engine.detached
+        self._eraser = None if engine is None else RunEraser(host, engine.retention)
         self._dispatcher = dispatcher
         self._indexes = indexes
         self._host = host
@@ -118,8 +121,12 @@ class RequestHandler:
                 async with self._dispatcher.hold((owned, address.key, "message", name), start_by):
                     return await self._settle(owned, request)
             case requests.Erase(address):
-                await erase_key(self._host, self._owned(address), address.key, start_by)
+                await erase_key(self._host, self._owned(address), address.key, start_by, self._eraser)
                 return None
+            case EraseRuns(address):
+                if self._eraser is None:
+                    raise Moved(f"the workers of {address.component} have changed; try again")
+                return await self._eraser.serve(self._owned(address), request, start_by)
             case requests.Release(address):
                 return await _release(self._owned(address), request)
             case requests.Write(address):
@@ -227,7 +234,7 @@ class RequestHandler:
             )
 
 
-async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float) -> None:
+async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float, eraser: RunEraser | None) -> None:
     """Erase a key between two of its instances."""
     if owned.definition.name.startswith(PREFIX):
         raise Rejected(
@@ -248,6 +255,8 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float) -
             raise Moved(f"the slot of {owned.definition.name} is moving; try again")
         await refuse_open_run()
         with contextlib.closing(owned.open(key)) as state:
+            if eraser is not None and owned.definition.is_workflow:
+                await eraser.check_unneeded(state)
             await StateView(state, owned.definition).erase()
         host.environment.problems.remove(owned, key, "on_activate")
         _log.warning("an operator has erased a key of %s", owned.definition.name)  # a key may be personal data

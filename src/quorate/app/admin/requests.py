@@ -11,6 +11,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from quorate.app.health.clocks import ReadClock
+from quorate.app.history.requests import EraseRuns
 from quorate.app.indexes.requests import IndexRequest
 from quorate.app.state.store import Address, Kind, Listed, Row
 from quorate.app.tasks.counting.figures import CountQueues, ReportActivity
@@ -138,7 +139,7 @@ class Release(msgspec.Struct, tag=True):
 
 
 Read: TypeAlias = Load | Scan | Keys | Entries
-Change: TypeAlias = Write | WriteIf | Settle | Erase | Release
+Change: TypeAlias = Write | WriteIf | Settle | Erase | EraseRuns | Release
 """Only the owner of the key answers these."""
 TaskRequest: TypeAlias = QueueRequest | CountQueues | ReportActivity
 HealthRequest: TypeAlias = Measure | Examine | ReadClock

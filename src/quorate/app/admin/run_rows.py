@@ -28,6 +28,7 @@ STAGES: Final = {stage: "queued" if stage == "delayed" else "running" for stage 
 """The stages of tasks, each with its status."""
 RESUMABLE: Final = ("stuck", "failed")
 OPEN: Final = ("queued", "running", "stuck")
+ENDED: Final = ("canceled", "completed", "failed")
 DJANGO_PREFIX: Final = "queue-"
 """The tasks of one queue of Django are the runs of one workflow, whose name is this prefix and that of the queue."""
 ARGUMENTS_CHARACTERS_MAX: Final = 80
@@ -69,7 +70,7 @@ class RunFilter:
     workflow: str = ""
     """The name of a workflow or task, or the dotted path of a task of Django."""
     status: str = ""
-    """A status, or "open" for all runs that have not ended."""
+    """A status, "ended" for all runs that have ended, or "open" for all others."""
     reason: str = ""
     """Text that the error contains, or the error's whole :func:`failure_of`. Case is ignored."""
     line: str = ""
@@ -88,11 +89,11 @@ class RunFilter:
     def __post_init__(self) -> None:
         if (word := self.status.lower()) in STAGES:
             raise InvalidArgument(f"invalid status {self.status!r}: that is a stage, so write --stage {word}")
-        if (word := self.stage.lower()) in ("open", *get_args(Status)):
+        if (word := self.stage.lower()) in ("open", "ended", *get_args(Status)):
             raise InvalidArgument(f"invalid stage {self.stage!r}: that is a status, so write --status {word}")
-        if self.status not in ("", "open", *get_args(Status)):
+        if self.status not in ("", "open", "ended", *get_args(Status)):
             raise InvalidArgument(
-                f"invalid status {self.status!r}: expected one of {', '.join(get_args(Status))}, or open"
+                f"invalid status {self.status!r}: expected one of {', '.join(get_args(Status))}, or open or ended"
             )
         if self.stage and self.stage not in STAGES:
             raise InvalidArgument(f"invalid stage {self.stage!r}: expected one of {', '.join(STAGES)}")
@@ -107,6 +108,8 @@ class RunFilter:
         """The statuses that a match can have, in the order of the index."""
         if self.stage:
             return (STAGES[self.stage],)
+        if self.status == "ended":
+            return ENDED
         return OPEN if self.status == "open" else (self.status,) if self.status else tuple(sorted(get_args(Status)))
 
     def for_resume(self) -> RunFilter:
@@ -124,6 +127,15 @@ class RunFilter:
                 f"invalid status {self.status!r}: only queued, running and stuck runs can be canceled"
             )
         return replace(self, status=self.status or "open")
+
+    def for_erase(self) -> RunFilter:
+        """Return the filter for an erasure, which selects only ended runs. Raises InvalidArgument."""
+        if self.stage or self.status not in ("", "ended", *ENDED):
+            raise InvalidArgument(
+                f"a run that is {self.stage or self.status} cannot be erased: cancel it first, or select completed, "
+                "canceled or failed runs"
+            )
+        return replace(self, status=self.status or "ended")
 
     def matches_record(self, record: RunRecord) -> bool:
         """Return whether a run meets all conditions that need neither its input nor its queue."""

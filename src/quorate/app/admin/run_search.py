@@ -80,6 +80,8 @@ class Selection:
     """The number of runs by task, and by stage or status."""
     examples: list[RunRow] = field(default_factory=list)
     scanned: int = 0
+    ends: dict[tuple[str, str], datetime] = field(default_factory=dict)
+    """The end time of each of the ``runs`` that has ended."""
 
     def __len__(self) -> int:
         return len(self.runs)
@@ -93,8 +95,10 @@ class Selection:
 
     def add(self, row: RunRow) -> None:
         """Add a run, unless the scan has passed it before under another status."""
-        if (row.workflow, row.id) not in self.runs:
-            self.runs[row.workflow, row.id] = row.started
+        if (run := (row.workflow, row.id)) not in self.runs:
+            self.runs[run] = row.started
+            if row.ended is not None:
+                self.ends[run] = row.ended
             self.counts[row.task, row.stage or row.status] += 1
             if len(self.examples) < EXAMPLES_MAX:
                 self.examples.append(row)

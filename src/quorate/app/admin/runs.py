@@ -44,10 +44,10 @@ CANCELS_MAX: Final = 64
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What a request to resume or cancel a run has done. If the ``outcome`` is "unknown", it may have taken effect."""
+    """What a request to change a run has done. If the ``outcome`` is "unknown", it may have taken effect."""
 
     id: str
-    outcome: Literal["resumed", "canceled", "refused", "unknown"]
+    outcome: Literal["resumed", "canceled", "erased", "refused", "unknown"]
     error: str = ""
     workflow: str = ""
 
@@ -78,7 +78,7 @@ async def check_may_change(admin: Admin, action: str) -> None:
     start = advise_worker(is_django=programs.is_django)
     pause = (
         f"first pause the queues with `quorate app queues {admin.name} QUEUE --pause`, so that no task begins; then "
-        if programs.tasks_by_queue()
+        if programs.tasks_by_queue() and action != "erase"
         else ""
     )
     raise NoWorker(f"no worker runs, and only a worker can {action} a run: {pause}{start}")

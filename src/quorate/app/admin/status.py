@@ -110,6 +110,11 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
             "error": max((report.store_error for report in reports.values()), default="") or None,
         },
         "backlog": await _describe_backlog(admin, verdict.backlog),
+        "history": [
+            {"workflow": workflow, "since": timestamp(piles.history_since)}
+            for workflow, piles in sorted((verdict.backlog or {}).items())
+            if piles.history_since is not None
+        ],
         "running": sorted(running, key=lambda call: -call["seconds"])[:RUNNING_MAX] if reports else None,
         "events": [
             {"at": timestamp(event.at), "kind": event.kind, "worker": event.worker, "to": event.to or None,

@@ -133,7 +133,13 @@ class TaskApp:
         caller = TaskCaller(backend.alias, type(backend), self.find_task)
         for queue, own in options.queues.items():
             name = f"queue-{queue}"  # also the label that a worker needs to run this queue's tasks
-            declare = self.app.workflow(name=name, retention=own.retention, where=[name])
+            declare = self.app.workflow(
+                name=name,
+                retention=own.retention,
+                failed_retention=own.failed_retention,
+                min_retention=own.min_retention,
+                where=[name],
+            )
             # Unlike app.queue(), this does not finalize the app, so a project can still roll back after an upgrade.
             shared = self.app.queues[queue] = q.TaskQueue(self.app.name, queue, lambda: self.app.running)
             shared.behind = parse_behind(own.behind)

@@ -11,6 +11,7 @@ import quorate.app as q
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.tasks.children.pool import GRACE_SECONDS
+from quorate.app.workflows.definition import parse_retentions
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["QUEUE_PATTERN", "BackendOptions", "QueueOptions", "parse_options"]
@@ -25,6 +26,8 @@ class QueueOptions(NamedTuple):
     retry: q.Retry = q.Retry(attempts=1)
     timeout: Duration = 600.0
     retention: Duration = timedelta(days=7)
+    failed_retention: Duration | None = None
+    min_retention: Duration | None = None
     process: bool = False
     grace: float = GRACE_SECONDS
     keep_late: bool = False
@@ -82,7 +85,7 @@ def _parse_queue(shared: Mapping[str, Any], own: Mapping[str, Any]) -> QueueOpti
         retry: Any = options.retry
         retry = retry if isinstance(retry, q.Retry) else q.Retry(attempts=retry)
         q.step(timeout=options.timeout, concurrency=options.concurrency, keep_late=options.keep_late)  # checks these
-        to_seconds(options.retention, "retention", may_be_infinite=True)
+        parse_retentions(options.retention, options.failed_retention, options.min_retention)
         to_seconds(options.behind, "behind", may_be_infinite=True)
         return options._replace(retry=retry, grace=to_seconds(options.grace, "grace"))
     except InvalidArgument as error:

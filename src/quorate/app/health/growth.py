@@ -9,6 +9,7 @@ from typing import Final, final
 
 from quorate.api.aio_client import Client
 from quorate.app.health.status import Filling
+from quorate.app.stores.cluster import ClusterStore
 from quorate.app.stores.reserve import read_usage
 from quorate.errors import QuorateError
 from quorate.store.views import Limit
@@ -19,6 +20,10 @@ SAMPLE_SECONDS: Final = 60.0
 SAMPLES_MIN: Final = 5
 SAMPLES_MAX: Final = 15
 WARN_SECONDS: Final = 86_400.0
+FULL_SHARE: Final = 0.95
+"""Above this share of a limit, the store needs attention even if it does not grow. A full store cannot."""
+EARLY_ERASURE_SHARE: Final = 0.85
+"""An app with ``min_retention`` is meant to grow to 80% of a limit, so its growth counts only above this share."""
 
 
 def seconds_left(samples: Sequence[tuple[float, int]], limit: int) -> float | None:
@@ -38,13 +43,21 @@ def seconds_left(samples: Sequence[tuple[float, int]], limit: int) -> float | No
 class StoreGrowth:
     """The recent sizes of the store. Other services than Quorate's own cluster do not report them."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, store: ClusterStore, *, erases_early: bool) -> None:
         self.filling: Filling | None = None
         """The limit that will be reached first, if that takes less than a day."""
+        self.full: Filling | None = None
+        """A limit that was nearly reached at the last :meth:`check_level`."""
         self._client = client
-        self._samples = {
-            limit: deque[tuple[float, int]](maxlen=SAMPLES_MAX) for limit in (Limit.KEYS, Limit.STORE_BYTES)
-        }
+        self._store = store
+        self._harmless_share = EARLY_ERASURE_SHARE if erases_early else 0.0
+        self._samples: dict[Limit, deque[tuple[float, int]]] = {}
+
+    async def check_level(self) -> None:
+        """Ask the cluster whether its store is nearly full. Errors of the cluster propagate."""
+        usage = await self._store.read_usage()
+        levels = [Filling(0.0, limit.name.lower(), used, most) for limit, (used, most) in usage.items()]
+        self.full = next((level for level in levels if level.used >= level.most * FULL_SHARE), None)
 
     async def sample(self) -> float:
         """Ask the cluster for its size. Returns when to repeat that."""
@@ -54,10 +67,10 @@ class StoreGrowth:
             return SAMPLE_SECONDS
         found = []
         for limit, (used, most) in usage.items():
-            samples = self._samples[limit]
+            samples = self._samples.setdefault(limit, deque(maxlen=SAMPLES_MAX))
             samples.append((time.monotonic(), used))
             seconds = seconds_left(samples, most) if len(samples) >= SAMPLES_MIN else None
-            if seconds is not None and seconds < WARN_SECONDS:
+            if seconds is not None and seconds < WARN_SECONDS and used > most * self._harmless_share:
                 found.append(Filling(seconds, limit.name.lower(), used, most))
         self.filling = min(found, key=lambda one: one.seconds, default=None)
         return SAMPLE_SECONDS

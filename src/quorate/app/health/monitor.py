@@ -125,7 +125,7 @@ class HealthMonitor:
         self.get_limit_loads: Callable[[], dict[str, LimitLoad]] = dict
         """Returns the load of each limit that this worker hosts."""
         self.extra_counters: Final[list[Callable[[dict[str, Backlog]], Awaitable[None]]]] = []
-        """Each adds to a backlog: the rows of ``quorate_outbox`` or of ``enqueue``, or the runs of deleted tasks."""
+        """Each adds to a backlog: the rows of ``quorate_outbox`` or ``enqueue``, runs of deleted tasks, or history."""
         self.read_queues: Callable[[], Awaitable[list[QueueLoad]]] | None = None
         """Returns the queues of the whole app. None if this worker has none."""
         self.task_queues: Mapping[str, str] = {}
@@ -202,6 +202,8 @@ class HealthMonitor:
         is_doubtful = self._is_store_up and self._probe.running_seconds > DOUBT_SECONDS
         steps, runs = self.recent_failures()
         overdue = reversed(self.host.environment.runtime.threads.overdue())
+        backlog = self._backlog if time.monotonic() - self._count.ended_at < backlog_age_max else None
+        full = None if self.growth is None or backlog is None else self.growth.full  # it is as old as the backlog
         return Report(
             is_connected=self.host.is_alive(),
             is_store_up=None if is_doubtful else self._is_store_up,
@@ -209,10 +211,10 @@ class HealthMonitor:
             calls={component: outcomes.recent() for component, outcomes in problems.outcomes.items()},
             unhealthy=problems.unhealthy(),
             unreachable=problems.unreachable(),
-            backlog=self._backlog if time.monotonic() - self._count.ended_at < backlog_age_max else None,
+            backlog=backlog,
             backlog_error=self._backlog_error,
             forecasts=self.forecasts(),
-            filling=None if self.growth is None else self.growth.filling,
+            filling=None if self.growth is None else full or self.growth.filling,
             steps=steps,
             runs=runs,
             limits=self.get_limit_loads(),

@@ -16,11 +16,12 @@ import msgspec
 from quorate.app.placement.history import Event
 from quorate.app.placement.table import Table, advise_worker, explain_undeclared
 from quorate.app.stats.traffic import RecentCalls, kind_of_error
+from quorate.client.outcomes import HISTORY_ADVICE
 
 __all__ = [
-    "CLOCK_OFF_SECONDS", "STATUSES", "AwaitedWorker", "Backlog", "Filling", "Forecast", "Health", "LimitLoad",
-    "QueueLoad", "Reason", "Report", "RunningCall", "StageLoad", "StuckGroup", "WorkCount", "describe_clock",
-    "describe_unreachable", "judge", "unowned_slots",
+    "CLOCK_OFF_SECONDS", "STATUSES", "AwaitedWorker", "Backlog", "Filling", "Forecast", "Health", "HistorySize",
+    "LimitLoad", "QueueLoad", "Reason", "Report", "RunningCall", "StageLoad", "StuckGroup", "WorkCount",
+    "describe_clock", "describe_unreachable", "judge", "unowned_slots",
 ]  # fmt: skip
 
 FAILING_SHARE: Final = 0.05
@@ -57,6 +58,15 @@ class WorkCount(msgspec.Struct, omit_defaults=True):
     is_partial: bool = False
 
 
+class HistorySize(msgspec.Struct, frozen=True):
+    """The number of a workflow's runs that have ended with one status, and an estimate of the room that they take."""
+
+    status: str
+    runs: int
+    keys: int
+    bytes: int
+
+
 class Backlog(msgspec.Struct):
     """The unfinished work of one component.
 
@@ -75,6 +85,10 @@ class Backlog(msgspec.Struct):
     """For a workflow: a message that says which schedules its stuck runs block."""
     undeclared_runs: int | None = None
     """For a workflow or task that no worker declares: the number of its open runs."""
+    history_since: float | None = None
+    """For a workflow with ``min_retention``: when its oldest completed or canceled run has ended."""
+    history: tuple[HistorySize, ...] = ()
+    """For a workflow, while the store is filling: its ended runs."""
 
     def counts_by_kind(self) -> dict[str, WorkCount]:
         """Return the fields that hold a ``WorkCount``, by field name."""
@@ -110,7 +124,7 @@ class Forecast(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Filling(msgspec.Struct, frozen=True):
-    """In how many seconds the cluster's store will reach a limit at its present growth."""
+    """In how many seconds the cluster's store will reach a limit at its present growth; 0 if it is nearly full."""
 
     seconds: float
     limit: str
@@ -249,7 +263,7 @@ def judge(
     if not table.workers:
         reasons.append(Reason("no_worker", "", f"no worker runs; {advise_worker(is_django=is_django)}"))
     reasons += stored
-    reasons += _judge_store(known)
+    reasons += _judge_store(known, backlog or {})
     if not isinstance(queues, str):
         reasons += _judge_queues(queues)
     elif known and all(report.is_store_up is not False for report in known.values()):
@@ -290,21 +304,33 @@ def unowned_slots(table: Table, backlog: Mapping[str, Backlog] | None) -> dict[s
     }
 
 
-def _judge_store(reports: Mapping[str, Report]) -> Iterator[Reason]:
+def _judge_store(reports: Mapping[str, Report], backlog: Mapping[str, Backlog]) -> Iterator[Reason]:
     errors = {name: report.store_error for name, report in reports.items() if report.is_store_up is False}
     for error, names in _group(errors).items():
         yield Reason("store_down", "", f"{error} (seen by {names})")
     if waiting := [name for name, report in reports.items() if report.is_store_up is None]:
         yield Reason("unknown", "", f"the store has not answered the probe of {_list(waiting)} yet")
     if fillings := [report.filling for report in reports.values() if report.filling is not None]:
-        first = min(fillings, key=lambda one: one.seconds)
-        left = f"{first.seconds // 60:.0f} min" if first.seconds < 7200 else f"{first.seconds // 3600:.0f} h"
-        yield Reason(
-            "store_filling", "",
-            f"at its present growth the cluster's store will be full in {left}, with {first.used:,} of its "
-            f"{first.most:,} {first.limit.removeprefix('store_')} in use: shorten retention= or expire=, move the app "
-            f"to PostgreSQL, or run `quorate limits {first.limit}=NUMBER`",
-        )  # fmt: skip
+        yield Reason("store_filling", "", _describe_filling(min(fillings, key=lambda one: one.seconds), backlog))
+
+
+def _describe_filling(filling: Filling, backlog: Mapping[str, Backlog]) -> str:
+    left = f"{filling.seconds // 60:.0f} min" if filling.seconds < 7200 else f"{filling.seconds // 3600:.0f} h"
+    state = f"at its present growth the cluster's store will be full in {left}"
+    if not filling.seconds:
+        state = f"the cluster's store is {filling.used / filling.most:.0%} full"
+    unit = "bytes for one client" if filling.limit == "client_bytes" else filling.limit.removeprefix("store_")
+    shares = {
+        f"{_count(size.runs, f'{size.status} run')} of {workflow}": size.keys if unit == "keys" else size.bytes
+        for workflow, piles in backlog.items()
+        for size in piles.history
+    }
+    largest = [f"{runs} (about {min(size / filling.used, 1):.0%})" for runs, size in Counter(shares).most_common()]
+    history = f", among them {_list(largest)}" if largest else ""
+    return (
+        f"{state}, with {filling.used:,} of its {filling.most:,} {unit} in use{history}: {HISTORY_ADVICE}; or shorten "
+        f"retention= or expire=, move the app to PostgreSQL, or run `quorate limits {filling.limit}=NUMBER`"
+    )
 
 
 def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:

@@ -10,10 +10,11 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from quorate.api.aio_client import Client, Transaction
 from quorate.api.core import Committed
+from quorate.client.native import NativeBackend
 from quorate.errors import LimitExceeded
 from quorate.store.views import Limit
 
-__all__ = ["StoreUsage", "commit_with_reserve", "read_usage", "warn_full", "with_reserve"]
+__all__ = ["StoreUsage", "client_name", "commit_with_reserve", "read_usage", "warn_full", "with_reserve"]
 
 T = TypeVar("T")
 
@@ -30,13 +31,27 @@ class StoreUsage(NamedTuple):
     most: int
 
 
+def client_name(client: Client) -> str:
+    """Return the name under which a client's writes count toward ``CLIENT_BYTES``, or "" if they do not."""
+    backend = client._core.backend
+    return backend.client_name if isinstance(backend, NativeBackend) else ""
+
+
 async def read_usage(client: Client) -> dict[Limit, StoreUsage]:
-    """Return the use of the limits ``KEYS`` and ``STORE_BYTES``. Only Quorate's own nodes report it."""
+    """Return the use of ``KEYS``, ``STORE_BYTES`` and, if it applies, ``CLIENT_BYTES``.
+
+    Only Quorate's own nodes report it.
+    """
     status, usage = await client.status(), {}
     for field, limit in ("keys", Limit.KEYS), ("bytes", Limit.STORE_BYTES):
         used, most = status.get("store", {}).get(field), status.get("limits", {}).get(str(limit.value))
         if used is not None and most:
             usage[limit] = StoreUsage(used, most)
+    backend, most = client._core.backend, status.get("limits", {}).get(str(Limit.CLIENT_BYTES.value))
+    if most and isinstance(backend, NativeBackend) and backend.client_name:
+        used = await client._runner.run(backend.client_bytes(client._core.timeout))
+        if used is not None:
+            usage[Limit.CLIENT_BYTES] = StoreUsage(used, most)
     return usage
 
 

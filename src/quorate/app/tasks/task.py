@@ -579,6 +579,8 @@ class TaskDefaults(TypedDict, total=False):
     """The options that a queue can set for its tasks."""
 
     retention: Duration
+    failed_retention: Duration | None
+    min_retention: Duration | None
     slots: int
     where: Sequence[str]
     process: bool

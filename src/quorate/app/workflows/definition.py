@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from types import FunctionType, GenericAlias
-from typing import Any, Final, TypeVar, get_args, get_origin
+from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.runs import JournalEntry, RunRecord
@@ -27,7 +27,7 @@ from quorate.errors import (
 )
 from quorate.limits import SLOTS_MAX
 
-__all__ = ["define_workflow"]
+__all__ = ["define_workflow", "parse_retentions"]
 
 IDLE_SECONDS: Final = 10.0
 """How long a worker keeps an idle run's key active, after it has removed the run's ``run()`` coroutine from memory."""
@@ -49,8 +49,29 @@ _OUTCOME: Final = JournalEntry | None
 _idempotent_call: Final = call(idempotent=True)
 
 
+class Retentions(NamedTuple):
+    """The options ``retention``, ``failed_retention`` and ``min_retention``, in seconds."""
+
+    usual: float
+    failed: float
+    least: float | None
+
+
+def parse_retentions(usual: Duration, failed: Duration | None, least: Duration | None) -> Retentions:
+    """Return the three options in seconds. Raises InvalidArgument.
+
+    ``min_retention`` may exceed ``retention``, because a task with a short retention may inherit it from its queue.
+    """
+    seconds = to_seconds(usual, "retention", may_be_infinite=True)
+    return Retentions(
+        seconds,
+        seconds if failed is None else to_seconds(failed, "failed_retention", may_be_infinite=True),
+        None if least is None else to_seconds(least, "min_retention", may_be_infinite=True),
+    )
+
+
 def define_workflow(
-    app: Declarer, cls: type[Workflow[Any, Any]], name: str | None, retention: Duration, slots: int,
+    app: Declarer, cls: type[Workflow[Any, Any]], name: str | None, retentions: Retentions, slots: int,
     where: tuple[str, ...], limit: Limit | None,
 ) -> Definition:  # fmt: skip
     """Check a workflow class, and return the definition of the component that serves its runs. Raises ConfigError."""
@@ -58,12 +79,12 @@ def define_workflow(
     if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
         raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
     signals = {member.name: member.type for member in members_of(cls, Signal).values()}
-    retention_seconds = to_seconds(retention, "retention", may_be_infinite=True)
     outputs = {member.name: member.type for member in members_of(cls, Output).values()}
     # Convert an instance of a str subclass to a plain str, as Definition does. A name of any other type is left for
     # Definition to reject.
     name = str.__str__(name) if isinstance(name, str) else name
-    program = Program(name or cls.__name__, cls, app.extensions, types, signals, retention_seconds, outputs, limit)
+    program = Program(name or cls.__name__, cls, app.extensions, types, signals, retentions.usual, outputs, limit)
+    program.failed_retention, program.min_retention = retentions.failed, retentions.least
     _check_limits(program)
     for step_label, transaction in program.transactions:
         if transaction.database.definition.app.extensions is not app.extensions:

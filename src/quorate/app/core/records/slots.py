@@ -56,6 +56,8 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     """Whether the worker takes slots as a last resort, when no worker has the labels in ``where``."""
     task: TaskOffer | None = None
     """Set for a task, if the worker's store can keep a backlog."""
+    erases_early_for: str | None = None
+    """Set for a workflow with ``min_retention``: the client whose bytes the worker's writes count as, or ""."""
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -15,6 +15,7 @@ from typing import Final, final
 
 from quorate.app.runtime.environment import Environment
 from quorate.app.stores.reserve import StoreUsage
+from quorate.client.outcomes import HISTORY_ADVICE
 from quorate.errors import LimitExceeded, QuorateError
 from quorate.store.views import Limit
 
@@ -26,11 +27,11 @@ OUTCOME_BYTES: Final = 1024
 TASK_KEYS_MIN: Final = 3
 """The rows of an open task: its head, its status in the index, and its place in the backlog or its reminder."""
 RELAYED_SHARE: Final = 1 / 32
-RELAYED_ROOM_MIN: Final = {Limit.KEYS: 100_000, Limit.STORE_BYTES: 8 << 20}
+RELAYED_ROOM_MIN: Final = {Limit.KEYS: 100_000, Limit.STORE_BYTES: 8 << 20, Limit.CLIENT_BYTES: 8 << 20}
 """Starts that were accepted earlier, as messages or rows, may use half of a limit's reserve. Otherwise a store that
 such rows have filled could never turn one of them into a run."""
 NEARLY_FULL: Final = 0.9
-"""Below this share of both limits, no start uses the reserve. Another limit must then be the cause of a refusal."""
+"""Below this share of each size limit, no start uses the reserve. Another limit must then be the cause of a refusal."""
 SAMPLE_SECONDS: Final = 0.5
 """How often a worker asks for the size of the store while it gets starts."""
 COUNT_REST: Final = 20.0
@@ -78,7 +79,7 @@ class Headroom:
         if limit is not None:
             raise LimitExceeded(
                 f"the tasks that wait need the rest of the cluster limit {limit.name} for their outcomes: let them "
-                "end, or raise it with `quorate limits`"
+                f"end, raise it with `quorate limits`, or {HISTORY_ADVICE}"
             )
         return is_relayed and self._is_nearly_full()
 
@@ -90,8 +91,8 @@ class Headroom:
             return None
         # Any key that is newer than the last count may belong to a task. So a store with much room needs no count.
         tasks = self._counted_tasks + (self._usage[Limit.KEYS].used - self._counted_keys) // TASK_KEYS_MIN
-        for limit, growth in (Limit.KEYS, OUTCOME_KEYS), (Limit.STORE_BYTES, OUTCOME_BYTES):
-            used, most = self._usage[limit]
+        for limit, (used, most) in self._usage.items():
+            growth = OUTCOME_KEYS if limit is Limit.KEYS else OUTCOME_BYTES
             extra = max(most * RELAYED_SHARE, RELAYED_ROOM_MIN[limit]) if is_relayed else 0
             if (tasks or is_relayed) and used + tasks * growth > most + extra:
                 return limit

@@ -14,7 +14,7 @@ import functools
 import math
 import time
 from collections.abc import Hashable
-from typing import Final, final
+from typing import Final, Protocol, final
 
 import msgspec
 
@@ -34,7 +34,7 @@ from quorate.app.state.runs import ENDED_RUNS
 from quorate.app.state.store import Address, Due, Entry
 from quorate.errors import Moved, QuorateError
 
-__all__ = ["Retention"]
+__all__ = ["Retention", "may_have_rows", "record_of", "retentions_of"]
 
 ERASURE_POLICY: Final = QueuePolicy(8, 1)
 """The concurrency limits of the queue of erasures. One item in that queue erases the due runs of one slot."""
@@ -58,9 +58,22 @@ CALLERS_MAX: Final = 10_000
 """How many callers :meth:`Retention.note_start` remembers. At this number, it forgets them all."""
 
 
+class RetentionOptions(Protocol):
+    """The attributes of :class:`Program` that say when its runs are erased."""
+
+    failed_retention: float
+    min_retention: float | None
+
+    @property
+    def retention(self) -> float: ...
+    def retention_of(self, status: str) -> float: ...
+
+
 class _RecordFields(msgspec.Struct, gc=False):
     """The fields of a ``RunRecord`` that an erasure needs."""
 
+    version: int = 1
+    status: str = ""
     ended: float | None = None
     parents: int = 0
     has_results: bool = False
@@ -108,7 +121,7 @@ class Retention(WorkKind):
     async def attempt(self, item: WorkItem) -> Verdict:
         """Erase all runs of a slot that are due. A failure to erase one run does not stop the others."""
         owned, now, next_due = item.owned, self._clock.now(), math.inf
-        retention = owned.definition.cls.__quorate_program__.retention  # type: ignore[attr-defined]
+        options = retentions_of(owned)
         store, batch, errors = owned.state.storage.store, list[Due](), list[QuorateError]()
         spared: list[Due] = []
         await owned.state.take()
@@ -118,18 +131,19 @@ class Retention(WorkKind):
             elif row.kind == "reminder" and is_erasure(row.name):
                 batch.append(row)
             if len(batch) == RUNS_PER_BATCH:
-                errors, batch = (errors + await self._erase_all(owned, batch, retention, spared))[:1], []
-        if errors := errors + await self._erase_all(owned, batch, retention, spared):
+                errors, batch = (errors + await self._erase_all(owned, batch, options, spared))[:1], []
+        if errors := errors + await self._erase_all(owned, batch, options, spared):
             raise errors[0]
         if spared:
             overdue = now - max(row.due for row in spared)
             next_due = min(next_due, now + min(max(overdue, ROW_RETRY_SECONDS), ROW_RETRY_SECONDS_MAX))
+        retention = min(options.retention, options.failed_retention)
         delay = 0.0 if self._clock.is_manual else min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
         return Done(due=None if next_due == math.inf else max(next_due, now + delay))
 
-    async def _find_gone_rows(self, workflow: str, states: list[KeyState]) -> set[bytes]:
+    async def find_gone_rows(self, workflow: str, states: list[KeyState]) -> set[bytes]:
         """Return those of the runs' ``RunRecord.row`` that can start no run again; see ``delivery/row_starts.py``."""
-        rows = {state.address.key: row for state in states if state.is_loaded and (row := _record_of(state.latest).row)}
+        rows = {state.address.key: row for state in states if state.is_loaded and (row := record_of(state.latest).row)}
         remaining = await self.sources.find_remaining(workflow, rows)
         for seconds in ROW_PAUSES_SECONDS:
             if remaining:
@@ -138,7 +152,7 @@ class Retention(WorkKind):
         return {row for key, row in rows.items() if key not in remaining}
 
     async def _erase_all(
-        self, owned: OwnedSlot, rows: list[Due], retention: float, spared: list[Due]
+        self, owned: OwnedSlot, rows: list[Due], options: RetentionOptions, spared: list[Due]
     ) -> list[QuorateError]:
         """Erase runs, and add those to ``spared`` whose incoming rows remain."""
         if owned.closing:
@@ -154,7 +168,7 @@ class Retention(WorkKind):
             errors, slow_erasures = list[BaseException | None](), []
             note_outcome = errors.append
             try:
-                gone_rows = await self._find_gone_rows(owned.definition.name, states)
+                gone_rows = await self.find_gone_rows(owned.definition.name, states)
             except QuorateError as error:
                 errors.append(error)
                 gone_rows = set()
@@ -162,15 +176,15 @@ class Retention(WorkKind):
                 try:
                     if not state.is_loaded:
                         await state.load()
-                    record = _record_of(state.latest)
+                    record = record_of(state.latest)
                     if record.row and record.row not in gone_rows:
                         spared.append(row)
-                    elif row.key in owned.activations or _may_have_rows(state.latest, record):
+                    elif row.key in owned.activations or may_have_rows(state.latest, record):
                         slow_erasures.append(
-                            functools.partial(self._erase_with_rows, owned, state, row.name, retention)
+                            functools.partial(self._erase_with_rows, owned, state, row.name, record.row)
                         )
                     else:
-                        self._erase(state, record, row.name, retention, []).callbacks.append(note_outcome)
+                        self._erase(state, record, row.name, options, []).callbacks.append(note_outcome)
                 except QuorateError as error:  # noqa: PERF203
                     errors.append(error)
             errors += await asyncio.gather(*(erase() for erase in slow_erasures), return_exceptions=True)
@@ -188,52 +202,63 @@ class Retention(WorkKind):
                 raise failure
         return [failure for failure in errors if isinstance(failure, QuorateError)]
 
-    async def _erase_with_rows(self, owned: OwnedSlot, state: KeyState, name: bytes, retention: float) -> None:
+    async def _erase_with_rows(self, owned: OwnedSlot, state: KeyState, name: bytes, gone_row: bytes) -> None:
         """Erase a run that has rows besides its head, or that is in memory. Calls to the run wait meanwhile."""
+        options = retentions_of(owned)
 
         async def erase() -> None:
-            await state.unbundle()
-            limit = min(state.slot.storage.store.entries_max - 4, PAGE_ENTRIES)
-            rows = await state.scan("item", b"", b"\xff", limit) if state.latest.generations else []
-            if _record_of(state.latest).has_results:
-                rows += await state.scan("result", b"", b"\xff", limit)
-            await state.load()
-            safe_expiry = self._clock.now() + EXPIRY_MARGIN_SECONDS
-            can_delete_rows = len(rows) < limit and not any(
-                row.kind == "result" and (row.due or 0.0) < safe_expiry for row in rows
-            )
-            await self._erase(
-                state, _record_of(state.latest), name, retention, rows if can_delete_rows else None
-            ).wait()
+            rows = await self.read_rows(state, other_entries=1)
+            # Another erasure may have made way for a new run meanwhile. The end of that run makes the slot due again.
+            if (record := record_of(state.latest)).row in (b"", gone_row):
+                await self._erase(state, record, name, options, rows).wait()
 
         await state.load()
-        if self._is_due(state.latest, retention):
+        if self._is_due(state.latest, options):
             await self._host.between_instances(owned, state.address.key, erase, time.monotonic() + BUSY_RUN_SECONDS)
         else:
-            await self._erase(state, _record_of(state.latest), name, retention, None).wait()
+            await self._erase(state, record_of(state.latest), name, options, None).wait()
 
-    def _is_due(self, head: Head, retention: float) -> bool:
-        record = _record_of(head)
+    async def read_rows(self, state: KeyState, *, other_entries: int) -> list[Entry] | None:
+        """Return a run's map items and call results, or None if one commit cannot delete them. The key stays loaded."""
+        await state.unbundle()
+        limit = min(state.slot.storage.store.entries_max - 3 - other_entries, PAGE_ENTRIES)
+        rows = await state.scan("item", b"", b"\xff", limit) if state.latest.generations else []
+        if record_of(state.latest).has_results:
+            rows += await state.scan("result", b"", b"\xff", limit)
+        await state.load()
+        safe_expiry = self._clock.now() + EXPIRY_MARGIN_SECONDS
+        may_expire = any(row.kind == "result" and (row.due or 0.0) < safe_expiry for row in rows)
+        return rows if len(rows) < limit and not may_expire else None
+
+    def _is_due(self, head: Head, options: RetentionOptions) -> bool:
+        record = record_of(head)
+        retention = options.retention_of(record.status)
         return record.ended is not None and not record.parents and record.ended + retention <= self._clock.now()
 
     def _erase(
-        self, state: KeyState, record: _RecordFields, name: bytes, retention: float, rows: list[Entry] | None
+        self, state: KeyState, record: _RecordFields, name: bytes, options: RetentionOptions, rows: list[Entry] | None
     ) -> Batch:
-        """Queue the erasure of a loaded key. ``name`` is the name of the reminder that made the erasure due.
-
-        ``rows`` are all map items and call results of the key, which this commit deletes. If ``rows`` is None,
-        background sweeps delete them later.
-        """
-        head, now = state.latest, self._clock.now()
+        """Queue the erasure of a loaded key if it is due. ``name`` is the name of the reminder that says so."""
         changes = Changes(Entry("reminder", name, None))
         changes.may_use_reserve = True
         # The run was resumed after this reminder was set, or it still has to send its outcome to a parent. Keep the
         # run, and delete only the reminder. The run sets a new one when it has ended and notified its parents.
         if record.ended is None or record.parents:
             return state.submit(changes)
-        if (erase_at := record.ended + retention) > now:  # the workflow's retention is now longer
+        erase_at = record.ended + options.retention_of(record.status)
+        if erase_at > self._clock.now():  # the workflow's retention is now longer
             changes.add(Entry("reminder", erasure_name(erase_at), b"", erase_at))
             return state.submit(changes)
+        return self.submit_erasure(state, changes, rows)
+
+    def submit_erasure(self, state: KeyState, changes: Changes, rows: list[Entry] | None) -> Batch:
+        """Queue the erasure of a loaded key, together with the ``changes`` that delete its reminders.
+
+        ``rows`` are all map items and call results of the key, which this commit deletes. If ``rows`` is None,
+        background sweeps delete them later.
+        """
+        head, now = state.latest, self._clock.now()
+        changes.may_use_reserve = True
         # A remnant is a call's result without its contents. It keeps a duplicate of that call from running again.
         remnants = tuple(
             [result.without_contents() for result in head.results if self._call_may_be_repeated(result, now)]
@@ -265,12 +290,19 @@ class Retention(WorkKind):
         return result.expires > now and result.number >= self._answered_below.get(result.caller, 0)
 
 
-def _may_have_rows(head: Head, record: _RecordFields) -> bool:
+def retentions_of(owned: OwnedSlot) -> RetentionOptions:
+    """Return the options of a slot's workflow."""
+    options: RetentionOptions = owned.definition.cls.__quorate_program__  # type: ignore[attr-defined]
+    return options
+
+
+def may_have_rows(head: Head, record: _RecordFields) -> bool:
     """Return whether a run may have stored rows besides its head."""
     return bool(head.generations or head.has_bundle or record.has_results)
 
 
-def _record_of(head: Head) -> _RecordFields:
+def record_of(head: Head) -> _RecordFields:
+    """Return the fields of a key's run. They have their defaults if there is none."""
     try:
         return _decode(head.value[0]) if head.value else _RecordFields()
     except msgspec.DecodeError:  # the key belongs to a component that once had this workflow's name

@@ -135,6 +135,8 @@ class Program:
         """How long an ended run is kept, in seconds."""
         self.failed_retention = retention
         """How long a failed run is kept instead."""
+        self.min_retention: float | None = None
+        """How long a completed or canceled run is kept if the store needs its room. None if that changes nothing."""
         members = members_of(cls, FunctionType)
         self._policies: dict[StepPolicy, str] = {
             getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)

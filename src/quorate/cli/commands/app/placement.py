@@ -132,6 +132,9 @@ def _show_status(document: dict[str, Any]) -> None:
             for row in document["backlog"]
         ]  # fmt: skip
         out.print(fitted(out, ["backlog of", "kind", "number", "oldest"], rows, left=2))
+    if document["history"]:
+        rows = [[visible(row["workflow"]), row["since"]] for row in document["history"]]
+        out.print(fitted(out, ["history of", "goes back to"], rows, left=2))
     if document["failing"]:
         rows = [
             [

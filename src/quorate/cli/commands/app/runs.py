@@ -21,6 +21,7 @@ from quorate.cli.commands.app.admin import (
 )
 from quorate.cli.commands.app.erase import yes_option
 from quorate.cli.commands.app.run_check import check
+from quorate.cli.commands.app.run_erase import erase
 from quorate.cli.commands.app.run_repair import cancel, resume
 from quorate.cli.commands.app.run_selection import (
     Progress,
@@ -51,7 +52,7 @@ workflow_argument = click.argument("workflow")
 id_argument = click.argument("id")
 
 
-@click.group(commands=[cancel, check, resume])
+@click.group(commands=[cancel, check, erase, resume])
 def runs() -> None:
     """Find, show and steer the runs of workflows and tasks.
 
@@ -63,7 +64,7 @@ def runs() -> None:
 @runs.command("list")
 @app_argument
 @click.argument("workflow", required=False)
-@single_option("--status", metavar="STATUS", help="queued, running, stuck, completed, failed or canceled; or open.")
+@single_option("--status", metavar="STATUS", help="queued, running, stuck, completed, failed, canceled, open or ended.")
 @filter_options
 @click.option("--reverse", is_flag=True, help="List the newest first.")
 @limit_option

@@ -1,0 +1,143 @@
+"""Implements ``min_retention``: while the nodes are nearly full, the oldest completed and canceled runs are erased.
+
+One worker chooses the runs, so that their order holds across slots and tasks. Their owners check each choice again, so
+two workers that both choose for a moment do no harm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Mapping
+from typing import Final, final
+
+from quorate.aio import Client
+from quorate.app.core.repeats import Repeats
+from quorate.app.history.oldest import OldestRuns
+from quorate.app.history.requests import EraseRuns, split_by_slot
+from quorate.app.state.store import IndexStore
+from quorate.app.stores.reserve import StoreUsage, client_name, read_usage
+from quorate.app.tasks.dispatch.messenger import ask_worker
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.errors import Moved, QuorateError
+from quorate.store.views import Limit
+
+__all__ = ["EarlyErasure"]
+
+FULL_SHARE: Final = 0.8
+FIRST_BATCH_RUNS: Final = 8
+BATCH_RUNS_MAX: Final = 1024
+KEYS_PER_BATCH_RUN: Final = 100
+"""The sizes of runs are unknown, so batches double until there is room. A batch has at most one run for this many keys
+in the store, so that the last one erases little more than is needed."""
+KEYS_PER_SECOND: Final = 100_000
+BYTES_PER_SECOND: Final = 100 << 20
+"""The size of the store is read again before it can reach a limit at these rates."""
+PAUSE_SECONDS_MIN: Final = 0.05
+PAUSE_SECONDS_MAX: Final = 2.0
+PASS_SECONDS: Final = 60.0
+"""After this long the search begins again, and so returns to the runs that were spared."""
+SEARCH_REST: Final = 10.0
+"""A search that has found too few runs is followed by a pause this many times as long."""
+REQUEST_SECONDS: Final = 10.0
+
+_log = logging.getLogger("quorate.app")
+
+
+@final
+class EarlyErasure:
+    """One worker's part in early erasure. ``min_retentions`` has the seconds of each workflow with that option."""
+
+    def __init__(self, engine: Engine, client: Client, store: IndexStore, min_retentions: Mapping[str, float]) -> None:
+        self._engine = engine
+        self._client = client
+        self._store = store
+        self._min_retentions = min_retentions
+        self._workflows: list[str] = []
+        """The workflows for which this worker chooses."""
+        self._worker_changes = -1
+        self._pass: OldestRuns | None = None
+        self._pass_until = 0.0
+        self._batch_runs = FIRST_BATCH_RUNS
+        self._has_announced = False
+        self._repeats = Repeats()
+
+    async def update(self) -> float:
+        """Erase one batch of runs if the store needs room. Returns when to repeat that."""
+        self._follow_workers()
+        if not self._workflows:
+            await self._engine.watcher.change(PASS_SECONDS)
+            return PAUSE_SECONDS_MIN
+        try:
+            if not (usage := await read_usage(self._client)):
+                return math.inf
+            if any(used > most * FULL_SHARE for used, most in usage.values()):
+                return await self._erase_batch(usage)
+        except QuorateError:  # health reports the outage
+            self._pass = None
+            return PAUSE_SECONDS_MAX
+        self._batch_runs = FIRST_BATCH_RUNS
+        return _choose_pause(usage)
+
+    def _follow_workers(self) -> None:
+        """The newest worker with the option chooses. Each grant has one, because no other can see its bytes."""
+        table = self._engine.table
+        if self._worker_changes == table.worker_changes:
+            return
+        self._worker_changes, own = table.worker_changes, table.workers.get(self._engine.worker_name())
+        workflows, client = [] if own is None else list(self._min_retentions), client_name(self._client)
+        for worker in table.workers.values():
+            if own is not None and worker.joined > own.joined:
+                offers = worker.offers
+                workflows = [
+                    name for name in workflows if name not in offers or offers[name].erases_early_for != client
+                ]
+        if workflows != self._workflows:
+            self._workflows, self._pass = workflows, None
+
+    async def _erase_batch(self, usage: Mapping[Limit, StoreUsage]) -> float:
+        began, now = time.monotonic(), self._engine.clock.now()
+        is_new_pass = self._pass is None or began >= self._pass_until
+        if self._pass is None or is_new_pass:
+            self._pass = OldestRuns(self._store, {name: now - self._min_retentions[name] for name in self._workflows})
+            self._pass_until = began + PASS_SECONDS
+        runs = await self._pass.take(self._batch_runs)
+        search_seconds = time.monotonic() - began
+        if runs and not self._has_announced:
+            self._has_announced = True
+            _log.info("the cluster's store is above 80% of a limit, so ended runs are erased after their min_retention")
+        requests = split_by_slot(self._engine.table, runs, is_early=True)
+        erased = sum(await asyncio.gather(*map(self._send, requests)))
+        if len(runs) < self._batch_runs:
+            self._pass = None
+            rest = min(SEARCH_REST * search_seconds, PASS_SECONDS) if is_new_pass else 0.0
+            return max(rest, _choose_pause(usage))
+        if not erased:
+            return PAUSE_SECONDS_MIN
+        batch_max = min(max(usage[Limit.KEYS].used // KEYS_PER_BATCH_RUN, FIRST_BATCH_RUNS), BATCH_RUNS_MAX)
+        self._batch_runs = min(2 * self._batch_runs, batch_max)
+        return 0.0
+
+    async def _send(self, request: EraseRuns) -> int:
+        """Send a request to the owner of its slot, and return how many runs that has erased."""
+        workflow = request.address.component
+        if (claim := self._engine.table.claim(workflow, request.address.slot)) is not None:
+            try:
+                spared = await ask_worker(self._engine.caller, claim.worker, request, dict, REQUEST_SECONDS)
+            except QuorateError as error:
+                if not isinstance(error, Moved) and self._repeats.may_log():
+                    _log.warning("%s cannot erase the ended runs of %s early: %s", claim.worker, workflow, error)
+            else:
+                return len(request.ends) - len(spared)
+        self._pass_until = min(self._pass_until, time.monotonic() + PAUSE_SECONDS_MAX)  # these are still the oldest
+        return 0
+
+
+def _choose_pause(usage: Mapping[Limit, StoreUsage]) -> float:
+    seconds = min(
+        (most - min(used, most * FULL_SHARE)) / (KEYS_PER_SECOND if limit is Limit.KEYS else BYTES_PER_SECOND)
+        for limit, (used, most) in usage.items()
+    )
+    return min(max(seconds, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)

@@ -1,0 +1,69 @@
+"""Measures the ended runs of workflows for the status and the health report. This needs none of their code."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from quorate.app.core.batches import read_each
+from quorate.app.core.records.head import decode_head
+from quorate.app.health.growth import StoreGrowth
+from quorate.app.health.status import Backlog, HistorySize
+from quorate.app.history.oldest import EXPENDABLE, decode_times, runs_with_status
+from quorate.app.placement.table import Table
+from quorate.app.state.store import Address, IndexStore, Match, scan_page
+
+__all__ = ["add_history_sizes", "add_history_starts"]
+
+SAMPLE_RUNS: Final = 8
+SAMPLE_ROWS: Final = 1000
+RUN_KEYS: Final = 3
+"""The rows that each ended run has: its head, its status in the index, and the reminder of its erasure."""
+ROW_BYTES: Final = 120
+"""About how much a row takes besides its value."""
+
+
+async def add_history_starts(table: Table, store: IndexStore, backlog: dict[str, Backlog]) -> None:
+    """For each workflow with ``min_retention``, add when its oldest completed or canceled run has ended."""
+
+    async def add(workflow: str) -> None:
+        ends = []
+        for status in EXPENDABLE:
+            matches, _ = await store.search(runs_with_status(workflow, status), SAMPLE_RUNS, False)
+            ends += [times.ended for times in map(decode_times, matches) if times is not None]
+        backlog[workflow].history_since = min(ends, default=None)
+
+    workflows = {name for name, offer in table.offers() if offer.erases_early_for is not None}
+    await read_each(sorted(workflows & backlog.keys()), add)
+
+
+async def add_history_sizes(table: Table, store: IndexStore, growth: StoreGrowth, backlog: dict[str, Backlog]) -> None:
+    """While the cluster's store is filling, add the room that ended runs take, also those of deleted workflows."""
+
+    async def add(workflow: str) -> None:
+        sizes = [await _measure(store, workflow, status) for status in (*EXPENDABLE, "failed")]
+        backlog[workflow].history = tuple(size for size in sizes if size is not None)
+
+    await growth.check_level()
+    if growth.full or growth.filling:
+        await read_each(sorted(table.index_rows.keys() & backlog.keys()), add)
+
+
+async def _measure(store: IndexStore, workflow: str, status: str) -> HistorySize | None:
+    rows = runs_with_status(workflow, status)
+    matches, _ = await store.search(rows, SAMPLE_RUNS, False)
+    samples = [await _measure_run(store, workflow, match) for match in matches if decode_times(match) is not None]
+    if not samples:
+        return None
+    runs, _ = await store.count(rows)
+    keys, size = (runs * sum(column) // len(samples) for column in zip(*samples, strict=True))
+    return HistorySize(status, runs, keys, size)
+
+
+async def _measure_run(store: IndexStore, workflow: str, match: Match) -> tuple[int, int]:
+    """Return the keys and the bytes of a run. Only the first page of a long journal counts."""
+    values = []
+    if decode_head(match.head).generations:
+        items, _ = await scan_page(store, Address(workflow, 0, match.key), b"", b"\xff", SAMPLE_ROWS)
+        values = [item.value or b"" for item in items]
+    keys = RUN_KEYS + len(values)
+    return keys, keys * ROW_BYTES + len(match.head) + sum(map(len, values))

@@ -1,0 +1,56 @@
+"""Finds the reminders that would erase ended runs later, so that an earlier erasure can delete them too.
+
+Such a reminder is named after the run's end plus the retention of that day, which is not stored. To list the reminders
+of one key, the cluster store reads its whole slot. So this is done only to learn each former retention.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Final, final
+
+from quorate.app.core.records.runs import erasure_name, is_erasure
+from quorate.app.state.store import Address, StateStore
+
+__all__ = ["ReminderFinder"]
+
+FORMER_RETENTIONS_MAX: Final = 8
+LISTED_MAX: Final = 3
+"""A run that was resumed has a reminder for each of its ends. One that is not found is deleted when it is due."""
+
+
+@final
+class ReminderFinder:
+    """Finds the reminders of one workflow's runs. ``retentions`` are those that it has now."""
+
+    def __init__(self, store: StateStore, retentions: Sequence[float]) -> None:
+        self._store = store
+        self._present = retentions
+        self._former = deque[float](maxlen=FORMER_RETENTIONS_MAX)
+        self._listing = asyncio.Lock()
+
+    async def find(self, ends: Mapping[Address, float]) -> dict[Address, list[bytes]]:
+        """Return the names of the reminders of runs, given the times of their ends."""
+        names: dict[Address, list[bytes]] = {}
+        tried: set[float] = set()
+        while missing := [address for address in ends if address not in names]:
+            if untried := [retention for retention in (*self._present, *self._former) if retention not in tried]:
+                tried.add(retention := untried[0])
+                reads = [self._store.get(run, "reminder", erasure_name(ends[run] + retention)) for run in missing]
+                entries = zip(missing, await asyncio.gather(*reads), strict=True)
+                names.update({address: [entry.name] for address, entry in entries if entry is not None})
+                continue
+            async with self._listing:
+                if tried.issuperset(self._former):  # otherwise another slot has just revealed a retention
+                    names[missing[0]] = await self._list(missing[0], ends[missing[0]])
+        return names
+
+    async def _list(self, address: Address, ended: float) -> list[bytes]:
+        rows = await self._store.entries(address.component, "reminder", address, None, LISTED_MAX)
+        rows = [row for row in rows if is_erasure(row.name)]
+        for row in rows:
+            if (retention := round((row.due or 0.0) - ended, 3)) not in self._former:
+                self._former.append(retention)
+        return [row.name for row in rows]

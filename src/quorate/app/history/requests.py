@@ -1,0 +1,34 @@
+"""The request that makes a worker erase ended runs now."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from quorate.app.core._core import slot_of
+from quorate.app.history.oldest import EndedRun
+from quorate.app.placement.table import Table
+from quorate.app.state.store import Address
+
+__all__ = ["EraseRuns", "split_by_slot"]
+
+
+class EraseRuns(msgspec.Struct, tag=True):
+    """Erase runs in the slot of ``address``. Returns the reason for each key that was spared.
+
+    ``ends`` has the time at which each run has ended. With ``is_early``, the owner's ``min_retention`` has to allow it.
+    """
+
+    address: Address
+    ends: dict[bytes, float]
+    is_early: bool
+
+
+def split_by_slot(table: Table, runs: Iterable[EndedRun], *, is_early: bool) -> list[EraseRuns]:
+    """Return one request for each slot that has some of these runs. A workflow that was removed has none."""
+    by_slot: dict[tuple[str, int], dict[bytes, float]] = {}
+    for ended, workflow, key in runs:
+        if (declaration := table.declarations.get(workflow)) is not None:
+            by_slot.setdefault((workflow, slot_of(key, declaration.slots)), {})[key] = ended
+    return [EraseRuns(Address(*slot_id, b""), ends, is_early) for slot_id, ends in by_slot.items()]
