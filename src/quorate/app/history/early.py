@@ -41,6 +41,8 @@ PASS_SECONDS: Final = 60.0
 """After this long the search begins again, and so returns to the runs that were spared."""
 SEARCH_REST: Final = 10.0
 """A search that has found too few runs is followed by a pause this many times as long."""
+OWNER_SECONDS: Final = 5.0
+"""How long a batch waits for a slot that moves. Going on at once would erase younger runs in place of its own."""
 REQUEST_SECONDS: Final = 10.0
 
 _log = logging.getLogger("quorate.app")
@@ -67,8 +69,10 @@ class EarlyErasure:
     async def update(self) -> float:
         """Erase one batch of runs if the store needs room. Returns when to repeat that."""
         self._follow_workers()
+        if time.monotonic() >= self._pass_until:
+            self._pass = None
         if not self._workflows:
-            await self._engine.watcher.change(PASS_SECONDS)
+            await self._engine.watcher.change(PAUSE_SECONDS_MAX)
             return PAUSE_SECONDS_MIN
         try:
             if not (usage := await read_usage(self._client)):
@@ -94,13 +98,14 @@ class EarlyErasure:
                 workflows = [
                     name for name in workflows if name not in offers or offers[name].erases_early_for != client
                 ]
+        workflows = [name for name in workflows if table.candidates(name)]  # only an owner can erase a run
         if workflows != self._workflows:
             self._workflows, self._pass = workflows, None
 
     async def _erase_batch(self, usage: Mapping[Limit, StoreUsage]) -> float:
         began, now = time.monotonic(), self._engine.clock.now()
-        is_new_pass = self._pass is None or began >= self._pass_until
-        if self._pass is None or is_new_pass:
+        is_new_pass = self._pass is None
+        if self._pass is None:
             self._pass = OldestRuns(self._store, {name: now - self._min_retentions[name] for name in self._workflows})
             self._pass_until = began + PASS_SECONDS
         runs = await self._pass.take(self._batch_runs)
@@ -114,24 +119,25 @@ class EarlyErasure:
             self._pass = None
             rest = min(SEARCH_REST * search_seconds, PASS_SECONDS) if is_new_pass else 0.0
             return max(rest, _choose_pause(usage))
-        if not erased:
-            return PAUSE_SECONDS_MIN
         batch_max = min(max(usage[Limit.KEYS].used // KEYS_PER_BATCH_RUN, FIRST_BATCH_RUNS), BATCH_RUNS_MAX)
         self._batch_runs = min(2 * self._batch_runs, batch_max)
-        return 0.0
+        return 0.0 if erased else PAUSE_SECONDS_MIN
 
     async def _send(self, request: EraseRuns) -> int:
         """Send a request to the owner of its slot, and return how many runs that has erased."""
-        workflow = request.address.component
-        if (claim := self._engine.table.claim(workflow, request.address.slot)) is not None:
-            try:
-                spared = await ask_worker(self._engine.caller, claim.worker, request, dict, REQUEST_SECONDS)
-            except QuorateError as error:
-                if not isinstance(error, Moved) and self._repeats.may_log():
-                    _log.warning("%s cannot erase the ended runs of %s early: %s", claim.worker, workflow, error)
-            else:
-                return len(request.ends) - len(spared)
-        self._pass_until = min(self._pass_until, time.monotonic() + PAUSE_SECONDS_MAX)  # these are still the oldest
+        engine, workflow, deadline = self._engine, request.address.component, time.monotonic() + OWNER_SECONDS
+        while time.monotonic() < deadline:
+            if (claim := engine.table.claim(workflow, request.address.slot)) is not None:
+                try:
+                    spared = await ask_worker(engine.caller, claim.worker, request, dict, REQUEST_SECONDS)
+                    return len(request.ends) - len(spared)
+                except Moved:
+                    pass
+                except QuorateError as error:
+                    if self._repeats.may_log():
+                        _log.warning("%s cannot erase the ended runs of %s early: %s", claim.worker, workflow, error)
+                    break
+            await asyncio.sleep(PAUSE_SECONDS_MIN)
         return 0
 
 
