@@ -23,6 +23,7 @@ SUBJECTS = {
         "latency": ("components.latency:main", "p50 to p99.9 at a fixed arrival rate with 100,000 keys"),
         "settling": ("components.settling:main", "how long 12,800 slots take to settle when 23 workers join"),
         "size": ("size.life:main", "start, deployment, failover and idle cost of apps with up to 1,200 tasks"),
+        "history": ("components.history:main", "twenty times as many tasks as a store holds, with min_retention"),
         "enqueue": ("components.enqueue:main", "enqueue next to a put, enqueue_many next to a loop, and their relay"),
         "app-stores": ("components.app_stores:main", "state in PostgreSQL, next to plain asyncpg, and as it grows"),
         "indexes": ("components.indexes:main", "indexes: their cost in a call, searches and builds"),
