@@ -12,7 +12,12 @@ import math
 import quorate.app as q
 import quorate.testing
 from quorate.app.admin.limits import read_limit
+from quorate.app.admin.readers import WorkerReader
 from quorate.app.admin.requests import Erase, Settle
+from quorate.app.admin.run_erasure import erase_runs
+from quorate.app.admin.run_reader import AppRuns
+from quorate.app.admin.run_rows import RunFilter
+from quorate.app.admin.run_search import select_runs
 from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import address_of
 from quorate.errors import QuorateError
@@ -21,7 +26,7 @@ from simulator.library import Declined, with_options
 from simulator.program import SHARED_ID, SHARED_INPUT
 
 REQUEST_SECONDS = 5.0
-OPERATOR_ACTIONS = ("end", "check", "erase", "settle", "drop_for_limits", "look_at_limit", "pause_queue")
+OPERATOR_ACTIONS = ("end", "check", "erase", "erase_runs", "settle", "drop_for_limits", "look_at_limit", "pause_queue")
 """The requests that always come from the client process ``Stage.caller``, even if ``via`` names a worker."""
 
 
@@ -194,6 +199,13 @@ class Caller:
         journal = await control_runs(self._stage.admin).journal(*run.split("/", 1))
         with contextlib.suppress(AssertionError):  # this version of the program may not match the journal
             await quorate.testing.replay(self._class_of(run), journal)
+
+    async def erase_runs(self, status="ended"):
+        """Erase runs as ``quorate app runs erase`` does. ``items`` gets the name and the status of each."""
+        admin = self._stage.admin
+        selection = await select_runs(AppRuns(admin, WorkerReader(admin)), RunFilter(status=status))
+        self._request.items += [(f"{row.workflow}/{row.id}", row.status) for row in selection.examples]
+        await erase_runs(admin, selection, lambda outcome: None)
 
     async def erase(self, run):
         """Erase the stored state of a key. ``run`` may name a run, or a component's key such as ``Account/a``."""

@@ -72,6 +72,8 @@ class Cluster:
         self.outages = []
         self.is_down = False
         self.promotions = 0
+        self.crowded_since, self.crowded_until = math.inf, 0.0
+        """See ``Faults.crowd_store``."""
         self._on_rows = on_rows
         self._changes = self.store.watch(b"", b"", after=0)
         self.apply(commands.set_version(STORE_VERSION))
@@ -386,7 +388,9 @@ class Backend(RigBackend):
         return self._read(read, timeout)
 
     def status(self, timeout):
-        return self._read(lambda _: {"store": {"version": STORE_VERSION}}, timeout)
+        cluster = self._client.rig
+        store = {"version": STORE_VERSION, "keys": 225_000 if cluster.world.now < cluster.crowded_until else 1000}
+        return self._read(lambda _: {"store": store, "limits": {str(Limit.KEYS.value): 250_000}}, timeout)
 
     def copy(self):
         return None

@@ -299,6 +299,12 @@ class Faults:
             until = self._record_fault(f"some reads fail for {seconds} s", None, seconds)
             database.flaky_until = max(database.flaky_until, until)
 
+    def crowd_store(self, seconds=3.0):
+        """Let the cluster report that 90% of its keys are in use. It refuses no write, so this excuses nothing."""
+        cluster, now = self._stage.cluster, self._world.now
+        cluster.crowded_since, cluster.crowded_until = min(cluster.crowded_since, now), now + seconds
+        self._world.note(f"the store is crowded for {seconds} s")
+
     def take_store_down(self, seconds=2.0):
         until = self._record_fault(f"the store is down for {seconds} s", None, seconds)
         if self._stage.store_database is not None:

@@ -10,6 +10,7 @@ import linecache
 
 MODULE = "story"
 FILE = "story.py"
+RETENTIONS = ("retention", "failed_retention", "min_retention")
 SHARED_ID = "daily"
 """The id of a child run that several parents and outside callers may all start, always with ``SHARED_INPUT``."""
 SHARED_INPUT = "[daily.0]"
@@ -117,7 +118,7 @@ class Program:
         keywords += f", name=enum_member({name!r})" * bool(options.get("has_enum_name"))
         self._workflow_name, self._step_names = name, []
         self._add(0, "")
-        self._add(0, f"@app.workflow(slots={options.get('slots', 1)}{_keywords(options, ['retention'])}{keywords})")
+        self._add(0, f"@app.workflow(slots={options.get('slots', 1)}{_keywords(options, RETENTIONS)}{keywords})")
         self._add(0, f"class {name}(q.Workflow[Order, str]):")
         self._add(1, "go = q.Signal(str)")
         self._add(1, "stop = q.Signal(str)")
@@ -143,9 +144,7 @@ class Program:
         if has_queue := name in QUEUED_TASKS and self.story.queues is not None:
             keywords += f", queue={task.options.get('queue', 'jobs')}"
         self._add(0, "")
-        self._add(
-            0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, ['retention'])}{keywords})"
-        )
+        self._add(0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, RETENTIONS)}{keywords})")
         self._add(0, f"async def {name}({connection}order: Order) -> str:")
         self._add(1, f"return await work(None, {name!r}, '0', order.token{body_options})")
         if has_queue and "threads" in self.story.queues:

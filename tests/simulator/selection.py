@@ -10,11 +10,23 @@ import json
 import math
 from pathlib import Path
 
-from simulator import arrivals, coincidences, enqueuing, hosting, outbox, policies, queues, schedules, search, tasks
+from simulator import (
+    arrivals,
+    coincidences,
+    enqueuing,
+    erasures,
+    hosting,
+    outbox,
+    policies,
+    queues,
+    schedules,
+    search,
+    tasks,
+)
 from simulator.generator import generate
 from simulator.laws.keeping import LEASE_SECONDS
 
-_EXTENSIONS = (schedules, outbox, tasks, policies, queues, enqueuing, arrivals, hosting, coincidences)
+_EXTENSIONS = (schedules, outbox, tasks, policies, queues, enqueuing, arrivals, hosting, coincidences, erasures)
 ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
 """For bugs of ``old_bugs.py``, a seed that catches each."""

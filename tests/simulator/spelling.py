@@ -13,8 +13,10 @@ _STEP_OPTIONS = (
     "seconds plan is_selective is_stubborn emits emits_late acquires calls starts padding takes_order"  # of its body
 )
 OPTIONS = {
-    "workflow": "slots retention limit is_decorated has_enum_name sets_tenant cancels_itself",
-    "task": "slots retention queue",
+    "workflow": (
+        "slots retention failed_retention min_retention limit is_decorated has_enum_name sets_tenant cancels_itself"
+    ),
+    "task": "slots retention failed_retention min_retention queue",
     "step": _STEP_OPTIONS,
     "undo": f"how account child is_shared {_STEP_OPTIONS}",
     "call": "account seconds plan takes_order",

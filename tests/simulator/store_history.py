@@ -98,6 +98,8 @@ class RunHistory:
     segments: list = dataclasses.field(default_factory=list)
     signals: dict = dataclasses.field(default_factory=dict)
     """For the value of each signal, the time at which it was first stored."""
+    erased_at: float = math.inf
+    """When a worker sent the commit that erased the run, by its own wall clock."""
 
     @property
     def name(self):
@@ -220,6 +222,8 @@ class StoreHistory:
         record = head.value and types.SimpleNamespace(**_RECORD_DEFAULTS | head.value)
         if history is not None and (not record or record.started != history.last.record.started):
             history.until = history.segments[-1].until = world.now
+            # A parent may also replace its failed child, and an operator may remove a whole workflow.
+            history.erased_at = math.inf if record or process.name == "caller" else sent_at
             del self._existing_runs[workflow, id]
             world.note(f"erases {history.name}", process)
             world.on_cue("erased", history.name, process)

@@ -7,7 +7,7 @@ from pathlib import Path
 import quorate.app as q
 from quorate.app.model.index import BoundIndex
 from quorate.app.model.state import State, StateMap
-from simulator import callers, faults, policies, search, selection, tasks
+from simulator import callers, erasures, faults, policies, search, selection, tasks
 from simulator.generator import generate
 from simulator.program import Program
 
@@ -91,7 +91,8 @@ def options_of(function):
 def used_features():
     """Return the attributes and hooks that test cases use, and ``(function name, keyword)`` for each keyword passed."""
     sources = [(Path(__file__).parent / name).read_text(encoding="utf-8") for name in FIXED_PROGRAM_FILES]
-    sources += [Program(generate(seed)).source() for seed in (*search.DEFAULT_SEEDS, *tasks.SEEDS, *policies.SEEDS)]
+    seeds = (*search.DEFAULT_SEEDS, *tasks.SEEDS, *policies.SEEDS, *erasures.SEEDS)
+    sources += [Program(generate(seed)).source() for seed in seeds]
     used_names = set()
     for node in (node for source in sources for node in ast.walk(ast.parse(source))):
         if isinstance(node, ast.Call):

@@ -12,6 +12,7 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
     progress.py    finds overdue work after the faults have ended, and runs that are stuck without a valid reason
     audit.py       compares status, listings, health and limits with the rows, for *truth* and *permits*
     due_times.py   checks the runs that schedules start
+    retention.py   checks that no run is erased too soon, for *time*
     leftovers.py   looks for rows and objects that remain after all runs have been erased
     rows.py        checks the rows of the app's outbox table, for *once* and *progress*
     arrival.py     checks the rows of ``enqueue``
@@ -33,6 +34,7 @@ from simulator.laws import (
     progress,
     queues,
     readers,
+    retention,
     same_story,
     tasks,
     time,
@@ -58,6 +60,7 @@ def check_history(judge):
         durable_first,
         cancel,
         time,
+        retention,
         permits,
         readers,
         truth,
