@@ -303,6 +303,18 @@ class Tasks(TransactionTestCase):
         self.assertIn("keep_late", error.traceback)
         self.assertEqual(heard, [("FAILED", 1, TimeoutError), ("SUCCESSFUL", 1, None)])
 
+    @with_options(retention=3600, by_queue={"default": {"failed_retention": 3 * 3600, "min_retention": 60}})
+    def test_failure_outlasts_a_result_with_failed_retention(self):
+        with worker() as rig:
+            done, failed = tasks.echo.enqueue(), tasks.fail.enqueue(5)
+            rig.settle()
+            rig.advance(2 * 3600)
+            self.assertRaises(exceptions.TaskResultDoesNotExist, done.refresh)
+            self.assertEqual(fresh(failed).status, "FAILED")
+        self.assertEqual(
+            default_task_backend.app.definitions["queue-default"].cls.__quorate_program__.min_retention, 60
+        )
+
     @with_options(retry=q.Retry(attempts=3, pause=0, on=ValueError))
     def test_only_chosen_errors_are_retried(self):
         heard = hear_ends(self)
@@ -726,6 +738,7 @@ class Settings(SimpleTestCase):
             ({"timeout": 0}, "invalid timeout=0"),
             ({"exclude": "shop"}, "expected a list"),
             ({"retention": "a week"}, "retention"),
+            ({"min_retention": -1}, "invalid min_retention=-1"),
             ({"concurrency": 0}, "invalid concurrency=0"),
             ({"name": "my shop"}, "invalid app name"),
             ({"database": "absent"}, "'absent' is not the alias"),
