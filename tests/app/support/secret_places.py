@@ -33,7 +33,7 @@ CHANGING_COMMANDS = {
     "app runs resume": ["vault Trip fail", "vault Trip bug --from-step=1 --yes", "vault on_loop --status=failed --yes"],
     "app runs cancel": ["vault Trip --status=open --yes"],
     "app runs end": ["vault Trip misfit --yes"],
-    "app runs erase": ["vault --status=ended --yes"],
+    "app runs erase": ["vault on_loop --status=completed --yes"],
     "app state set": ["vault Safe a 1 --if-value=2"],
     "app state delete": ["vault Safe a --if-value=2"],
     "app erase": ["vault Safe a --yes"],
