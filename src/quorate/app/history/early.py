@@ -15,6 +15,7 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.app.core.repeats import Repeats
+from quorate.app.history.figures import RUN_KEYS
 from quorate.app.history.oldest import OldestRuns
 from quorate.app.history.requests import EraseRuns, split_by_slot
 from quorate.app.state.store import IndexStore
@@ -27,11 +28,10 @@ from quorate.store.views import Limit
 __all__ = ["EarlyErasure"]
 
 FULL_SHARE: Final = 0.8
-FIRST_BATCH_RUNS: Final = 8
+BATCH_RUNS_MIN: Final = 8
 BATCH_RUNS_MAX: Final = 1024
-KEYS_PER_BATCH_RUN: Final = 100
-"""The sizes of runs are unknown, so batches double until there is room. A batch has at most one run for this many keys
-in the store, so that the last one erases little more than is needed."""
+BATCH_GROWTH: Final = 4
+"""The sizes of runs are unknown, so each batch may be only this many times as large as the last one."""
 KEYS_PER_SECOND: Final = 100_000
 BYTES_PER_SECOND: Final = 100 << 20
 """The size of the store is read again before it can reach a limit at these rates."""
@@ -62,7 +62,7 @@ class EarlyErasure:
         self._worker_changes = -1
         self._pass: OldestRuns | None = None
         self._pass_until = 0.0
-        self._batch_runs = FIRST_BATCH_RUNS
+        self._batch_runs = BATCH_RUNS_MIN // BATCH_GROWTH
         self._has_announced = False
         self._repeats = Repeats()
 
@@ -82,7 +82,7 @@ class EarlyErasure:
         except QuorateError:  # health reports the outage
             self._pass = None
             return PAUSE_SECONDS_MAX
-        self._batch_runs = FIRST_BATCH_RUNS
+        self._batch_runs = max(self._batch_runs // 2, BATCH_RUNS_MIN // BATCH_GROWTH)
         return _choose_pause(usage)
 
     def _follow_workers(self) -> None:
@@ -108,6 +108,7 @@ class EarlyErasure:
         if self._pass is None:
             self._pass = OldestRuns(self._store, {name: now - self._min_retentions[name] for name in self._workflows})
             self._pass_until = began + PASS_SECONDS
+        self._batch_runs = min(_estimate_excess(usage), BATCH_GROWTH * self._batch_runs, BATCH_RUNS_MAX)
         runs = await self._pass.take(self._batch_runs)
         search_seconds = time.monotonic() - began
         if runs and not self._has_announced:
@@ -117,10 +118,7 @@ class EarlyErasure:
         erased = sum(await asyncio.gather(*map(self._send, requests)))
         if len(runs) < self._batch_runs:
             self._pass = None
-            rest = min(SEARCH_REST * search_seconds, PASS_SECONDS) if is_new_pass else 0.0
-            return max(rest, _choose_pause(usage))
-        batch_max = min(max(usage[Limit.KEYS].used // KEYS_PER_BATCH_RUN, FIRST_BATCH_RUNS), BATCH_RUNS_MAX)
-        self._batch_runs = min(2 * self._batch_runs, batch_max)
+            return max(min(SEARCH_REST * search_seconds, PASS_SECONDS), _choose_pause(usage)) if is_new_pass else 0.0
         return 0.0 if erased else PAUSE_SECONDS_MIN
 
     async def _send(self, request: EraseRuns) -> int:
@@ -139,6 +137,12 @@ class EarlyErasure:
                     break
             await asyncio.sleep(PAUSE_SECONDS_MIN)
         return 0
+
+
+def _estimate_excess(usage: Mapping[Limit, StoreUsage]) -> int:
+    """Return how many runs have to go, if the store holds only runs of equal size with the fewest keys."""
+    share = max(1 - FULL_SHARE * most / used for used, most in usage.values() if used)
+    return max(math.ceil(share * usage[Limit.KEYS].used / RUN_KEYS), BATCH_RUNS_MIN)
 
 
 def _choose_pause(usage: Mapping[Limit, StoreUsage]) -> float:

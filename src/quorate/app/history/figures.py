@@ -12,7 +12,7 @@ from quorate.app.history.oldest import EXPENDABLE, decode_times, runs_with_statu
 from quorate.app.placement.table import Table
 from quorate.app.state.store import Address, IndexStore, Match, scan_page
 
-__all__ = ["add_history_sizes", "add_history_starts"]
+__all__ = ["RUN_KEYS", "add_history_sizes", "add_history_starts"]
 
 SAMPLE_RUNS: Final = 8
 SAMPLE_ROWS: Final = 1000
