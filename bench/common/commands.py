@@ -25,6 +25,7 @@ SUBJECTS = {
         "size": ("size.life:main", "start, deployment, failover and idle cost of apps with up to 1,200 tasks"),
         "history": ("components.history:main", "twenty times as many tasks as a store holds, with min_retention"),
         "enqueue": ("components.enqueue:main", "enqueue next to a put, enqueue_many next to a loop, and their relay"),
+        "task-life": ("components.task_life:main", "writes, processor time, keys and WAL of a task; waits in a burst"),
         "app-stores": ("components.app_stores:main", "state in PostgreSQL, next to plain asyncpg, and as it grows"),
         "indexes": ("components.indexes:main", "indexes: their cost in a call, searches and builds"),
         "overload": ("components.overload:main", "successful calls and p99 at up to ten times the capacity"),

@@ -59,8 +59,11 @@ FIGURES = {
     "tasks": ["-m bench tasks --only peers steps"],
     "outbox": ["-m bench tasks --only outbox"],
     "enqueue": ["-m bench enqueue"],
+    "task-life": ["-m bench task-life"],
+    "task-burst": ["-m bench task-life --only burst --bursts 1000 1000000"],
     "hosting": ["-m bench hosting --only events"],
-    "tunnel": ["-m bench hosting --only tunnel"],
+    "tunnel": ["-m bench hosting --only tunnel --idle-workers 0"],
+    "tunnel-idle": ["-m bench hosting --only tunnel --rounds 0"],
     "http": ["-m bench http"],
     "postgres-alone": ["-m bench postgres-alone"],
     "postgres": [f"bench/app_stores.py {part} --rounds 9" for part in ("calls --seconds 1", "growth --keys 5000000")],
@@ -80,7 +83,7 @@ FIGURES = {
 }
 """The arguments of Python for each file in bench/results. The files that the manual quotes name their scripts."""
 OPTIONS = {
-    "before": {"call-cost", "run-cost", "hosting"},
+    "before": {"call-cost", "run-cost", "task-life", "hosting"},
     "restate": {"stored-state", "workflows", "deployed", "http"},
     "temporal": {"workflows"},
     "dbos": {"workflows", "deployed", "limits", "tasks"},

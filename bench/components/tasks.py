@@ -61,7 +61,7 @@ def main() -> None:
         "--trial", nargs="*", choices=SYSTEMS, default=SYSTEMS, metavar="SYSTEM",
         help="whose style a trial chooses; the others use their first in peers/queues/candidates.py (default: all)",
     )  # fmt: skip
-    parser.add_argument("--send", choices=("start", "enqueue"), help="use only Quorate's styles with this method")
+    parser.add_argument("--send", choices=("start", "enqueue"), help="measure Quorate only with this method")
     parser.add_argument("--nodes", type=int, choices=(1, 3), default=3, help="of Quorate, beside one Redis server")
     parser.add_argument("--backlog", type=int, default=10_000, help="how many tasks two workers drain")
     parser.add_argument("--tasks", type=int, default=10_000, help="the backlog of the outbox, a multiple of 100")

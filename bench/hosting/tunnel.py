@@ -11,8 +11,10 @@ import contextlib
 import functools
 import os
 import statistics
+import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 
 import asyncpg
 
@@ -20,6 +22,8 @@ import quorate.app as q
 from common.output import table
 from common.processes import database_seconds
 from peers.durable.common import PATIENCE, python, until
+from peers.queues.common import COUNTER, Queue, note_async
+from peers.queues.rates import load
 from quorate import aio
 from quorate.testing import PostgresServer
 
@@ -39,6 +43,9 @@ async def nothing() -> None:
     pass
 
 
+counted = app.task(note_async)
+
+
 @app.singleton
 class Echo(q.Component[None]):
     @q.read
@@ -48,7 +55,7 @@ class Echo(q.Component[None]):
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("the part tunnel")
-    group.add_argument("--rounds", type=int, default=3)
+    group.add_argument("--rounds", type=int, default=3, help="0 leaves the rates out")
     group.add_argument("--seconds", type=float, default=2.0, help="the length of each measurement")
     group.add_argument("--idle-workers", type=int, default=25, metavar="N", help="0 leaves that table out")
 
@@ -63,12 +70,22 @@ async def workers(server: PostgresServer, listen: str, count: int) -> AsyncItera
                 command = ("quorate", "app", "run", f"{__name__}:app", f"--listen={listen}", "--log-level=warning")
                 stack.enter_context(python(*command, QUORATE_URL=url))
                 await until(lambda: len(caller.watcher.table.workers) > number)  # noqa: B023
-            await rate(run_task, CALLERS, 2.0)
+            await asyncio.gather(rate(run_task, CALLERS, 2.0), enqueued_rate(1.0))
         yield url
 
 
 async def run_task() -> None:
     await (await nothing.at(timeout=PATIENCE).start()).result(timeout=PATIENCE)
+
+
+async def enqueued_rate(seconds: float) -> float:
+    """Return the tasks a second, measured as in the tables of other queues."""
+
+    async def is_drained() -> bool:
+        return not [run async for run in app.runs(counted, status="running")]
+
+    queue = Queue("Quorate", "", "", lambda: counted.at(timeout=PATIENCE).aenqueue(500), is_drained)
+    return await load(queue, Path(os.environ[COUNTER]), seconds)
 
 
 async def rate(operation: Operation, callers: int, seconds: float) -> float:
@@ -101,6 +118,7 @@ async def one_round(url: str, seconds: float) -> dict[str, float]:
         busy = [await milliseconds(operation, seconds / 4) for operation in (call, put)]
         quiet = [await milliseconds(operation, seconds, QUIET_SECONDS) for operation in (call, put)]
         return {
+            "tasks a second, with `enqueue`": await enqueued_rate(seconds),
             "tasks a second, each started and awaited": await rate(run_task, CALLERS, seconds),
             "one call at a time, ms": busy[0],
             "one call at a time, in puts": busy[0] / busy[1],
@@ -130,14 +148,20 @@ async def measure_idle(server: PostgresServer, side: str, count: int) -> list[st
         return [side, after_load, connections(), f"{(database_seconds(server) - before) / IDLE_SECONDS:.3f}"]
 
 
+async def measure_busy(server: PostgresServer, options: argparse.Namespace) -> None:
+    async with contextlib.AsyncExitStack() as stack:
+        urls = [await stack.enter_async_context(workers(server, listen, 3)) for listen in LISTEN.values()]
+        await compare("three workers", urls, options)
+        stack.callback((connection := await asyncpg.connect(server.url)).terminate)
+        await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT txid_current()")
+        await compare("beside a long transaction", urls, options)
+
+
 async def measure(options: argparse.Namespace) -> None:
-    with PostgresServer() as server:
-        async with contextlib.AsyncExitStack() as stack:
-            urls = [await stack.enter_async_context(workers(server, listen, 3)) for listen in LISTEN.values()]
-            await compare("three workers", urls, options)
-            stack.callback((connection := await asyncpg.connect(server.url)).terminate)
-            await connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT txid_current()")
-            await compare("beside a long transaction", urls, options)
+    with PostgresServer() as server, tempfile.NamedTemporaryFile() as counter:
+        os.environ[COUNTER] = counter.name
+        if options.rounds:
+            await measure_busy(server, options)
         if count := options.idle_workers:
             head = [f"{count} workers", "connections after a burst", "when idle", "cores of the idle database"]
             print(table(head, [await measure_idle(server, side, count) for side in LISTEN]))

@@ -38,7 +38,8 @@ class Workload(NamedTuple):
     has_backlog: bool = False
 
 
-QUORATE = Candidate("quorate", [{"send": send, "workers": count} for send in ("start", "enqueue") for count in (1, 2)])
+QUORATE = Candidate("quorate", [{"workers": 1}, {"workers": 2}], {"send": "enqueue"})
+WITH_START = QUORATE._replace(options={"send": "start"})
 DRAMATIQ = Candidate(
     "dramatiq",
     [
@@ -63,6 +64,7 @@ WORKLOADS = {
         "single tasks, beside Redis",
         [
             QUORATE,
+            WITH_START,
             DRAMATIQ,
             *(Candidate("celery", CELERY, {"fsync": when}, ["plain"]) for when in ("always", "everysec")),
         ],
@@ -70,7 +72,7 @@ WORKLOADS = {
     ),
     "postgres": Workload(
         "single tasks, on PostgreSQL",
-        [QUORATE, *(Candidate("pgqueuer", PGQUEUER, options) for options in TRIGGERS), PROCRASTINATE],
+        [QUORATE, WITH_START, *(Candidate("pgqueuer", PGQUEUER, options) for options in TRIGGERS), PROCRASTINATE],
     ),
     "nodes-backlog": Workload("a backlog, beside Redis", [QUORATE, DRAMATIQ], has_nodes=True, has_backlog=True),
     "postgres-backlog": Workload(
@@ -79,7 +81,7 @@ WORKLOADS = {
     "transaction": Workload(
         "enqueued in a transaction",
         [
-            Candidate("quorate", [{"workers": 1}, {"workers": 2}]),
+            QUORATE._replace(options={"send": "outbox"}),
             PROCRASTINATE._replace(options=IN_TRANSACTION),
             Candidate("dbos", [{"workers": 2, "concurrency": 64}]),
             *(Candidate("pgqueuer", PGQUEUER, options | IN_TRANSACTION) for options in TRIGGERS),

@@ -64,7 +64,7 @@ async def _start_many(task: Any, count: int) -> None:
 
 @contextlib.asynccontextmanager
 async def serve(
-    folder: Path, *, kind: str, workers: int, send: str = "outbox", nodes: int = 0, backlog: int = 0
+    folder: Path, *, kind: str, workers: int, send: str, nodes: int = 0, backlog: int = 0
 ) -> AsyncIterator[Queue]:
     app, app_name = (with_outbox, "with_outbox") if send == "outbox" else (direct, "direct")
     task, url = TASKS[app, kind], os.environ[DATABASE]
@@ -96,11 +96,12 @@ async def serve(
             await _start_many(task, backlog)
             await default.resume()
         place = {0: "PostgreSQL alone", 1: "one node", 3: "three nodes"}[nodes]
-        syncs = "the start and the end" if send == "start" else "the row, its relay, the start and the end"
+        syncs = "the start and the end" if send == "start" else "the row, the start, the row's deletion and the end"
         if backlog and send == "start":
             syncs = "the start, the token of the attempt and the end"
         enqueue = {"start": lambda: task.start(500), "enqueue": lambda: task.aenqueue(500), "outbox": order}[send]
         yield Queue(
-            f"Quorate {__version__}, {place}", f"{syncs}, on two of three nodes" if nodes == 3 else syncs,
+            f"Quorate {__version__}, {place}, {'outbox' if send == 'outbox' else f'`{send}`'}",
+            f"{syncs}, on two of three nodes" if nodes == 3 else syncs,
             f"erases a run and its result after {RETENTION_SECONDS:g} s", enqueue, is_drained,
         )  # fmt: skip

@@ -24,7 +24,7 @@ from unittest import mock
 
 from common.output import table
 from peers.durable.common import PATIENCE, until
-from peers.queues.candidates import KINDS, WORKLOADS, Candidate, Style, Workload
+from peers.queues.candidates import KINDS, QUORATE, WORKLOADS, Candidate, Style, Workload
 from peers.queues.common import COUNTER, DATABASE, RETENTION_SECONDS, SENDERS, Queue, in_threads
 from quorate.testing import PostgresServer
 
@@ -132,8 +132,6 @@ class Comparison:
 
     async def _choose_style(self, candidate: Candidate, kind: str) -> Style:
         styles = candidate.styles_for(kind, BACKLOG_WORKERS if self._workload.has_backlog else None)
-        if self._options.send and "send" in styles[0]:
-            styles = [style for style in styles if style["send"] == self._options.send]
         if len(styles) == 1 or candidate.module not in self._options.trial:
             return styles[0]
         results = [await self._measure_once(candidate, kind, style, TRIAL_SHARE) for style in styles]
@@ -167,6 +165,8 @@ def show(style: Style) -> str:
 
 
 def spread(values: Sequence[float], form: str) -> str:
+    if len(values) == 1:
+        return f"{values[0]:{form}}"
     return f"{statistics.median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
 
 
@@ -192,6 +192,9 @@ async def print_rates(peers: Collection[str], options: argparse.Namespace) -> No
         for workload in (WORKLOADS[name] for name in options.workloads):
             comparison = Comparison(server, workload, options)
             candidates = [one for one in workload.candidates if one.module in ("quorate", *peers)]
+            if options.send and candidates[0] is QUORATE:
+                others = [one for one in candidates if one.module != "quorate"]
+                candidates = [QUORATE._replace(options={"send": options.send}), *others]
             columns: list[list[list[Result]]] = [
                 await comparison.measure(candidates, kind) if kind in options.kinds else [[] for _ in candidates]
                 for kind in KINDS
