@@ -61,14 +61,14 @@ class Workers:
         self.processes, self.serving = {}, []
         self.killed_at, self.stopped_at = {}, {}
 
-    async def join(self, python=(sys.executable,)):
+    async def join(self, python=(sys.executable,), options=()):
         """Start a worker, and return its name. A fault may keep it from starting, and then another one is tried."""
         deadline = time.monotonic() + PATIENCE
         while True:
             name = f"w{len(self.processes)}"
             with (self.folder / f"{name}.log").open("wb") as output:
                 process = self.processes[name] = subprocess.Popen(
-                    [*python, "-m", "quorate", "app", "run", *self.arguments, f"--name={name}"],
+                    [*python, "-m", "quorate", "app", "run", *self.arguments, *options, f"--name={name}"],
                     cwd=Path(__file__).parent, env=self.environment | {"WORKER": name}, stdout=output, stderr=output,
                 )  # fmt: skip
             while process.poll() is None:
