@@ -90,7 +90,7 @@ class ExpiryScan:
     async def start(self) -> None:
         """Enable expiry if no older worker runs, and set the times of the first rounds."""
         for definition in self._definitions:
-            seconds = FIRST_SECONDS
+            seconds = self._first_pause()
             if definition.expire is not None:
                 await self._enable_expiry(definition)
                 seconds = min(lateness(definition.expire), FIRST_EXPIRY_SECONDS)
@@ -98,7 +98,15 @@ class ExpiryScan:
 
     def add_component(self, definition: Definition) -> None:
         """Start the scans of a component that was added after the worker's start. It must not have ``expire=``."""
-        self._schedule(definition, FIRST_SECONDS)
+        self._schedule(definition, self._first_pause())
+
+    def _first_pause(self) -> float:
+        """Return the time until the first round without ``expire=``.
+
+        If no worker lives for ``FIRST_SECONDS``, those that run at midnight, in UTC, make the day's round.
+        """
+        until_midnight = math.inf if self._clock.is_manual else -self._clock.now() % COMPACT_SECONDS
+        return min(FIRST_SECONDS, max(until_midnight, FIRST_EXPIRY_SECONDS))
 
     def close(self) -> None:
         """Start no more scans for expired keys."""

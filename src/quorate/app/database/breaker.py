@@ -55,6 +55,7 @@ class Breaker:
 
     def __exit__(self, *exception: object) -> None:
         self._timer.cancel()
+        del self._timer  # its context refers to the task's previous breaker, so a loop would keep them all
         self._task = None  # its context refers to this object
         with self._lock:
             self._is_waiting = False

@@ -104,6 +104,8 @@ class OrphanFinder:
         if not [entry async for entry in self._store.due(slot_id, time.time())]:
             unchanged = op.mod_revision(key) == touched.revision
             await commit_with_reserve(self._client.transaction().when(unchanged).then(op.delete(key)))
+            if (forget_slot := getattr(self._store, "forget_slot", None)) is not None:
+                await forget_slot(slot_id, touched.revision)
 
     async def _places_with_messages(self, component: str) -> list[str]:
         places, scan = dict[str, None](), PacedScan(partial(self._store.entries, component, "message", None), PAGE_ROWS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import logging
 import re
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from types import FunctionType
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, get_args, get_origin
@@ -28,6 +29,9 @@ __all__ = ["Declarer", "Definition", "StateMode", "describe"]
 
 StateMode: TypeAlias = Literal["memory", "store", "own"]
 """Where a component keeps its state: only in the activation, in the app's store, or in a database of its own."""
+
+WARNINGS_MAX: Final = 256
+"""How many warnings a component remembers. Their texts may name ever new keys and runs."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -145,12 +149,12 @@ class Definition(BaseDefinition):
         """
         self.argument_types: dict[str, Callable[..., Any]] = {}
         """For methods whose arguments have no fixed type, by name, the function for :meth:`Method.mark_arguments`."""
-        self._warnings: set[str] = set()
+        self._warnings: deque[str] = deque(maxlen=WARNINGS_MAX)
 
     def warn_once(self, text: str, *, about: str = "") -> None:
         """Log a mistake in the component's code, the first time that this text or this subject occurs."""
         if (about or text) not in self._warnings:
-            self._warnings.add(about or text)
+            self._warnings.append(about or text)
             _log.warning("%s: %s", self.name, text)
 
     @cached_property

@@ -244,6 +244,7 @@ async def open_store(
             yield Binding(postgres, client, app, record, failover, catalog, is_alone)
         finally:
             await postgres.close()
+            await postgres.continuity.forget_writers()
 
 
 def store_of(client: Client, url: str) -> str:

@@ -32,6 +32,8 @@ __all__ = ["Continuity"]
 
 CONFIRM_SECONDS: Final = 2.0
 """How long a read waits for the standby. A call's default timeout is longer, so the caller gets the real error."""
+FORGET_SECONDS: Final = 0.5
+"""How long a stopping worker tries to delete its rows in ``quorate_writers``."""
 CHANGES_MAX: Final = 3
 """How many servers one request tries."""
 TRUSTED_SECONDS: Final = WRITER_DAYS * 86_400 * 2 / 3
@@ -60,6 +62,9 @@ SELECT current_setting('synchronous_standby_names') <> '' AND current_setting('t
 # Taking a row lock counts as a write, so it waits for the standby. FOR KEY SHARE is the weakest lock, so other
 # transactions are not blocked.
 _CONFIRM: Final = "SELECT FROM {schema}.quorate_apps a, {schema}.quorate_begin() WHERE app = $1 FOR KEY SHARE OF a"
+_FORGET: Final = """
+DELETE FROM {schema}.quorate_writers USING set_config('synchronous_commit', 'off', true) WHERE writer = ANY ($1::text[])
+"""
 _SWEEP: Final = f"""
 DO $$ BEGIN
     {BY_INDEX}
@@ -109,6 +114,13 @@ class Continuity:
         if self._attaching is not None:
             self._attaching.cancel()
             await asyncio.wait([self._attaching])
+
+    async def forget_writers(self) -> None:
+        """Delete the rows of a closed store's writers, which nobody else reads. In an outage, they are swept later."""
+        writers, self._acknowledged = list(self._acknowledged), {}
+        if writers and self._settled_writes == self._unknown_writes:
+            with contextlib.suppress(QuorateError, asyncio.TimeoutError):
+                await asyncio.wait_for(self._database.fetch(_FORGET, writers, may_cancel=False), FORGET_SECONDS)
 
     # The server
 

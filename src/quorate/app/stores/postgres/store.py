@@ -72,6 +72,10 @@ _HEAD_ARRAYS: Final = ("text", "text", "bytea", "bigint", "bigint", "bigint", ""
 _ENTRY_ARRAYS: Final = ("bigint", "text", "bytea", "text", "text", "bytea", "", "")
 _INDEX_ARRAYS: Final = ("bigint", "text", "bytea", "text", "text", "bytea", "bytea", "")
 """Like ``_HEAD_ARRAYS``, for entries and index rows. The values of index rows are empty, so they are sent as text."""
+_FORGET_SLOT: Final = """
+DELETE FROM {schema}.quorate_slots USING set_config('synchronous_commit', 'off', true)
+WHERE (app, component, slot, epoch) = ($1, $2, $3, $4)
+"""
 
 _Columns: TypeAlias = tuple[Any, ...]
 
@@ -86,6 +90,7 @@ class PostgresStore:
     def __init__(self, database: Database, app: int, cluster: str) -> None:
         self.continuity: Final = Continuity(database, app, cluster)
         self._database = database
+        self._app = app
         self._upkeep_lock = asyncio.Lock()
         """Serializes seals and purges, which share a writer."""
         self._purged_at = -math.inf
@@ -116,6 +121,13 @@ class PostgresStore:
     async def take_many(self, epochs: Mapping[SlotId, int]) -> set[SlotId]:
         """Take slots as :meth:`take` does, in one statement. Return them, except those that have a later owner."""
         return await self._takes.submit(dict(epochs), size=TAKE_BYTES * len(epochs)) if epochs else set()
+
+    async def forget_slot(self, slot_id: SlotId, epoch: int) -> None:
+        """Delete the epoch of an abandoned slot, unless it was taken again. A slot without one refuses all commits."""
+        component, slot = slot_id
+        if (last := self._last_commits.get(slot)) is not None and last[1].done():
+            del self._last_commits[slot]
+        await self._database.fetch(_FORGET_SLOT, self._app, component, _encode_slot(slot), epoch)
 
     async def _take_group(self, requests: list[Mapping[SlotId, int]]) -> list[set[SlotId]]:
         latest: dict[SlotId, int] = {}  # a statement can change a row only once
