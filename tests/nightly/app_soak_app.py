@@ -10,10 +10,16 @@ import asyncpg
 import pydantic
 
 import quorate.app as q
+from quorate.app.delivery import receipts
+from quorate.app.workflows.attempts import attempt
 
 SIZE = int(os.environ["SOAK_TASKS"])
 RETENTION_SECONDS = 20
 CONTAINERS = (dict, set, list, collections.deque)
+
+attempt.HOLD_SECONDS = float(os.environ["SOAK_HOLD_SECONDS"])
+attempt.BUSY_KEY_WAIT_SECONDS = attempt.HOLD_SECONDS / 2
+receipts.RELEASE_SECONDS = min(receipts.RELEASE_SECONDS, attempt.HOLD_SECONDS / 5)
 
 app = q.App("soak", version=os.environ.get("WORKER", "caller"))
 retry = q.Retry(attempts=2)
@@ -49,7 +55,7 @@ async def book(connection, order: Order) -> str:
 def declare_stock(number):
     @app.sharded(name=f"Stock{number}")
     class Stock(q.Component[str]):
-        @q.call
+        @q.call(idempotent=True)
         async def reserve(self) -> None:
             await self.state.put(await self.state.get(int, default=0) + 1)
 
@@ -86,6 +92,7 @@ def count_items():
 
     This shows one item for each deployment or group long before the memory of the process does.
     """
+    gc.unfreeze()  # frozen objects are not listed
     gc.collect()
     objects, counts = gc.get_objects(), collections.Counter()
     classes = {cls for cls in set(map(type, objects)) if str(cls.__module__).startswith("quorate.")}
@@ -100,7 +107,7 @@ def count_items():
     return {name: count for name, count in counts.items() if count > 1}
 
 
-@app.singleton(where="veteran")
+@app.daemon(per="worker")
 class Probe(q.Component[None]):
     @q.read
     async def count_items(self) -> dict[str, int]:
