@@ -61,6 +61,7 @@ FIGURES = {
     "enqueue": ["-m bench enqueue"],
     "task-life": ["-m bench task-life"],
     "task-burst": ["-m bench task-life --only burst --bursts 1000 1000000"],
+    "sizing": ["-m bench sizing"],
     "hosting": ["-m bench hosting --only events"],
     "tunnel": ["-m bench hosting --only tunnel --idle-workers 0"],
     "tunnel-idle": ["-m bench hosting --only tunnel --rounds 0"],
@@ -176,6 +177,7 @@ def with_current_figures(readme: str) -> str:
 
 PAGES = {
     "docs/benchmarks.md": with_current_tables,
+    "docs/guide/sizing.md": with_current_tables,
     "README.md": with_current_figures,
 }
 
