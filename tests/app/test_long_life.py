@@ -1,5 +1,6 @@
 """Nothing grows with the age of an app, or with its deployments. tests/nightly/app_soak looks for further cases."""
 
+import ast
 import asyncio
 import runpy
 import time
@@ -21,6 +22,15 @@ from quorate.app.stores.postgres import continuity
 from quorate.testing import PostgresServer, run_app
 
 PATIENCE = 60
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+
+
+def own_nodes(node):
+    """Yield the syntax below a node, without the bodies of inner functions."""
+    for child in ast.iter_child_nodes(node):
+        yield child
+        if not isinstance(child, FUNCTIONS):
+            yield from own_nodes(child)
 
 
 def declare():
@@ -46,6 +56,21 @@ async def test_task_that_polls_a_database_keeps_no_former_breakers():
         with Breaker(PATIENCE) as breaker:
             await asyncio.sleep(0)
     assert first() is None
+
+
+def test_compiled_coroutines_define_no_functions():
+    """The function and the coroutine's variables would refer to each other, and the collector can clear neither."""
+    files = [path.with_name(f"{path.name.partition('.')[0]}.py") for path in Path(q.__file__).parents[1].rglob("*.so")]
+    nodes = [node for file in files if file.exists() for node in ast.walk(ast.parse(file.read_bytes()))]
+    functions = [node for node in nodes if isinstance(node, FUNCTIONS)]
+    assert functions
+    assert not [
+        f"{inner.name} in {outer.name}"
+        for outer in functions
+        if any(isinstance(node, (ast.Await, ast.Yield, ast.YieldFrom)) for node in own_nodes(outer))
+        for inner in own_nodes(outer)
+        if isinstance(inner, FUNCTIONS)
+    ]
 
 
 def test_component_remembers_only_its_latest_warnings(caplog):

@@ -1,5 +1,6 @@
 """The app of the script `app_soak`: for every 12 tasks, it has two workflows and a component."""
 
+import asyncio
 import collections
 import contextlib
 import gc
@@ -92,8 +93,6 @@ def count_items():
 
     This shows one item for each deployment or group long before the memory of the process does.
     """
-    gc.unfreeze()  # frozen objects are not listed
-    gc.collect()
     objects, counts = gc.get_objects(), collections.Counter()
     classes = {cls for cls in set(map(type, objects)) if str(cls.__module__).startswith("quorate.")}
     holders = [(type(one).__name__, one) for one in objects if type(one) in classes]
@@ -111,4 +110,7 @@ def count_items():
 class Probe(q.Component[None]):
     @q.read
     async def count_items(self) -> dict[str, int]:
+        gc.unfreeze()  # frozen objects are not listed
+        gc.collect()
+        await asyncio.sleep(0.5)  # on a busy machine, both parts together could outlast the lease
         return count_items()

@@ -1,17 +1,22 @@
 """Series of samples: whether each is flat in its second half, and their plots."""
 
 import statistics
-from typing import NamedTuple
 
 GROWTH_MAX = 1.05
+GROWING = "GROWING"
 LINES_MAX = 10
 
 
-class Panel(NamedTuple):
-    """A kind of series. Growth by up to ``slack`` is noise."""
+class Panel:
+    """A kind of series. Growth by up to ``slack`` is noise, and the series in ``bounds`` may grow up to those."""
 
-    title: str
-    slack: float
+    def __init__(self, title, slack, bounds=()):
+        self.title, self.slack, self.bounds = title, slack, dict(bounds)
+
+    def judge(self, name, values):
+        if not is_growing(values, self.slack):
+            return "flat"
+        return f"below its bound of {self.bounds[name]:,}" if max(values) <= self.bounds.get(name, 0) else GROWING
 
 
 def last_quarters(values):
@@ -45,7 +50,7 @@ class Samples:
             f"{panel.title}: {name} grows: {' '.join(f'{value:.0f}' for value in values)}"
             for panel, series in self.panels.items()
             for name, values in sorted(series.items())
-            if is_growing(values, panel.slack)
+            if panel.judge(name, values) == GROWING
         ]
 
     def format_table(self):
@@ -53,7 +58,7 @@ class Samples:
         for panel, series in self.panels.items():
             for name, values in sorted(series.items()):
                 third, last = map(statistics.median, last_quarters(values))
-                verdict = "GROWING" if is_growing(values, panel.slack) else "flat"
+                verdict = panel.judge(name, values)
                 lines.append(f"| {panel.title} | `{name}` | {third:,.0f} | {last:,.0f} | {verdict} |")
         return "\n".join(lines) + "\n"
 
