@@ -42,8 +42,10 @@ def declare():
         async def greet(self, worker: str = "") -> None:
             if worker:
                 await self.send(Agent.at(worker=worker).greet)
-            else:
-                await self.state.put(1)
+
+        @q.call
+        async def write(self) -> None:
+            await self.state.put(1)
 
     return app, Agent
 
@@ -120,7 +122,7 @@ async def test_stopped_worker_leaves_no_rows_in_postgres(monkeypatch):
             async with same_app.run(server.url, name="former", ttl=30):
                 await until(lambda: veteran.client.count(prefix="places/"), 2)
                 for name in ("veteran", "former"):
-                    await agent.at(worker=name, timeout=PATIENCE).greet()
+                    await agent.at(worker=name, timeout=PATIENCE).write()
                 assert await select("count(DISTINCT split_part(writer, ' ', 1)) FROM quorate_writers") == "2"
             assert await select("count(DISTINCT split_part(writer, ' ', 1)) FROM quorate_writers") == "1"
             await until(lambda: select("slot FROM quorate_slots WHERE component = 'Agent'"), "@veteran")
