@@ -2,7 +2,6 @@
 
 import asyncio
 import collections
-import contextlib
 import gc
 import os
 import sys
@@ -11,13 +10,16 @@ import asyncpg
 import pydantic
 
 import quorate.app as q
+from quorate.app import running
 from quorate.app.delivery import receipts
 from quorate.app.workflows.attempts import attempt
 
 SIZE = int(os.environ["SOAK_TASKS"])
 RETENTION_SECONDS = 20
+SLICE_ITEMS = 10_000
 CONTAINERS = (dict, set, list, collections.deque)
 
+running.TTL_SECONDS = 15.0  # on a busy machine, a full collection outlasts the default lease
 attempt.HOLD_SECONDS = float(os.environ["SOAK_HOLD_SECONDS"])
 attempt.BUSY_KEY_WAIT_SECONDS = attempt.HOLD_SECONDS / 2
 receipts.RELEASE_SECONDS = min(receipts.RELEASE_SECONDS, attempt.HOLD_SECONDS / 5)
@@ -88,29 +90,38 @@ async def tidy() -> None:
     pass
 
 
-def count_items():
-    """Return the number of items in the containers of Quorate's objects and modules, by class and attribute.
+async def in_slices(items):
+    """Yield slices of a list, and let the worker renew its lease between them."""
+    for start in range(0, len(items), SLICE_ITEMS):
+        await asyncio.sleep(0)
+        yield items[start : start + SLICE_ITEMS]
 
-    This shows one item for each deployment or group long before the memory of the process does.
-    """
-    objects, counts = gc.get_objects(), collections.Counter()
-    classes = {cls for cls in set(map(type, objects)) if str(cls.__module__).startswith("quorate.")}
-    holders = [(type(one).__name__, one) for one in objects if type(one) in classes]
-    holders += [(name, module) for name, module in list(sys.modules.items()) if name.startswith("quorate.")]
-    for name, holder in holders:
-        counts[name] += 1
-        with contextlib.suppress(TypeError):  # it has no attributes by name
-            for attribute, value in list(vars(holder).items()):
-                if issubclass(type(value), CONTAINERS) and not attribute.startswith("__"):
-                    counts[f"{name}.{attribute}"] += len(value)
-    return {name: count for name, count in counts.items() if count > 1}
+
+def count_attributes(counts, name, holder):
+    counts[name] += 1
+    if type(holder).__dictoffset__:
+        for attribute, value in list(vars(holder).items()):
+            if issubclass(type(value), CONTAINERS) and not attribute.startswith("__"):
+                counts[f"{name}.{attribute}"] += len(value)
 
 
 @app.daemon(per="worker")
 class Probe(q.Component[None]):
     @q.read
     async def count_items(self) -> dict[str, int]:
+        """Count Quorate's objects by class, and the items in their containers by attribute.
+
+        This shows one item for each deployment or group long before the memory of the process does.
+        """
         gc.unfreeze()  # frozen objects are not listed
         gc.collect()
-        await asyncio.sleep(0.5)  # on a busy machine, both parts together could outlast the lease
-        return count_items()
+        counts = collections.Counter()
+        async for objects in in_slices(gc.get_objects()):
+            classes = {cls for cls in set(map(type, objects)) if str(cls.__module__).startswith("quorate.")}
+            for holder in objects:
+                if type(holder) in classes:
+                    count_attributes(counts, type(holder).__name__, holder)
+        for name, module in list(sys.modules.items()):
+            if name.startswith("quorate."):
+                count_attributes(counts, name, module)
+        return {name: count for name, count in counts.items() if count > 1}
