@@ -27,6 +27,12 @@ __all__ = ["base_of", "children_of", "directory_of", "generation_of", "path_of",
 GENERATIONS: Final = 256
 """Generation nodes of a namespace. With more of them, fewer transactions conflict by chance."""
 PLAIN_LEAF: Final = re.compile(r"[A-Za-z0-9_.~-]*=")
+PLAIN_KEY: Final = re.compile(rb"[A-Za-z0-9_.~/-]*")
+
+
+def _quote(leaf: bytes) -> str:
+    """Percent-encode the last part of a key. Most have only slashes to encode, which is several times faster."""
+    return leaf.decode().replace("/", "%2F") if PLAIN_KEY.fullmatch(leaf) else quote_from_bytes(leaf, safe="")
 
 
 def _node_name(name: bytes) -> str:
@@ -46,6 +52,11 @@ def _split(key: bytes) -> tuple[list[bytes], bytes]:
 
 def directory_of(parts: Sequence[bytes]) -> str:
     """Return the path of a directory, or an empty string for the root."""
+    return _join(tuple(parts))
+
+
+@functools.lru_cache(maxsize=64)
+def _join(parts: tuple[bytes, ...]) -> str:
     return "".join(f"/{_node_name(part)}" for part in parts)
 
 
@@ -57,7 +68,7 @@ def path_of(key: bytes) -> str:
     ('/billing/config/rate=', '/.quorate/queue/jobs/i/7%2Fc=')
     """
     parts, leaf = _split(key)
-    return f"{directory_of(parts)}/{quote_from_bytes(leaf, safe='')}="
+    return f"{directory_of(parts)}/{_quote(leaf)}="
 
 
 def base_of(start: bytes, end: bytes) -> list[bytes]:
@@ -82,7 +93,7 @@ def _is_leaf(name: str, key: bytes, depth: int) -> bool:
     if PLAIN_LEAF.fullmatch(name):
         return True
     parts, leaf = _split(key)
-    return len(parts) == depth and quote_from_bytes(leaf, safe="") == name[:-1]
+    return len(parts) == depth and _quote(leaf) == name[:-1]
 
 
 def generation_of(root: str, path: str) -> str:
@@ -92,12 +103,12 @@ def generation_of(root: str, path: str) -> str:
 
 def children_of(parts: Sequence[bytes], names: Iterable[str], start: bytes, end: bytes) -> Iterator[tuple[bytes, bool]]:
     """Yield the children of a directory in a range: (name, True) for a directory, and (key, False) for a key."""
-    prefix = b"".join(part + b"/" for part in parts)
+    prefix = b"/".join([*parts, b""])
     for name in names:
         if not parts and name == "zookeeper":
             continue  # reserved by ZooKeeper
         if name.endswith("="):
-            key = prefix + unquote_to_bytes(name[:-1])
+            key = prefix + unquote_to_bytes(name[:-1].replace("%2F", "/"))
             if start <= key and (not end or key < end) and _is_leaf(name, key, len(parts)):
                 yield key, False
         else:
