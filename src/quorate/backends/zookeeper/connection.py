@@ -8,6 +8,7 @@ is a third of the timeout early. Half a tick is at most a quarter of the timeout
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import socket
 import threading
@@ -27,12 +28,12 @@ from kazoo.exceptions import (
     SessionMovedError,
 )
 from kazoo.protocol.serialization import Connect
-from kazoo.protocol.states import KazooState, WatchedEvent
+from kazoo.protocol.states import EventType, KazooState, WatchedEvent
 
 from quorate._system import lease_clock
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.zookeeper.probes import Address, Probes
-from quorate.backends.zookeeper.wire import Handler, RemoveWatches
+from quorate.backends.zookeeper.wire import AddTreeWatch, Handler, RemoveWatches, decode_event
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied, ConnectionLost, Indeterminate, LimitExceeded, NoQuorum, SessionLost
 
@@ -125,6 +126,9 @@ class SessionConnection:
         self.client._connection._invoke = self._introduce
         self._read_response = self.client._connection._read_response
         self.client._connection._read_response = self._read_answer
+        self.client._connection._read_watch_event = self._read_events
+        self._trees: dict[str, None] = {}  # the directories with persistent watches
+        self._after_events: dict[Callable[[], None], None] = {}
         self._expand = self.client._connection._expand_client_hosts
         self.client._connection._expand_client_hosts = self._resolve
         self._attempt = self.client._connection._connect_attempt
@@ -217,6 +221,9 @@ class SessionConnection:
             # kazoo reports the connection before it logs in. The first answer shows whether the server accepts it.
             self.call("sync_async", "/").then(self._open)
         else:
+            if state == KazooState.SUSPENDED and self._trees:  # kazoo reports the end of only the watches that it knows
+                self._trees.clear()
+                self.handle_event(WatchedEvent(EventType.NONE, self.client.client_state, None))
             self._report("connected" if state == KazooState.CONNECTED else "suspended")
             for watch in list(self.watchers):
                 watch.refresh()
@@ -290,13 +297,22 @@ class SessionConnection:
 
     def call(self, method: str, *arguments: Any, **options: Any) -> Reply[Any]:
         """Send a request of kazoo."""
+        return self._refusal() or self._sent(
+            getattr(self.client, method)(*arguments, **options), method == "sync_async"
+        )
+
+    def read(self, request: Any) -> Reply[Any]:
+        """Like :meth:`call`, for a request of `wire.py` that writes nothing."""
+        return self._refusal() or self.send(request, is_write=False)
+
+    def _refusal(self) -> Reply[Any] | None:
         if self.is_over:
             return failed(
                 SessionLost("the ZooKeeper session has ended", outcome=Indeterminate("it may have been applied"))
             )
         if not self.client.connected:
             return failed(NoQuorum(f"no server of {self._shown} can be reached"))
-        return self._sent(getattr(self.client, method)(*arguments, **options), method == "sync_async")
+        return None
 
     def send(self, request: Any, *, is_write: bool = True) -> Reply[Any]:
         """Send a request without kazoo's slower methods. Only the answer to a write comes from the leader."""
@@ -353,6 +369,34 @@ class SessionConnection:
         for watch in list(self.watchers):
             watch.handle_event(event)
 
+    def watch_children(self, path: str, watch: Watcher) -> Reply[Any]:
+        """Pass each change of a directory's children to a watch, until it is removed or the connection ends.
+
+        The directory must get no ordinary watch meanwhile. Before ZooKeeper 3.9, each kind replaces the other
+        (ZOOKEEPER-4466).
+        """
+        self.watchers.add(watch)
+        self._trees[path] = None
+        return self.read(AddTreeWatch(path))
+
+    def after_events(self, call: Callable[[], None]) -> None:
+        """Make a call once, after the current event and those that have arrived with it."""
+        self._after_events[call] = None
+
+    def _read_events(self, buffer: bytes, offset: int) -> None:
+        """Deliver events in place of kazoo, which would drop those of persistent watches."""
+        events = [decode_event(buffer, offset), *self.client._connection._socket.take_events()]
+        self._last_answer_at = time.monotonic()
+        for event in events:
+            if event.type != EventType.CHILD:
+                self.client._data_watchers.pop(event.path, None)
+            if event.type in (EventType.CHILD, EventType.DELETED):
+                self.client._child_watchers.pop(event.path, None)
+            self._handler.callback_queue.put(functools.partial(self.handle_event, event))
+        calls, self._after_events = self._after_events, {}
+        for call in calls:
+            call()
+
     def remove_watcher(self, watch: Watcher) -> None:
         """Stop passing events to a watch. Any thread may call this."""
         self.watchers.discard(watch)
@@ -362,7 +406,7 @@ class SessionConnection:
         """Free the server's memory. It keeps a watch until the node changes, which may never happen."""
         if self.is_over or not self.client.connected:
             return  # the watches have ended with the connection
-        registries = self.client._data_watchers, self.client._child_watchers
+        registries = self.client._data_watchers, self.client._child_watchers, self._trees
         unused = set().union(*registries).difference(*(watch.paths() for watch in list(self.watchers)))
         if len(unused) > REMOVALS_MAX:
             self._may_have_unused_watches = True

@@ -1,4 +1,4 @@
-"""Reads keys and ranges from ZooKeeper, which needs a request for each node.
+"""Reads keys and ranges from ZooKeeper, which has no ranges: it lists directories, and then reads their nodes.
 
 A node of another program can have the name of a key, such as "YWI=" in Base64. The deletion of a range must spare it,
 so it checks the origin of each node:
@@ -11,24 +11,32 @@ so it checks the origin of each node:
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+import os.path
+from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
-from kazoo.exceptions import NoNodeError
+from kazoo.exceptions import NoAuthError, NoNodeError
+from kazoo.protocol.serialization import GetACL
 from kazoo.security import make_acl
 
 from quorate.backends.pages import FIRST_ROWS, next_page_rows
+from quorate.backends.reply import Reply
 from quorate.backends.service import DELETE_ROWS, Found, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
+from quorate.backends.zookeeper.wire import ListNames, MultiRead
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied
 
-__all__ = ["PAGE_ROWS", "TAG", "TALLY", "WINDOW", "Scan", "read_keys"]
+__all__ = ["PAGE_ROWS", "TAG", "TALLY", "WINDOW", "Scan", "node_of", "read_keys", "request_nodes"]
 
 WINDOW: Final = 128
-"""The maximum number of requests that a range or watch sends at once. The renewals of the session wait behind them."""
+"""The maximum number of nodes that a range or watch reads at once. The renewals of the session wait behind them."""
+READ_NODES_MAX: Final = 32
+"""The most nodes in one request. Each may have a megabyte, and the server builds the whole answer in its memory."""
+READ_OVERHEAD_BYTES: Final = 32
+"""Room for the headers of a request, for each of its nodes."""
 PAGE_ROWS: Final = 2500
 """See :attr:`quorate.backends.service.Service.page_rows`."""
 NAMES_MAX: Final = 5000
@@ -45,6 +53,24 @@ def _is_behind(connection: SessionConnection, namespace: Namespace) -> bool:
     return bool(connection.client.last_zxid < namespace.revision)
 
 
+def request_nodes(connection: SessionConnection, namespace: Namespace, paths: Sequence[str]) -> list[Reply[Any]]:
+    """Send the few requests that read some nodes. Each answer maps its paths to results for :func:`node_of`."""
+    fitting = namespace.buffer_bytes // (max(map(len, paths), default=0) + READ_OVERHEAD_BYTES)
+    count = max(min(fitting, READ_NODES_MAX), 1)
+    return [connection.read(MultiRead(paths[first : first + count])) for first in range(0, len(paths), count)]
+
+
+def node_of(result: tuple[bytes, Any] | Exception) -> tuple[bytes, Any] | None:
+    """Return the value and the status of a node, or None if it does not exist. Raise any other error of its read."""
+    if not isinstance(result, Exception):
+        return result
+    if isinstance(result, NoNodeError):
+        return None
+    if isinstance(result, NoAuthError):
+        raise AccessDenied("ZooKeeper refused the request: NoAuthError; check user and password")
+    raise result
+
+
 def read_keys(
     connection: SessionConnection, namespace: Namespace, keys: Sequence[bytes], *, fresh: bool, stamped: bool
 ) -> Flow[Found]:
@@ -52,25 +78,24 @@ def read_keys(
     fresh = fresh or _is_behind(connection, namespace)
     # Send everything at once. ZooKeeper answers the requests of a session in order.
     asked = [connection.call("sync_async", "/")] if fresh or not keys else []
-    pairs = []
-    for key in keys:
-        path = path_of(key)
-        # Read the generation first, so that a guard fails if the node is created again in between.
-        generation = connection.call("exists_async", namespace.generation(path)) if stamped else None
-        pairs.append((key, generation, connection.call("get_async", path)))
+    paths = [path_of(key) for key in keys]
+    generations = {path: namespace.generation(path) for path in paths if stamped}
+    # Read the generations first, so that a guard fails if a node is created again in between.
+    replies = request_nodes(connection, namespace, [*set(generations.values()), *paths])
     for reply in asked:
         yield reply
-    rows = []
+    results: dict[str, Any] = {}
     revision = 0
-    for key, generation, reply in pairs:
-        stamp = None if generation is None else (yield generation)
+    for reply in replies:
+        results.update((yield reply))
         revision = revision or connection.client.last_zxid
-        try:
-            value, stat = yield reply
-        except NoNodeError:
+    rows = []
+    for key, path in zip(keys, paths, strict=True):
+        if (node := node_of(results[path])) is None:
             rows.append(KeyRow(key))
         else:
-            rows.append(row_of(key, value, stat, None if stamp is None else stamp.version))
+            generation = node_of(results[generations[path]]) if stamped else None
+            rows.append(row_of(key, *node, None if generation is None else generation[1].version))
     return Found(rows, revision or connection.client.last_zxid)
 
 
@@ -95,10 +120,21 @@ class Scan:
         rows: list[KeyRow] = []
         count = FIRST_ROWS
         while window := _take(keys, min(limit - len(rows), count) if limit else count):
-            answers = yield from self._ask("get_async", [path_of(key) for key in window])
-            rows += [row_of(window[at], value, stat, None) for at, (value, stat) in answers]
-            count = next_page_rows(len(window), sum(stat.dataLength for _, (_, stat) in answers), WINDOW)
+            page = yield from self._read_rows({path_of(key): key for key in window})
+            rows += page
+            count = next_page_rows(len(window), sum(len(row.value) for row in page), WINDOW)
         return Found(rows, self._revision, bool(keys))
+
+    def _read_rows(self, keys: dict[str, bytes]) -> Flow[list[KeyRow]]:
+        """Return the rows of those nodes that still exist and can be read."""
+        rows = []
+        for reply in request_nodes(self._connection, self._namespace, list(keys)):
+            for path, result in (yield reply).items():
+                if isinstance(result, NoAuthError):
+                    self._namespace.skip_protected(path, directory_of(self._base) or "/")
+                elif node := node_of(result):
+                    rows.append(row_of(keys[path], *node, None))
+        return rows
 
     def deletable(self, limit: int) -> Flow[Found]:
         """See :meth:`quorate.backends.service.Session.deletable`."""
@@ -109,7 +145,7 @@ class Scan:
         spared = []
         while window := _take(keys, limit - len(rows) if limit else WINDOW):
             paths = [path_of(key) for key in window]
-            for at, (acl, stat) in (yield from self._ask("get_acls_async", paths)):
+            for at, (acl, stat) in (yield from self._ask(GetACL, paths)):
                 if not stat.numChildren and (TAG in acl or (yield from self._is_untagged_key(paths[at], stat))):
                     rows.append(row_of(window[at], b"", stat, None))
                 else:
@@ -128,8 +164,9 @@ class Scan:
         keys = []
         while window := _take(directories, WINDOW):
             paths = [directory_of(parts) or "/" for parts in window]
-            for at, names in (yield from self._ask("get_children_async", paths)):
-                self._namespace.check_listing(paths[at], names)
+            for at, listed in (yield from self._ask(lambda path: ListNames(path, None), paths)):
+                self._namespace.check_listing(paths[at], listed)
+                names = self._narrow(paths[at], listed)
                 for first in range(0, len(names), NAMES_MAX):
                     if first:  # let this thread handle a renewal
                         yield self._connection.call("sync_async", "/")
@@ -143,10 +180,19 @@ class Scan:
             yield synced
         return sorted(keys)
 
-    def _ask(self, method: str, paths: Sequence[str]) -> Flow[list[tuple[int, Any]]]:
+    def _narrow(self, directory: str, names: list[str]) -> list[str]:
+        """Drop most keys of a listing that are outside the range. That is much faster than decoding their names."""
+        common = os.path.commonprefix([self._start, self._end])  # noqa: RUF071
+        parent, _, leaf = path_of(common).rpartition("/")
+        if parent != directory:
+            return names
+        prefix = leaf.removesuffix("=")
+        return [name for name in names if name.startswith(prefix) or name[-1] != "="]
+
+    def _ask(self, request: Callable[[str], Any], paths: Sequence[str]) -> Flow[list[tuple[int, Any]]]:
         """Send a request for each path. Return the position and the answer of each node that can be read."""
         answers = []
-        for at, reply in enumerate([self._connection.call(method, path) for path in paths]):
+        for at, reply in enumerate([self._connection.read(request(path)) for path in paths]):
             try:
                 answers.append((at, (yield reply)))
             except NoNodeError:

@@ -1,12 +1,22 @@
-"""Follows a range of keys in ZooKeeper, whose watches report only that a node has changed."""
+"""Follows a range of keys in ZooKeeper, whose watches report only that a node has changed.
+
+An ordinary watch fires once, and that of a directory does not say which child is new. So each change costs a request,
+and each new key a listing. That is too slow for the thousands of claims of an app. A directory of an app therefore gets
+one *persistent* watch, which names each changed child, and these children are read together.
+
+Other directories keep ordinary watches. A persistent one would also report all changes of other programs below it, and
+newer servers do not report the nodes that the user may not read, which a recipe must not overlook.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
+from collections.abc import Callable
 from typing import Any, final
 
-from kazoo.exceptions import NoNodeError
+from kazoo.exceptions import MarshallingError, NoAuthError, NoNodeError, UnimplementedError
 from kazoo.protocol.states import EventType, WatchedEvent
 
 from quorate.backends.pages import FIRST_ROWS, next_page_rows
@@ -15,7 +25,7 @@ from quorate.backends.service import Feed, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
-from quorate.backends.zookeeper.scan import WINDOW
+from quorate.backends.zookeeper.scan import WINDOW, node_of, request_nodes
 from quorate.client.flow import Flow
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, Rejected, SessionLost
@@ -23,6 +33,11 @@ from quorate.errors import AccessDenied, Indeterminate, NoQuorum, QuorateError, 
 __all__ = ["ZooKeeperWatch"]
 
 _log = logging.getLogger("quorate.backends")
+
+
+def _is_directory_of_app(parts: list[bytes]) -> bool:
+    """Return whether a directory is one like `.quorate/app/shop/live`. It has only keys; see `names.py`."""
+    return parts[-4:-2] == [b".quorate", b"app"]
 
 
 @final
@@ -55,6 +70,8 @@ class ZooKeeperWatch:
         self._directories: dict[str, list[bytes]] = {self._base: self._parts} if self._key is None else {}
         self._unread = {*self._keys, *self._directories}
         self._names: dict[str, set[str]] = {}  # the children of each directory that are already followed
+        self._trees: dict[str, list[bytes]] = {}  # the directories that have persistent watches
+        self._unread_leaves: dict[str, bytes] = {}  # the keys in them that have to be read
         self._rows: dict[bytes, KeyRow] = {}
         self._changed: set[bytes] | None = None  # keys to report to the feed; None means all
         self._since = 0  # the revision of the last change
@@ -64,6 +81,12 @@ class ZooKeeperWatch:
         if event.type == EventType.NONE:
             self._start_over()
             return  # the session calls refresh() when it is connected again
+        directory, _, name = event.path.rpartition("/")
+        if directory in self._trees:
+            if event.path not in self._unread_leaves:
+                self._note_leaf(directory, name)
+                self._connection.after_events(self.refresh)
+            return
         if event.path in self._unread or not (event.path in self._keys or event.path in self._directories):
             return
         self._unread.add(event.path)
@@ -105,12 +128,10 @@ class ZooKeeperWatch:
 
     def _read_range(self) -> Flow[None]:
         count = FIRST_ROWS
-        while self._unread and not self.stopped:
-            paths = [self._unread.pop() for _ in range(min(len(self._unread), count))]
-            for path, reply in [(path, self._request(path)) for path in paths]:
-                yield from self._store_answer(path, reply)
-            rows = [self._rows[key] for path in paths if (key := self._keys.get(path)) in self._rows]
-            count = next_page_rows(len(paths), sum(len(row.value) for row in rows), WINDOW)
+        while (self._unread or self._unread_leaves) and not self.stopped:
+            keys = yield from (self._read_nodes(count) if self._unread else self._read_leaves(count))
+            size = sum(len(self._rows[key].value) for key in keys if key in self._rows)
+            count = next_page_rows(len(keys), size, WINDOW)
         if self.stopped:
             return
         revision = self._connection.client.last_zxid
@@ -122,10 +143,51 @@ class ZooKeeperWatch:
                 [self._rows.get(key) or KeyRow(key, b"", 0, revision) for key in sorted(changed)], revision
             )
 
+    def _read_nodes(self, count: int) -> Flow[list[bytes]]:
+        """Read some unread nodes, and watch them. Return the keys among them."""
+        paths = [self._unread.pop() for _ in range(min(len(self._unread), count))]
+        for path in paths:
+            parts = self._directories.get(path, [])
+            if _is_directory_of_app(parts) and path not in self._trees:
+                # A server with `WatchManagerOptimized` has no persistent watches. The listing reports missing rights.
+                with contextlib.suppress(MarshallingError, UnimplementedError, AccessDenied):
+                    yield self._connection.watch_children(path, self)
+                    self._trees[path] = parts
+        for path, reply in [(path, self._request(path)) for path in paths]:
+            yield from self._store_answer(path, reply)
+        return [self._keys[path] for path in paths if path in self._keys]
+
+    def _note_leaf(self, directory: str, name: str) -> None:
+        for key, is_directory in children_of(self._trees[directory], [name], self._start, self._end):
+            if not is_directory:
+                self._unread_leaves[f"{directory}/{name}"] = key
+
+    def _read_leaves(self, count: int) -> Flow[list[bytes]]:
+        """Read some changed keys below persistent watches, and return them."""
+        keys = dict(itertools.islice(self._unread_leaves.items(), count))
+        for reply in request_nodes(self._connection, self._namespace, list(keys)):
+            for path, result in (yield reply).items():
+                self._unread_leaves.pop(path, None)  # the answer includes each change that was reported before it
+                key = keys[path]
+                if isinstance(result, NoAuthError) and key not in self._rows:
+                    self._namespace.skip_protected(path, self._base)
+                elif node := node_of(result):
+                    self._rows[key] = row_of(key, *node, None)
+                    self._since = max(self._since, self._rows[key].mod_revision)
+                else:
+                    self._rows.pop(key, None)
+                    self._since = self._connection.client.last_zxid  # the revision of a deletion is not known
+                if self._changed is not None:
+                    self._changed.add(key)
+        return list(keys.values())
+
+    def _ordinary_watch(self, path: str) -> Callable[[WatchedEvent], None] | None:
+        return None if path in self._trees else self._connection.handle_event
+
     def _request(self, path: str) -> Reply[Any]:
         connection = self._connection
         if path in self._directories:
-            return connection.call("get_children_async", path, watch=connection.handle_event, include_data=True)
+            return connection.call("get_children_async", path, watch=self._ordinary_watch(path), include_data=True)
         return connection.call("get_async", path, watch=connection.handle_event)
 
     def _store_answer(self, path: str, reply: Reply[Any]) -> Flow[None]:
@@ -144,12 +206,15 @@ class ZooKeeperWatch:
                 self._unread.update(self._forget(path))
             else:
                 self._names.pop(path, None)
-                if (yield self._connection.call("exists_async", path, watch=self._connection.handle_event)):
+                if (yield self._connection.call("exists_async", path, watch=self._ordinary_watch(path))):
                     self._unread.add(path)
                 self._since = max(self._since, (yield from self._absent_since(path)))
         else:
             self._since = max(self._since, stat.pzxid if key is None else stat.mzxid)
-            if key is None:
+            if path in self._trees:
+                for name in content:
+                    self._note_leaf(path, name)
+            elif key is None:
                 self._store_children(path, set(content))
             else:
                 self._rows[key] = row_of(key, content, stat, None)
@@ -182,6 +247,7 @@ class ZooKeeperWatch:
         """Stop following a node until it is listed again. Return its directory if the last listing had the node."""
         self._unread.discard(path)
         self._directories.pop(path, None)
+        self._trees.pop(path, None)
         self._names.pop(path, None)
         if path in self._keys:
             self._rows.pop(self._keys.pop(path), None)

@@ -8,29 +8,59 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import select
 import ssl
+import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
 from kazoo.exceptions import EXCEPTIONS, ZookeeperError
 from kazoo.handlers.threading import SequentialThreadingHandler
-from kazoo.protocol.serialization import Create, GetChildren, Transaction, int_struct, write_string
+from kazoo.protocol.serialization import (
+    Create,
+    GetChildren,
+    GetData,
+    Transaction,
+    int_struct,
+    multiheader_struct,
+    stat_struct,
+    write_string,
+)
+from kazoo.protocol.states import EVENT_TYPE_MAP, KeeperState, WatchedEvent, ZnodeStat
 
 from quorate._inherited import block_sigpipe
 from quorate._system import HAS_EVENTFD
 
-__all__ = ["CreateContainer", "EncodedTransaction", "GetEphemerals", "Handler", "RemoveWatches"]
+__all__ = [
+    "AddTreeWatch", "CreateContainer", "EncodedTransaction", "GetEphemerals", "Handler", "ListNames", "MultiRead",
+    "RemoveWatches", "decode_event",
+]  # fmt: skip
 
 READ_BYTES: Final = 1 << 14
 HEADER_BYTES: Final = 8
 ANY_WATCH: Final = 3
+PERSISTENT_RECURSIVE: Final = 1
 NO_WATCHER: Final = -121
+EVENT_XID: Final = -1
+
+_FRAME: Final = struct.Struct("!iiqi")  # the length of the rest, xid, zxid, error
+_EVENT: Final = struct.Struct("!iii")  # type, state, the length of the path
+_READ_RESULT: Final = struct.Struct("!iBii")  # type, whether it is the end, error, the length of the value
+_NAME: Final = re.compile("....([^\\0]*)", re.DOTALL)
+"""A name after its length. No name contains a zero, and the next length begins with one."""
 
 _log = logging.getLogger("quorate.backends")
+
+
+def decode_event(buffer: bytes, offset: int) -> WatchedEvent:
+    """Decode the notification of a watch."""
+    kind, _, length = _EVENT.unpack_from(buffer, offset)
+    offset += _EVENT.size
+    return WatchedEvent(EVENT_TYPE_MAP.get(kind), KeeperState.CONNECTED, buffer[offset : offset + length].decode())
 
 
 class _DirectQueue:
@@ -85,6 +115,19 @@ class _Socket:
             received, self.received_at = self._connected.recv(max(size, READ_BYTES)), time.monotonic()
         self._received = received[size:]
         return received[:size]
+
+    def take_events(self) -> list[WatchedEvent]:
+        """Remove the notifications from the front of the buffer. kazoo would poll the socket again for each."""
+        events, received, at = [], self._received, 0
+        while at + _FRAME.size <= len(received):
+            length, xid, _, _ = _FRAME.unpack_from(received, at)
+            end = at + int_struct.size + length
+            if xid != EVENT_XID or end > len(received):
+                break
+            events.append(decode_event(received, at + _FRAME.size))
+            at = end
+        self._received = received[at:]
+        return events
 
     def pending(self) -> int:
         """Return the number of buffered bytes. kazoo and :meth:`Handler.select` need it."""
@@ -197,6 +240,55 @@ class GetEphemerals:
 
     def serialize(self) -> bytes:
         return bytes(write_string("/"))
+
+
+class ListNames(GetChildren):  # type: ignore[misc]
+    """Lists a directory several times faster than kazoo. It garbles names that are not ASCII, which are never ours."""
+
+    def deserialize(self, answer: bytes, offset: int) -> list[str]:
+        return _NAME.findall(answer.decode("latin-1"), offset + int_struct.size)
+
+
+class MultiRead:
+    """Reads several nodes. The answer has (value, status) or an error for each path. kazoo has no such request."""
+
+    type = 22
+
+    def __init__(self, paths: Sequence[str]) -> None:
+        self._paths = paths
+
+    def serialize(self) -> bytes:
+        header = multiheader_struct.pack(GetData.type, False, -1)
+        reads = [header + write_string(path) + b"\0" for path in self._paths]  # the zero means no watch
+        return b"".join([*reads, multiheader_struct.pack(-1, True, -1)])
+
+    def deserialize(self, answer: bytes, offset: int) -> dict[str, Any]:
+        results = {}
+        for path in self._paths:
+            _, _, error, length = _READ_RESULT.unpack_from(answer, offset)
+            offset += _READ_RESULT.size
+            if error:
+                results[path] = EXCEPTIONS[error]()
+            else:
+                end = offset + max(length, 0)  # -1 means no value
+                results[path] = answer[offset:end], ZnodeStat._make(stat_struct.unpack_from(answer, end))
+                offset = end + stat_struct.size
+        return results
+
+
+class AddTreeWatch:
+    """Sets a persistent watch on a node and on all nodes below it. kazoo has no such request."""
+
+    type = 106
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+
+    def serialize(self) -> bytes:
+        return bytes(write_string(self._path) + int_struct.pack(PERSISTENT_RECURSIVE))
+
+    def deserialize(self, answer: bytes, offset: int) -> None:
+        """The header of the answer has any error."""
 
 
 class RemoveWatches:
