@@ -169,11 +169,15 @@ class Mirror:
         """Return whether a state has changes that requests would overlook, and raise the floor as necessary."""
         known = max(self._revision, floor.revision)
         if any(event.revision <= known for event in key_events(self._rows, state, revision)):
-            floor.revision = max(floor.revision, self._revision + 1, self._highest_after + 1)
+            self._raise_floor(floor)
             return True
         if revision < self._since:  # nothing has changed, but a new read would seem too old for this mirror
             floor.revision = max(floor.revision, self._since)
         return False
+
+    def _raise_floor(self, floor: Floor) -> int:
+        floor.revision = max(floor.revision, self._revision + 1, self._highest_after + 1)
+        return floor.revision
 
     def _begin(self, state: dict[bytes, KeyRow], since: int) -> None:
         self._since = since
@@ -198,6 +202,9 @@ class Mirror:
             rows = [row for row in rows if not row.key.startswith(self._hidden)]
             before = {row.key: self._rows.pop(row.key) for row in rows if row.key in self._rows}
             after = {row.key: row for row in rows if row.version}
+            if self._floor is not None and any(row.mod_revision <= self._floor.revision for row in rows):
+                # The service has gone back, and requests would overlook these changes.
+                self._since = revision = self._raise_floor(self._floor)
             # The events of a key depend only on that key, and those of a permit on all its entries.
             others = {} if self._make_events is key_events else self._rows
             self._record(others | before, others | after, revision)

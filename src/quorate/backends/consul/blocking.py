@@ -30,8 +30,11 @@ class BlockingQuery:
         self._failures = 0
         self._polls_until = 0.0
 
-    def ask(self, path: str, index: int, seconds: float) -> Answer:
-        """Return the answer once its index is not ``index``, or after ``seconds``. ``path`` ends with "?" or "&"."""
+    def ask(self, path: str, index: int, seconds: float, *, raw: bool = False) -> Answer:
+        """Return the answer once its index is not ``index``, or after ``seconds``. ``path`` ends with "?" or "&".
+
+        With ``raw``, the body stays bytes unless the query has to poll.
+        """
         until = time.monotonic() + seconds
         pause = 0.0
         while (connection := self._take_connection(pause)) is None:
@@ -46,7 +49,7 @@ class BlockingQuery:
         self._check_interrupted()
         try:
             # Consul adds up to a sixteenth to the wait.
-            answer = connection.ask("GET", f"{path}wait={seconds}s&index={index}", timeout=seconds * 1.1 + 5.0)
+            answer = connection.ask("GET", f"{path}wait={seconds}s&index={index}", timeout=seconds * 1.1 + 5.0, raw=raw)
         except (ConnectionLost, Overloaded) as error:
             self._check_interrupted()
             self._failures += 1

@@ -2,7 +2,7 @@
 
 A session (`session.py`) is kept alive by `leases.py`, and `guard.py` reserves its keys after a loss. `reader.py` and
 `watch.py` read keys, which `names.py` stores as text. `wire.py` sends the requests. `catalog.py` has Consul's services.
-`blocking.py` bounds the connections of watches.
+`blocking.py` bounds the connections of watches, and `changes.py` finds what is new in their answers.
 """
 
 from __future__ import annotations

@@ -5,13 +5,15 @@ They report the latest state, and may skip states in between (consul#4519).
 
 from __future__ import annotations
 
+import json
 import threading
 import time
 from typing import Final, final
 
 from quorate.backends.consul.blocking import BlockingQuery
+from quorate.backends.consul.changes import AnswerComparer
 from quorate.backends.consul.names import path_of, request_of, rows_of
-from quorate.backends.consul.wire import Agents
+from quorate.backends.consul.wire import Agents, Answer
 from quorate.backends.service import Feed
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, NoQuorum, QuorateError
@@ -22,12 +24,12 @@ WATCH_SECONDS: Final = 60
 """The timeout of a blocking query."""
 PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts while no agent answers."""
-LARGE_ROWS: Final = 1000
-LARGE_BYTES: Final = 1 << 20
+LARGE_BYTES: Final = 128 << 10
+BYTES_PER_SECOND: Final = 4 << 20
 REST_FACTOR: Final = 4.0
 REST_SECONDS_MAX: Final = 2.0
-"""Each answer has the whole range. After a large one, the watch rests for a multiple of the processor time
-that it took. A burst of changes would otherwise keep this thread busy, and the GIL from the threads that write."""
+"""Each answer has the whole range. After a large one, the watch rests to keep to this rate, and at least for a multiple
+of the processor time that it took. A burst of changes would otherwise keep the servers and this thread busy."""
 
 
 @final
@@ -42,6 +44,7 @@ class ConsulWatch:
         self._feed = feed
         self._alive = Slot(True)  # taken by the call that ends it
         self._query = BlockingQuery(agents)
+        self._comparer = AnswerComparer(start, end)
         siblings.add(self)
 
     def begin(self) -> None:
@@ -56,7 +59,7 @@ class ConsulWatch:
             timeout_at = time.monotonic() + WATCH_SECONDS
             began = time.thread_time()
             try:
-                answer = self._query.ask(path_of(name, query, is_strict), index, WATCH_SECONDS)
+                answer = self._query.ask(path_of(name, query, is_strict), index, WATCH_SECONDS, raw=True)
             except (NoQuorum, Indeterminate):
                 index = 0
                 time.sleep(PAUSE_SECONDS)
@@ -66,15 +69,25 @@ class ConsulWatch:
                     self.end(error)
                 continue
             if self._alive and answer.revision != reported:
-                self._feed.reset(rows_of(answer.body or (), self._start, self._end), answer.revision, answer.revision)
+                self._report(answer)
             # A restored snapshot ends the query early, with the old state. A query for that index would then block,
             # although the restored state has a lower one.
             is_cut_short = answer.revision == index and time.monotonic() < timeout_at
             reported = answer.revision
             index = 0 if is_cut_short else reported
-            if self._alive and (len(answer.body or ()) >= LARGE_ROWS or answer.size >= LARGE_BYTES):
-                time.sleep(min(REST_FACTOR * (time.thread_time() - began), REST_SECONDS_MAX))
+            if self._alive and answer.size >= LARGE_BYTES:
+                rest = max(REST_FACTOR * (time.thread_time() - began), answer.size / BYTES_PER_SECOND)
+                time.sleep(min(rest, REST_SECONDS_MAX))
         self._query.close()
+
+    def _report(self, answer: Answer) -> None:
+        text = answer.body if isinstance(answer.body, bytes) else b""
+        changes = self._comparer.compare(text if answer.size >= LARGE_BYTES else b"", answer.revision)
+        if changes is not None:
+            self._feed.changed(changes, answer.revision)
+        else:
+            items = json.loads(text) if text else answer.body
+            self._feed.reset(rows_of(items or (), self._start, self._end), answer.revision, answer.revision)
 
     def interrupt(self) -> None:
         """Repeat the query, possibly with another agent."""

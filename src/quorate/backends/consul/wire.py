@@ -85,8 +85,10 @@ class AgentConnection:
         self._http: http.client.HTTPConnection | None = None
         self._interrupted = False
 
-    def ask(self, method: str, path: str, body: Any = None, timeout: float | None = None) -> Answer:
-        """Send a request and wait for its answer. Raise a QuorateError if it fails."""
+    def ask(
+        self, method: str, path: str, body: Any = None, timeout: float | None = None, *, raw: bool = False
+    ) -> Answer:
+        """Send a request and wait for its answer. Raise a QuorateError if it fails. A ``raw`` body stays bytes."""
         agents = self._agents
         connection = self._connected()
         data = None if body is None else json.dumps(body).encode()
@@ -111,7 +113,9 @@ class AgentConnection:
                 agents.failures = 0
                 agents.trouble = ""
                 agents.on_recovery()
-            content = json.loads(read) if read and response.status != 404 else None
+            content = None
+            if read and response.status != 404:
+                content = read if raw else json.loads(read)
             return Answer(response.status, int(response.getheader(INDEX) or 0), content, len(read))
         problem = _error_of(response.status, read.decode(errors="replace").strip())
         if isinstance(problem, (NoQuorum, Indeterminate)):
