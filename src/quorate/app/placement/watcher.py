@@ -32,7 +32,7 @@ class TableWatcher:
         self.table: Final = Table()
         self.outdated_by = ""
         """Why the table cannot be read again, as after a restore of the cluster. Empty while the table is current."""
-        self._client = client
+        self.client: Final = client
         self._waiting: dict[asyncio.Future[None], None] = {}
         self._listeners: list[Callable[[], None]] = []
         self._task: asyncio.Task[None] | None = None
@@ -40,12 +40,12 @@ class TableWatcher:
     @property
     def replacement_seconds(self) -> float:
         """The longest time until a dead worker with the default lease loses its slots, plus a margin."""
-        return 35.0 if self._client.capabilities.service == "consul" else 10.0  # Consul needs three leases of 10 s
+        return 35.0 if self.client.capabilities.service == "consul" else 10.0  # Consul needs three leases of 10 s
 
     @property
     def paused_until(self) -> float:
         """The end of the pause after PostgreSQL's latest failover, as a time of ``time.monotonic()``."""
-        service = postgres_of(self._client)
+        service = postgres_of(self.client)
         return 0.0 if service is None else service.withheld_until
 
     async def start(self) -> None:
@@ -75,7 +75,7 @@ class TableWatcher:
         return bool(done)
 
     async def _read(self) -> None:
-        rows = await self._client.range(prefix=LIVE)
+        rows = await self.client.range(prefix=LIVE)
         self.outdated_by = ""
         self.table.clear()
         for row in rows:
@@ -87,7 +87,7 @@ class TableWatcher:
         self._wake()
 
     def _apply(self, events: Iterable[WatchEvent]) -> None:
-        table, skip, put = self.table, len(self._client._core.prefix), EventKind.PUT
+        table, skip, put = self.table, len(self.client._core.prefix), EventKind.PUT
         for event in events:
             key, revision = event.name[skip:], event.revision
             try:
@@ -104,10 +104,10 @@ class TableWatcher:
     async def _watch(self) -> None:
         while True:
             # Every process sees two events for each slot that moves. Client.watch() would copy and await each one.
-            history = WatchedHistory(self._client._core, LIVE, True, self.table.revision)
+            history = WatchedHistory(self.client._core, LIVE, True, self.table.revision)
             try:
                 while True:
-                    await self._client._runner.run(history.fetch(POLL_SECONDS))
+                    await self.client._runner.run(history.fetch(POLL_SECONDS))
                     self._apply(history.events)
                     history.events.clear()
                     await asyncio.sleep(0)  # let other tasks run: fetch() does not yield if the next page is ready
