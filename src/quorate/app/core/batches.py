@@ -14,6 +14,8 @@ T = TypeVar("T")
 
 READS_AT_ONCE: Final = 8
 ZOOKEEPER_GUARDED_ROWS_MAX: Final = 16
+CONSUL_GUARDED_ROWS_MAX: Final = 31
+"""Each such row takes two of Consul's 64 operations, and the session takes one."""
 
 
 def guarded_rows_max(service: Capabilities) -> int:
@@ -22,7 +24,8 @@ def guarded_rows_max(service: Capabilities) -> int:
     In ZooKeeper, each such condition conflicts with one in 256 of the keys that others create meanwhile; see
     ``backends/zookeeper/writer.py``. So a busy app would refuse a full transaction again and again.
     """
-    return ZOOKEEPER_GUARDED_ROWS_MAX if service.service == "zookeeper" else service.transaction_operations
+    limits = {"zookeeper": ZOOKEEPER_GUARDED_ROWS_MAX, "consul": CONSUL_GUARDED_ROWS_MAX}
+    return limits.get(service.service, service.transaction_operations)
 
 
 def in_batches(items: Sequence[T], size: int) -> list[list[T]]:

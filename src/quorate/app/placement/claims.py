@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from quorate.aio import Client, Session
 from quorate.api import op
+from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import SlotId, claim_key
 from quorate.app.stores.reserve import with_reserve
 from quorate.store import KeyValue, commands
@@ -33,8 +34,11 @@ async def delete_claims(client: Client, session: Session, epochs: Mapping[SlotId
 
 async def read_claims(client: Client, slot_ids: Sequence[SlotId]) -> dict[SlotId, KeyValue | None]:
     """Return the rows of claims, from the store itself."""
-    committed = await client.transaction().then(*(op.get(claim_key(*slot_id)) for slot_id in slot_ids)).commit()
-    return dict(zip(slot_ids, committed.results, strict=True))
+    rows: dict[SlotId, KeyValue | None] = {}
+    for part in in_batches(slot_ids, guarded_rows_max(client.capabilities)):
+        committed = await client.transaction().then(*(op.get(claim_key(*slot_id)) for slot_id in part)).commit()
+        rows.update(zip(part, committed.results, strict=True))
+    return rows
 
 
 def _full_keys(client: Client, slot_ids: Sequence[SlotId]) -> list[bytes]:

@@ -424,7 +424,7 @@ class Membership:
                 self._start(self._write_plans(placer, decisions.plans))
             placer.releasing.update(decisions.releases)
             # Keep only ids in a local variable. A reference to a released slot would keep its keys in memory.
-            for slot_ids in in_batches(decisions.releases, guarded_rows_max(service)):
+            for slot_ids in in_batches(decisions.releases, placer.hand_over_size(self._watcher.table)):
                 self._start(self._release(session, placer, [host.owned[slot_id] for slot_id in slot_ids]))
             timeout = None if decisions.wake_at is None else max(decisions.wake_at - time.monotonic(), 0.001)
             with contextlib.suppress(asyncio.TimeoutError):
@@ -587,9 +587,9 @@ class Membership:
                 placer.releasing.discard(owned.slot_id)
             else:
                 left.append(owned)
-        if left:
-            await self._delete_claims(session, left)
-            for owned in left:
+        for part in in_batches(left, guarded_rows_max(self._client.capabilities)):
+            await self._delete_claims(session, part)
+            for owned in part:
                 self._host.disown(owned)
                 placer.releasing.discard(owned.slot_id)
         self._changed.set()
@@ -629,9 +629,11 @@ class Membership:
                 await self._watcher.change(PLAN_SECONDS)
             if slot_ids := [slot_id for slot_id in epochs if placer.is_expected(slot_id, table)]:
                 placer.claiming.update(slot_ids)
-                # Both transactions are sent at once. The session keeps their order.
+                claims = [(slot_id, epochs[slot_id]) for slot_id in slot_ids]
+                parts = in_batches(claims, guarded_rows_max(self._client.capabilities))
+                # All transactions are sent at once. The session keeps their order.
                 await asyncio.gather(
-                    delete_claims(self._client, session, {slot_id: epochs[slot_id] for slot_id in slot_ids}),
+                    *(delete_claims(self._client, session, dict(part)) for part in parts),
                     self._claim(session, placer, slot_ids),
                     return_exceptions=True,
                 )

@@ -21,7 +21,7 @@ from typing import Final, TypeAlias
 from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
-from quorate.app.placement.table import Table, Worker
+from quorate.app.placement.table import HOSTING_FORMAT, Table, Worker
 from quorate.client.capabilities import QUORATE, Capabilities
 from quorate.ring import Member, Rendezvous, SlotMap
 
@@ -34,6 +34,8 @@ TRANSACTIONS_MAX: Final = 8
 for the store until they time out, and would delay the worker's other requests."""
 SERIAL_TRANSACTIONS_MAX: Final = 2
 """The same for other services, in which a session commits one transaction at a time."""
+ZOOKEEPER_HAND_OVER_MAX: Final = 64
+"""The most slots of one hand-over on ZooKeeper. Their claims are deleted in parts, and created in one transaction."""
 RELEASES_MAX: Final = 16
 RELEASED_SHARE: Final = 1 / 16
 """Highest number of slots that a worker hands over at a time: RELEASES_MAX, or if that is more, this share of the
@@ -210,10 +212,11 @@ class Placer:
         service: Capabilities = QUORATE,
         is_pausable: Callable[[str], bool] = lambda component: True,
     ) -> None:
-        self._batch_size = min(service.transaction_operations, CLAIMS_MAX)
+        self._batch_size = min(max(service.transaction_operations, guarded_rows_max(service)), CLAIMS_MAX)
         transactions = TRANSACTIONS_MAX if service.service == QUORATE.service else SERIAL_TRANSACTIONS_MAX
         self._claims_at_once = transactions * self._batch_size
-        self._releases_at_once = transactions * guarded_rows_max(service)
+        self._transactions = transactions
+        self._service = service
         self._orphans = {} if orphans is None else orphans
         self.name: Final = name
         self.declarations: Final = declarations
@@ -258,7 +261,7 @@ class Placer:
                 free += self._place_daemon(component, self.declarations[component], table, me, decisions)
         free += self._free_slots(table, now)
         self._held_before_moves = max(self._held_before_moves, len(self.held))
-        share = min(int(self._held_before_moves * RELEASED_SHARE), self._releases_at_once)
+        share = min(int(self._held_before_moves * RELEASED_SHARE), self._count_releases_at_once(table))
         room = max(RELEASES_MAX, share) - len(self.releasing)
         movable = self._movable(table, room, decisions, now)
         decisions.releases += itertools.islice(movable, max(room - len(decisions.releases), 0))
@@ -268,6 +271,15 @@ class Placer:
         if not (decisions.releases or self.releasing):
             self._held_before_moves = 0
         return decisions
+
+    def hand_over_size(self, table: Table) -> int:
+        """Return the most slots of one hand-over. A worker of Quorate 0.6 deletes all their claims at once."""
+        if self._service.service == "zookeeper" and not table.older_workers(HOSTING_FORMAT):
+            return ZOOKEEPER_HAND_OVER_MAX
+        return guarded_rows_max(self._service)
+
+    def _count_releases_at_once(self, table: Table) -> int:
+        return max(self._transactions * guarded_rows_max(self._service), self.hand_over_size(table))
 
     def prepare(self, table: Table) -> Iterator[None]:
         """Bring the targets up to date with the table, and yield after each component.
