@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import runpy
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 SERVERS = Path(__file__).resolve().parents[2] / "tests" / "backends" / "servers.py"
 
@@ -23,3 +25,10 @@ def running_service(name: str, members: int = 1) -> Iterator[str]:
             yield url
         finally:
             servers.terminate()
+
+
+def new_cluster(name: str, members: int) -> Any:
+    """Return a ``Cluster`` of that script, as a context manager, for a benchmark that kills servers."""
+    servers = runpy.run_path(str(SERVERS))
+    servers["prepare"](name)
+    return servers["Cluster"](name, members)

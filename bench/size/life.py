@@ -1,7 +1,8 @@
 """Takes an app through its life, and measures each part: start, join, deployment, kill, rest, stop and restart.
 
 Processor times are those of all workers together. During the deployment and the kill, a caller starts 10 tasks a
-second. The exit code is 1 if a start fails, or if a task or workflow does not return its result.
+second. With --servers 3, the leader of the service is killed too. The exit code is 1 if a start fails, if a task runs
+twice before a worker is killed, or if a task or workflow does not return its result.
 
 With --queues, it measures the waits, order and backlogs of queues instead.
 """
@@ -26,16 +27,18 @@ import quorate.app as q
 from common.nodes import ServedCluster
 from common.output import machine, table
 from common.processes import resident_bytes
-from common.services import running_service
+from common.services import new_cluster, running_service
 from quorate.testing.postgres import PostgresServer
 from size.fleet import PATIENCE_SECONDS, Fleet, seconds_of_ended_children
-from size.program import SIZES, TASKS_PER_MODEL, Size, parse_size, source, timed_declarations
+from size.program import ATTEMPTS, SIZES, TASKS_PER_MODEL, Size, parse_size, source, timed_declarations
 from size.queues import PARTS, QueueBench
 from size.traffic import measure_traffic
 
 STARTS_PER_SECOND: Final = 10
 REPLACED_WORKERS: Final = 3
 SCHEDULES: Final = 10
+AFTERMATH_SECONDS: Final = 12
+"""How long tasks are started after the kill of the service's leader. It is longer than each default lease."""
 CONNECTIONS: Final = "SELECT count(*) - 1 FROM pg_stat_activity WHERE backend_type = 'client backend'"
 
 
@@ -45,6 +48,7 @@ class Life:
     def __init__(self, size: Size, folder: Path, database: PostgresServer, options: argparse.Namespace) -> None:
         self.figures: dict[str, str] = {}
         self.failed_starts: list[BaseException] = []
+        self.repeated_tasks = 0
         self._size = size
         self._folder = folder
         self._database = database
@@ -52,17 +56,22 @@ class Life:
         self._shop = _load(folder / "shop.py", source(size, options.task_slots))
         self._order_ids = itertools.count()
 
-    async def measure(self, url: str) -> None:
+    async def measure(self, url: str, cluster: Any = None) -> None:
         self._measure_import()
         await self._create_tables()
         async with self._shop.app.connect(url) as caller:
             with contextlib.closing(Fleet(self._folder, url, caller.watcher.table)) as self._fleet:
                 await self._start_workers()
                 await self._use_everything()
-                await self._deploy_and_kill()
-                await self._measure_burst()
-                await self._measure_rest()
-                await self._stop_and_restart()
+                await self._deploy()
+                if cluster is not None:
+                    await self._kill_leader(cluster)
+                self._count_repeated_tasks()
+                if not self._options.only_deployment:
+                    await self._kill_worker()
+                    await self._measure_burst()
+                    await self._measure_rest()
+                    await self._stop_and_restart()
                 warnings = [line for line in self._fleet.log() if line["level"] != "INFO"]
         self._note("warnings in all logs", str(len(warnings)))
         self._note("failed starts", str(len(self.failed_starts)))
@@ -146,7 +155,7 @@ class Life:
             starter.cancel()
         await self._check_results(starts)
 
-    async def _deploy_and_kill(self) -> None:
+    async def _deploy(self) -> None:
         fleet = self._fleet
         async with self._steady_starts():
             with self._timed(f"a rolling deployment replaces {REPLACED_WORKERS}"):
@@ -155,9 +164,27 @@ class Life:
                     await fleet.settle()
                     await fleet.stop(1)
                 await fleet.settle()
-            fleet.kill_oldest()
+
+    async def _kill_leader(self, cluster: Any) -> None:
+        async with self._steady_starts():
+            await asyncio.sleep(1)
+            leader = await asyncio.to_thread(cluster.leader)
+            leader.kill()
+            with self._timed(f"the service's leader is killed, and {AFTERMATH_SECONDS} s pass"):
+                await asyncio.sleep(AFTERMATH_SECONDS)
+                await self._fleet.settle()
+
+    def _count_repeated_tasks(self) -> None:
+        attempts = (self._folder / ATTEMPTS).read_text().splitlines()
+        self.repeated_tasks = len(attempts) - len(set(attempts))
+        self._note("repeated tasks so far", f"{self.repeated_tasks} of {len(set(attempts)):,}")
+
+    async def _kill_worker(self) -> None:
+        async with self._steady_starts():
+            await asyncio.sleep(1)
+            self._fleet.kill_oldest()
             with self._timed("one is killed, and the others take over"):
-                await fleet.settle()
+                await self._fleet.settle()
 
     async def _measure_burst(self) -> None:
         if count := self._options.burst:
@@ -233,9 +260,10 @@ def _measure_queues_on(service: str, options: argparse.Namespace) -> dict[str, s
 
 
 def _measure_on(service: str, size: Size, options: argparse.Namespace) -> Life:
-    with _serve(service) as (folder, url, database):
+    servers = new_cluster(service, options.servers) if options.servers > 1 else contextlib.nullcontext()
+    with servers as cluster, _serve(cluster.url if cluster else service) as (folder, url, database):
         life = Life(size, folder, database, options)
-        asyncio.run(life.measure(url))
+        asyncio.run(life.measure(url, cluster))
         return life
 
 
@@ -258,6 +286,8 @@ def main() -> int:
         "--on", nargs="+", default=["nodes", "postgres"], metavar="SERVICE",
         help="nodes, postgres, etcd-3.5, zookeeper-3.8, consul-1.8, or the URL of such a server for tests",
     )  # fmt: skip
+    parser.add_argument("--servers", type=int, choices=(1, 3, 5), default=1, help="of etcd, ZooKeeper or Consul")
+    parser.add_argument("--only-deployment", action="store_true", help="stop before a worker is killed")
     parser.add_argument("--workers", type=int, default=REPLACED_WORKERS)
     parser.add_argument("--task-slots", type=int, help="the slots of each task, in place of the default")
     parser.add_argument("--burst", type=int, default=10_000, help="how many tasks are started at once")
@@ -275,6 +305,8 @@ def main() -> int:
         parser.error(f"expected at least {REPLACED_WORKERS} workers, a positive idle time, and a burst of 0 or more")
     if options.traffic and {"nodes", "postgres"} & set(options.on):
         parser.error("--traffic needs --on with single servers of etcd, ZooKeeper or Consul, such as --on etcd-3.5")
+    if options.servers > 1 and any(name in ("nodes", "postgres") or "://" in name for name in options.on):
+        parser.error("--servers needs --on with names of etcd, ZooKeeper or Consul, such as --on etcd-3.5")
     print(machine())
     if options.declarations:
         print(f"\n{_declarations()}")
@@ -290,5 +322,5 @@ def main() -> int:
         head = [f"on {service.partition(':')[0]}: processor time (elapsed)", *(size.name for size in options.sizes)]
         rows = [[row, *(life.figures[row] for life in lives)] for row in lives[0].figures]
         print(f"\n{table(head, rows)}", flush=True)
-        has_failed |= any(life.failed_starts for life in lives)
+        has_failed |= any(life.failed_starts or life.repeated_tasks for life in lives)
     return int(has_failed and not options.allow_failed_starts)

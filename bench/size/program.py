@@ -21,8 +21,10 @@ SIZES: Final = {
     "tenfold": Size("tenfold", 1200, 200, 100),
 }
 TASKS_PER_MODEL: Final = 10
+ATTEMPTS: Final = "attempts.txt"
+"""The file in the workers' directory that gets a line for each attempt of a task."""
 
-_HEAD: Final = """
+_HEAD: Final = f"""
 import os
 
 import pydantic
@@ -30,6 +32,10 @@ import pydantic
 import quorate.app as q
 
 app = q.App("shop", version=os.environ.get("SHOP_VERSION", "1"))
+
+def note_attempt():
+    with open("{ATTEMPTS}", "a") as file:
+        print(q.step_id(), file=file)
 """
 _CELERY_HEAD: Final = """
 import celery
@@ -58,6 +64,7 @@ class Order{number}(pydantic.BaseModel):
 _TASK: Final = """
 @app.task({options})
 def task_{number}(order: Order{model}, copies: int = 1) -> int:
+    note_attempt()
     return order.id * copies
 """
 _WORKFLOW: Final = """
