@@ -8,6 +8,7 @@ has changed since the listing. If they keep changing, it reads the whole prefix 
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, final
@@ -28,6 +29,8 @@ LISTINGS_MAX: Final = 3
 SMALL_SECONDS: Final = 10.0
 SMALL_PREFIXES_MAX: Final = 1000
 """For how long a prefix that was small is read without a listing, and how many such prefixes are remembered."""
+APP_TABLE: Final = re.compile(rb"\.quorate/app/[^/]+/live/$")
+"""The table of an app is read at once, as by its watch. A sample would take a worker's large row for a usual one."""
 
 
 def not_consul(shown: str) -> ConfigError:
@@ -69,6 +72,7 @@ class KeyReader:
         """See :meth:`quorate.backends.service.Session.range`."""
         name, query = request_of(start, end)
         may_be_large = bool(query) and not keys_only and OWN not in start  # the entries of a permit need a snapshot
+        may_be_large = may_be_large and not APP_TABLE.search(start)
         if may_be_large and self._small_until.pop(name, 0.0) < time.monotonic():
             for _ in range(LISTINGS_MAX):
                 listing = yield from self._read(name, "keys", fresh)
