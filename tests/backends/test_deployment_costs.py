@@ -1,0 +1,201 @@
+"""Following and moving the claims of an app costs what has changed, on ZooKeeper and on Consul."""
+
+import collections
+import socket
+
+import pytest
+from kazoo.client import KazooClient
+
+import quorate
+from app.support import fault_rig
+from app.support.event_loop import in_event_loop
+from app.support.large_apps import is_settled, large_app
+from backends.servers import CONSUL
+from backends.setups import PATIENCE, cluster_of, kazoo_of
+from quorate import op
+from quorate.backends.consul import names
+from quorate.backends.consul.changes import AnswerComparer
+from quorate.backends.consul.wire import Agents
+from quorate.backends.history import Floor, Mirror, key_events
+from quorate.backends.service import KeyRow
+from quorate.backends.transactions import Transactions
+from quorate.store.views import EventKind
+from recipes.waiting import until
+
+ZOOKEEPER = "zookeeper-3.8"
+LIVE = ".quorate/app/shop/live/"
+CLAIMS = [f"{LIVE}claims/Cart/{slot}" for slot in range(640)]
+
+
+def connect(url):
+    return quorate.connect(url, timeout=PATIENCE)
+
+
+def next_changes(watch, count):
+    events = [watch.next(PATIENCE) for _ in range(count)]
+    return {event.key.decode(): event.value if event.kind is EventKind.PUT else None for event in events}
+
+
+def connection_of(client):
+    return next(connection for connection in client._core.backend.service._connections if connection.watchers)
+
+
+@pytest.fixture(params=[ZOOKEEPER, pytest.param("zookeeper-3.9", marks=pytest.mark.slow)])
+def zookeeper(request, deployments):
+    return deployments.new(request.param, "plain")
+
+
+@pytest.fixture
+def requests(monkeypatch):
+    """The reads that are sent to ZooKeeper, by their class."""
+    counts, call = collections.Counter(), KazooClient._call
+
+    def count_and_call(client, request, result):
+        if (name := type(request).__name__).startswith(("Get", "List", "Exists", "MultiRead")):
+            counts[name] += 1
+        return call(client, request, result)
+
+    monkeypatch.setattr(KazooClient, "_call", count_and_call)
+    return counts
+
+
+def test_zookeeper_reads_many_claims_with_each_request_and_lists_them_once(zookeeper, requests):
+    with connect(zookeeper.url) as client:
+        client.put_many(dict.fromkeys(CLAIMS, b"a"))
+        requests.clear()
+        assert len(client.range(prefix=LIVE)) == 640
+        assert requests == {"ListNames": 1, "MultiRead": 20}
+        requests.clear()
+        assert client.transaction().when(*map(op.exists, CLAIMS[:16])).then(*map(op.delete, CLAIMS[:16])).commit()
+        assert requests == {"MultiRead": 1}
+        requests.clear()
+        with client.watch(LIVE, prefix=True) as watch:
+            assert requests == {"GetChildren2": 1, "MultiRead": 20}
+            requests.clear()
+            if_missing = client.transaction().when(*map(op.missing, CLAIMS[:16]))
+            assert if_missing.then(*(op.put(key, b"b") for key in CLAIMS[:16])).commit()
+            assert next_changes(watch, 16) == dict.fromkeys(CLAIMS[:16], b"b")
+            assert requests in ({"MultiRead": 1}, {"MultiRead": 2})  # the first events may arrive alone
+
+
+@pytest.mark.slow
+def test_multi_read_fits_a_small_buffer(monkeypatch):
+    monkeypatch.setenv("JAVA_TOOL_OPTIONS", "-Djute.maxbuffer=8192")
+    with cluster_of(ZOOKEEPER) as cluster, connect(f"{cluster.url}/p?jute_maxbuffer=8192") as client:
+        for number in range(12):
+            client.put(f"{number:01000}", b"")
+        assert len(client.range()) == 12
+
+
+@pytest.mark.parametrize("other", [LIVE, ".quorate/app/", CLAIMS[0]])
+def test_persistent_watch_outlasts_other_watches_its_directory_and_its_connection(zookeeper, other):
+    with (
+        connect(zookeeper.url) as client,
+        kazoo_of(zookeeper.cluster) as kazoo,
+        client.watch(f"{LIVE}claims/", prefix=True) as first,
+        client.watch(other, prefix=other.endswith("/")) as second,
+    ):
+        for reconnects in (False, True, False):
+            if reconnects:
+                connection_of(client).client._connection._socket.shutdown(socket.SHUT_RDWR)
+            for value in (b"new", b"changed"):
+                client.put(CLAIMS[0], value)
+                assert next_changes(first, 1) == next_changes(second, 1) == {CLAIMS[0]: value}
+            kazoo.delete(f"/{zookeeper.prefix}/.quorate/app", recursive=True)
+            assert next_changes(first, 1) == next_changes(second, 1) == {CLAIMS[0]: None}
+
+
+def test_unused_persistent_watch_is_removed_from_the_server(zookeeper):
+    with connect(zookeeper.url) as client, kazoo_of(zookeeper.cluster) as kazoo, client.watch(LIVE, prefix=True):
+        connection, path = connection_of(client), f"/{zookeeper.prefix}/{LIVE[:-1]}"
+        assert path in kazoo.command(b"wchp")
+        connection.remove_watcher(*connection.watchers)
+        until(lambda: path not in kazoo.command(b"wchp"))
+
+
+@pytest.mark.slow
+def test_server_without_persistent_watches_gets_ordinary_ones():
+    settings = {"watchManagerName": "org.apache.zookeeper.server.watch.WatchManagerOptimized"}
+    with (
+        cluster_of(ZOOKEEPER, settings=settings) as cluster,
+        connect(f"{cluster.url}/p") as client,
+        client.watch(LIVE, prefix=True) as watch,
+    ):
+        for number, key in enumerate(2 * CLAIMS[:2]):
+            client.put(key, b"%d" % number)
+            assert next_changes(watch, 1) == {key: b"%d" % number}
+        assert connection_of(client).client._child_watchers
+
+
+def test_watch_on_consul_decodes_only_the_changed_rows(deployments, monkeypatch):
+    odd = LIVE + '},{"LockIndex"]'
+    with connect(deployments.new(CONSUL, "plain").url) as client:
+        client.put_many(dict.fromkeys([*CLAIMS[:100], odd], bytes(2000)))
+        with client.watch(LIVE, prefix=True) as watch:
+            decoded, row_of = [], names.row_of
+            monkeypatch.setattr(names, "row_of", lambda key, *rest: decoded.append(key) or row_of(key, *rest))
+            client.transaction().then(op.delete(CLAIMS[0]), op.put(odd, b"b"), op.put(CLAIMS[100], b"c")).commit()
+            assert next_changes(watch, 3) == {CLAIMS[0]: None, odd: b"b", CLAIMS[100]: b"c"}
+            assert len(set(decoded)) == 3
+
+
+def test_table_of_an_app_is_read_from_consul_with_one_request(deployments, monkeypatch):
+    with connect(deployments.new(CONSUL, "plain").url) as client:
+        client.put_many({**dict.fromkeys(CLAIMS[:200], b"a"), f"{LIVE}workers/a": bytes(300_000)})
+        client.get("other")  # opens the session for reads
+        paths, ask = [], Agents.ask
+        monkeypatch.setattr(Agents, "ask", lambda *given: paths.append(given[2]) or ask(*given))
+        assert len(client.range(prefix=LIVE)) == 201
+        assert len([path for path in paths if "/live/" in path or "/txn" in path]) == 1
+
+
+def answer_with(key, index):
+    return b'[{"LockIndex":0,"Key":"%b","Value":null,"CreateIndex":1,"ModifyIndex":%d}]' % (key, index)
+
+
+@pytest.mark.parametrize(
+    ("answer", "revision"),
+    [
+        pytest.param(answer_with(b"a", 4), 4, id="restored"),
+        pytest.param(answer_with(b"a", 4), 9, id="restored and written again"),
+        pytest.param(answer_with(b"50%", 9), 9, id="two names"),
+        pytest.param(answer_with(b"a", 9).replace(b"[", b"[\n  "), 9, id="indented"),
+        pytest.param(b"", 9, id="empty"),
+    ],
+)
+def test_unusual_answers_of_consul_are_passed_on_whole(answer, revision):
+    comparer = AnswerComparer(b"", b"")
+    assert comparer.compare(answer_with(b"a", 5), 5) is None
+    assert [row.mod_revision for row in comparer.compare(answer_with(b"a", 6), 6)] == [6]
+    assert comparer.compare(answer, revision) is None
+
+
+def test_change_below_the_revisions_from_before_a_restore_is_not_overlooked():
+    floor = Floor()
+    floor.revision = 100
+    mirror = Mirror(b"", b"", key_events, 100, floor=floor)
+    mirror.reset([], 5, 5)
+    asked = mirror.ask(100, PATIENCE)
+    mirror.changed([KeyRow(b"a", b"", 6, 6, 1)], 6)
+    assert asked.wait(0).compacted
+
+
+@pytest.mark.parametrize(("service", "deleted", "created"), [(ZOOKEEPER, 16, 64), (CONSUL, 31, 31)])
+@in_event_loop
+async def test_hand_over_moves_many_claims_with_each_transaction(deployments, monkeypatch, service, deleted, created):
+    url, (app, _) = deployments.new(service, "plain").url, large_app(1, slots=256)
+    deletions, creations, commit = [], [], Transactions.commit
+
+    def count_and_commit(transactions, expected, writes, *rest):
+        if writes and b"/claims/" in writes[0].key:
+            (deletions if writes[0].value is None else creations).append(len(writes))
+        return commit(transactions, expected, writes, *rest)
+
+    monkeypatch.setattr("quorate.app.placement.plan.RELEASED_SHARE", 1)  # as in a large app
+    async with app.run(url, ttl=30) as first:
+        await fault_rig.until(lambda: is_settled(first.watcher.table, 1))
+        monkeypatch.setattr(Transactions, "commit", count_and_commit)
+        async with app.run(url, ttl=30):
+            await fault_rig.until(lambda: is_settled(first.watcher.table, 2))
+    assert max(deletions) == deleted
+    assert max(creations) >= created

@@ -1,0 +1,131 @@
+"""Deployments on ZooKeeper and Consul fail no start and repeat no task.
+
+QUORATE_60881CC4_PYTHON names the interpreter of Quorate 0.6.
+"""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import kazoo
+import pytest
+
+import quorate
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import until
+from app.support.large_apps import is_settled
+from backends import noting_app
+from backends.servers import CONSUL
+from backends.setups import PATIENCE, cluster_of
+
+OLD_PYTHON = os.environ.get("QUORATE_60881CC4_PYTHON")
+needs_old_release = pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_60881CC4_PYTHON is not set")
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("service", ["zookeeper-3.8", CONSUL])]
+
+OLD_HOLDER = """
+import sys, quorate
+with quorate.connect(sys.argv[1], timeout=60) as client:
+    print(client.lock("x", lease=30).acquire(0), flush=True)
+    with client.lock("x", lease=30, timeout=60) as lock:
+        print(lock.token, flush=True)
+        sys.stdin.read()
+"""
+
+
+@pytest.fixture
+def run_python(tmp_path):
+    """A function that starts an interpreter beside the app, and beside kazoo, which the old one may lack."""
+    shutil.copy(noting_app.__file__, tmp_path)
+    (tmp_path / "kazoo").symlink_to(Path(kazoo.__file__).parent)
+    with contextlib.ExitStack() as stack:
+
+        def run(python, *arguments, **options):
+            process = stack.enter_context(subprocess.Popen([python, "-E", *arguments], cwd=tmp_path, **options))
+            stack.callback(process.kill)
+            return process
+
+        yield run
+
+
+class Workers:
+    """The processes of the app, the oldest first."""
+
+    def __init__(self, run_python, url, table):
+        self._run_python, self._url, self._table = run_python, url, table
+        self._processes = []
+
+    async def add(self, python, count=1):
+        arguments = ["-m", "quorate", "app", "run", "noting_app:app", f"--url={self._url}", "--ttl=30"]
+        self._processes += [self._run_python(python, *arguments) for _ in range(count)]
+        await until(lambda: is_settled(self._table, len(self._processes)))
+
+    async def replace_oldest(self):
+        await self.add(sys.executable)
+        oldest = self._processes.pop(0)
+        oldest.terminate()
+        await until(oldest.poll, 0)
+
+
+@contextlib.asynccontextmanager
+async def tasks_run_once(folder):
+    """Execute one task after another: before, during and after the block."""
+    results, is_over = [], False
+
+    async def keep_executing():
+        while not is_over:
+            run = await noting_app.note.at(timeout=PATIENCE).start(len(results))
+            results.append(await run.result(timeout=PATIENCE))
+
+    executing = asyncio.create_task(keep_executing())
+    try:
+        await until(lambda: bool(results) or executing.done())
+        yield
+        count = len(results)
+        await until(lambda: len(results) > count + 2 or executing.done())
+    finally:
+        is_over = True
+        await executing
+    assert list(map(int, (folder / "attempts.txt").read_text().split())) == results == list(range(len(results)))
+
+
+@in_event_loop
+async def test_deployment_and_kill_of_the_leader(service, run_python, tmp_path):
+    with cluster_of(service, 3) as cluster:
+        async with noting_app.app.connect(cluster.url) as caller:
+            workers = Workers(run_python, cluster.url, caller.watcher.table)
+            await workers.add(sys.executable, 2)
+            async with tasks_run_once(tmp_path):
+                cluster.leader().kill()
+                await workers.replace_oldest()
+
+
+@needs_old_release
+@in_event_loop
+async def test_old_workers_are_replaced_one_at_a_time(service, deployments, run_python, tmp_path):
+    url = deployments.new(service, "plain").url
+    async with noting_app.app.connect(url) as caller:
+        workers = Workers(run_python, url, caller.watcher.table)
+        await workers.add(OLD_PYTHON, 2)
+        assert [worker.format for worker in caller.watcher.table.workers.values()] == [6, 6]
+        async with tasks_run_once(tmp_path):
+            await workers.replace_oldest()
+            await workers.replace_oldest()
+
+
+@needs_old_release
+def test_locks_of_both_releases_exclude_each_other(service, deployments, run_python):
+    url = deployments.new(service, "plain").url
+    with quorate.connect(url, timeout=PATIENCE) as client:
+        with client.lock("x", lease=30) as lock:
+            old = run_python(OLD_PYTHON, "-c", OLD_HOLDER, url, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            assert old.stdout.readline() == b"False\n"
+            first_token = lock.token
+        old_token = int(old.stdout.readline())
+        assert not client.lock("x", lease=30).acquire(0)
+        old.stdin.close()
+        with client.lock("x", lease=30, timeout=PATIENCE) as lock:
+            assert first_token < old_token < lock.token
