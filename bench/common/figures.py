@@ -16,7 +16,7 @@ from pathlib import Path
 TREE = Path(__file__).resolve().parents[2]
 RESULTS = TREE / "bench/results"
 BACKENDS = "etcd-3.5 zookeeper-3.8 consul-1.8"
-USUAL_APP = "-m bench size --sizes usual --burst 200 --idle-seconds 3 --allow-failed-starts"
+USUAL_APP = "-m bench size --sizes usual --servers 3 --only-deployment --allow-failed-starts"
 
 FIGURES = {
     "peers": ["bench/peers/run.py"],
@@ -40,11 +40,7 @@ FIGURES = {
         "-m bench size --sizes tenfold --burst 1000",
         "-m bench size --sizes small --on postgres --workers 32 --burst 0",
     ],
-    "size-backends": [
-        f"{USUAL_APP} --on {BACKENDS}",
-        f"{USUAL_APP} --on zookeeper-3.8 --task-slots 8",
-        *(f"-m bench size --traffic --backlog {tasks} --on {BACKENDS}" for tasks in (1000, 4000)),
-    ],
+    "size-backends": [f"{USUAL_APP} --on {BACKENDS}"],
     "ring-peers": ["-m bench ring-peers"],
     "components": ["bench/app.py --ray", "bench/app.py --distance 0.06"],
     "call-cost": ["bench/call_cost.py"],
