@@ -1,6 +1,7 @@
 """An app whose task notes each attempt in the directory of its worker. Quorate 0.6 runs it too."""
 
 import asyncio
+import sys
 
 import quorate.app as q
 
@@ -22,3 +23,12 @@ class Filler(q.Component[str]):
     @q.call
     async def ping(self) -> None:
         pass
+
+
+async def main(url):
+    async with app.run(url, ttl=30, stop_seconds=120) as worker:
+        await worker.wait_for_signal()
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1]))

@@ -6,13 +6,14 @@ import socket
 import pytest
 from kazoo.client import KazooClient
 
-import quorate
+import quorate.aio
 from app.support import fault_rig
 from app.support.event_loop import in_event_loop
 from app.support.large_apps import is_settled, large_app
 from backends.servers import CONSUL
 from backends.setups import PATIENCE, cluster_of, kazoo_of
 from quorate import op
+from quorate.app.placement.watcher import TableWatcher
 from quorate.backends.consul import names
 from quorate.backends.consul.changes import AnswerComparer
 from quorate.backends.consul.wire import Agents
@@ -76,6 +77,20 @@ def test_zookeeper_reads_many_claims_with_each_request_and_lists_them_once(zooke
             assert if_missing.then(*(op.put(key, b"b") for key in CLAIMS[:16])).commit()
             assert next_changes(watch, 16) == dict.fromkeys(CLAIMS[:16], b"b")
             assert requests in ({"MultiRead": 1}, {"MultiRead": 2})  # the first events may arrive alone
+
+
+@in_event_loop
+async def test_process_reads_the_table_from_zookeeper_once(zookeeper, requests):
+    async with quorate.aio.connect(zookeeper.url, timeout=PATIENCE) as client:
+        await client.put_many(dict.fromkeys(CLAIMS[:64], b"a"))
+        watcher = TableWatcher(client.namespace(".quorate/app/shop/"))
+        requests.clear()
+        await watcher.start()
+        assert len(watcher.table.claims["Cart"]) == 64
+        await client.put(CLAIMS[0], b"b")
+        await fault_rig.until(lambda: watcher.table.claim("Cart", 0).worker, "b")
+        await watcher.stop()
+        assert requests == {"GetChildren2": 1, "MultiRead": 3}
 
 
 @pytest.mark.slow

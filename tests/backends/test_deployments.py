@@ -59,9 +59,14 @@ class Workers:
         self._processes = []
 
     async def add(self, python, count=1):
-        arguments = ["-m", "quorate", "app", "run", "noting_app:app", f"--url={self._url}", "--ttl=30"]
-        self._processes += [self._run_python(python, *arguments) for _ in range(count)]
-        await until(lambda: is_settled(self._table, len(self._processes)))
+        self._processes += [
+            self._run_python(python, "noting_app.py", f"{self._url}?timeout={PATIENCE}") for _ in range(count)
+        ]
+        await until(self._is_settled)
+
+    def _is_settled(self):
+        assert all(process.poll() is None for process in self._processes), "a worker has exited"
+        return is_settled(self._table, len(self._processes))
 
     async def replace_oldest(self):
         await self.add(sys.executable)

@@ -67,6 +67,7 @@ class ServiceBackend:
         self.write_many = writes.write_many
 
         self._watches = Watches(link, layout, sessions, floor)
+        self.read_and_follow = self._watches.read_and_follow
         self.events = self._watches.events
 
         # Start the thread now. A signal handler that interrupted its start would wait forever for its own requests.

@@ -19,7 +19,7 @@ from typing import Final, final
 
 from quorate.backends.entries import entries_of, events_between
 from quorate.backends.reply import Reply
-from quorate.backends.service import KeyRow
+from quorate.backends.service import Found, KeyRow
 from quorate.client.backend import Events
 from quorate.engine.slot import Turn
 from quorate.errors import ConnectionLost, QuorateError
@@ -131,6 +131,11 @@ class Mirror:
                 self._waiting = [(since, other) for since, other in self._waiting if not other.done]
                 self._waiting.append((after, reply))
         return reply
+
+    def state(self) -> Found:
+        """Return the rows in order, and the revision after which their changes can be requested."""
+        with self._turn.taken():
+            return Found([self._rows[key] for key in sorted(self._rows)], self._revision)
 
     def no_events(self, after: int) -> Events:
         """Return the answer for a request without events before its timeout."""

@@ -10,7 +10,7 @@ from quorate.backends.history import Floor, Mirror, key_events, permit_events
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link, weakly
 from quorate.backends.reply import settled
-from quorate.backends.service import Session
+from quorate.backends.service import Found, Session
 from quorate.backends.sessions import Sessions
 from quorate.client.backend import Events
 from quorate.client.flow import Flow
@@ -48,6 +48,21 @@ class Watches:
     def reset(self) -> None:
         """Start without watches. A forked child must not use those of its parent."""
         self._mirrors: dict[_Target, tuple[Mirror, Callable[[], None]]] = {}  # each with a function that stops it
+
+    def read_and_follow(self, start: bytes, end: bytes, timeout: float) -> Flow[Found | None]:
+        """Start to follow a range, and return its rows. Return None if the caller has to read them itself.
+
+        On ZooKeeper, a watch reads all keys anyway. A caller that had read them before would have to do that once more
+        if any had changed in between.
+        """
+        link, target = self._link, _Target(start, end, False)
+        if not link.service.page_rows or self._live_mirror(target) is not None:  # that mirror may be behind
+            return None
+        fresh: Found = yield from self._read(lambda session: session.get((), fresh=True), timeout)
+        mirror = self._follow((yield from self._read(settled, timeout)), target, 0)
+        yield mirror.ready.within(max(timeout, LOAD_SECONDS))
+        state = mirror.state()
+        return state if not mirror.has_ended and state.revision >= fresh.revision else None
 
     def events(self, start: bytes, end: bytes, after: int, permits: bool, timeout: float) -> Flow[Events]:
         link = self._link

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, final
 
 from quorate.aio import Client
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
 from quorate.app.placement.table import LIVE, WORKERS, Table, Worker, decode_worker
 from quorate.app.stores.binding import postgres_of
+from quorate.backends.service import KeyRow
+from quorate.client.keys import prefix_end
 from quorate.errors import Compacted, InvalidArgument, QuorateError
+from quorate.store import KeyValue
 from quorate.store.views import EventKind, WatchEvent
 
 __all__ = ["TableWatcher", "read_workers"]
@@ -74,8 +77,18 @@ class TableWatcher:
             self._waiting.pop(future, None)
         return bool(done)
 
-    async def _read(self) -> None:
+    async def _fetch_rows(self) -> tuple[Sequence[KeyValue | KeyRow], int]:
+        """Return all rows of the table, and their revision."""
+        core = self.client._core
+        if (read_and_follow := getattr(core.backend, "read_and_follow", None)) is not None:
+            start, skip = core.prefix + LIVE.encode(), len(core.prefix)
+            if state := await self.client._runner.run(read_and_follow(start, prefix_end(start), core.seconds(None))):
+                return [row._replace(key=row.key[skip:]) for row in state.rows], state.revision
         rows = await self.client.range(prefix=LIVE)
+        return rows, rows.revision
+
+    async def _read(self) -> None:
+        rows, revision = await self._fetch_rows()
         self.outdated_by = ""
         self.table.clear()
         for row in rows:
@@ -83,7 +96,7 @@ class TableWatcher:
                 self.table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
             except (ValueError, InvalidArgument) as error:  # noqa: PERF203
                 _log.warning(_UNREADABLE, row.key, error)
-        self.table.revision = rows.revision
+        self.table.revision = revision
         self._wake()
 
     def _apply(self, events: Iterable[WatchEvent]) -> None:
