@@ -164,6 +164,17 @@ def test_table_of_an_app_is_read_from_consul_with_one_request(deployments, monke
         assert len([path for path in paths if "/live/" in path or "/txn" in path]) == 1
 
 
+@pytest.mark.parametrize("existing", [0, 20, 31])
+def test_claims_are_read_from_consul_together_even_if_some_are_missing(deployments, monkeypatch, existing):
+    with connect(deployments.new(CONSUL, "plain").url) as client:
+        client.put_many(dict.fromkeys(["other", *CLAIMS[:existing]], b"a"))
+        paths, ask = [], Agents.ask
+        monkeypatch.setattr(Agents, "ask", lambda *given: paths.append(given[2]) or ask(*given))
+        rows = client.transaction().then(*map(op.get, CLAIMS[:31])).commit().results
+        assert [row and row.value for row in rows] == [b"a"] * existing + [None] * (31 - existing)
+        assert len([path for path in paths if "/live/" in path or "/txn" in path]) <= 5
+
+
 def answer_with(key, index):
     return b'[{"LockIndex":0,"Key":"%b","Value":null,"CreateIndex":1,"ModifyIndex":%d}]' % (key, index)
 

@@ -59,7 +59,7 @@ class Executor:
             # First use a cheaper local read. If a row has changed elsewhere, the commit is refused.
             if attempt or not creates_many_keys(command):
                 fetched = yield from self.transactions.get(needs.keys, until, fresh=attempt > 0)
-            else:  # guessing is cheaper still, because Consul needs a request for each key
+            else:  # guessing is cheaper still
                 fetched = Found([KeyRow(key) for key in needs.keys], 0)
             ranges: dict[Part, Found] = {}
             for part in needs.ranges:

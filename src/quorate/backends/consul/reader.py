@@ -55,18 +55,28 @@ class KeyReader:
         rows = {row.key: row for row in rows_of(items.values(), b"", b"")}
         return Found([rows.get(key) or KeyRow(key) for key in keys], revision)
 
-    def get_existing(self, keys: Sequence[bytes]) -> Flow[Found]:
-        """Like a local :meth:`get`, but needs only two requests for many keys if they all exist."""
+    def get_together(self, keys: Sequence[bytes], fresh: bool) -> Flow[Found]:
+        """Like :meth:`get`, but needs only two requests for many keys, or three if some are missing."""
         if MANY_KEYS <= len(keys) <= OPERATIONS_MAX:
-            revision = (yield from self.get([], False)).revision  # the answer to a transaction has none
+            revision = (yield from self.get([], fresh)).revision  # the answer to a transaction has none
+            if (rows := (yield from self._read_together(keys, fresh))) is not None:
+                return Found([rows.get(key) or KeyRow(key) for key in keys], revision)
+        return (yield from self.get(keys, fresh))
+
+    def _read_together(self, keys: Sequence[bytes], fresh: bool) -> Flow[dict[bytes, KeyRow] | None]:
+        """Return the rows of those keys that exist, or None if each key has to be read by itself."""
+        while keys:
             reads = [{"KV": {"Verb": "get", "Key": name_of(key)}} for key in keys]
-            answer: Answer = yield self._agents.ask("PUT", "/v1/txn", reads)
+            answer: Answer = yield self._agents.ask("PUT", "/v1/txn" + "?consistent" * fresh, reads)
             if answer.status == 200:
                 items = (result["KV"] for result in answer.body["Results"] or ())
                 rows = {row.key: row for row in rows_of(items, b"", b"")}
-                if rows.keys() == set(keys):  # Consul leaves out the keys that a token may not read
-                    return Found([rows[key] for key in keys], revision)
-        return (yield from self.get(keys, False))
+                return rows if rows.keys() == set(keys) else None  # Consul leaves out what a token may not read
+            missing = {keys[error["OpIndex"]] for error in answer.body["Errors"] if "doesn't exist" in error["What"]}
+            if not missing or any(len(names_of(key)) > 1 for key in missing):
+                return None
+            keys = [key for key in keys if key not in missing]
+        return {}
 
     def range(self, start: bytes, end: bytes, limit: int, fresh: bool, keys_only: bool) -> Flow[Found]:
         """See :meth:`quorate.backends.service.Session.range`."""

@@ -68,7 +68,7 @@ class ConsulSession:
     # Reading
 
     def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:
-        return self._run(self._reader.get(keys, True) if fresh else self._reader.get_existing(keys))
+        return self._run(self._reader.get_together(keys, fresh))
 
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
         return self._run(self._reader.range(start, end, limit, fresh, keys_only))
