@@ -57,6 +57,8 @@ class ServiceBackend:
         self.get = reads.get
         self.range = reads.range
         self.count = reads.count
+        self.list_keys = reads.list_keys
+        self.get_listed = reads.get_listed
         self.barrier = reads.barrier
         self.session_view = reads.session_view
         self.permit = reads.permit
@@ -69,6 +71,7 @@ class ServiceBackend:
         self._watches = Watches(link, layout, sessions, floor)
         self.read_and_follow = self._watches.read_and_follow
         self.events = self._watches.events
+        self.unwatch = self._watches.unwatch
 
         # Start the thread now. A signal handler that interrupted its start would wait forever for its own requests.
         link.background.call(lambda: None)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from typing import final
+from collections.abc import Sequence
+from typing import cast, final
 
 from quorate.backends.command import key_value
 from quorate.backends.entries import entries_of, holders_in, is_entry, permit_of
@@ -11,7 +12,7 @@ from quorate.backends.history import Floor
 from quorate.backends.layout import Layout
 from quorate.backends.link import Link
 from quorate.backends.permits import await_holder
-from quorate.backends.service import Found
+from quorate.backends.service import Found, Listing, ListingSession
 from quorate.backends.sessions import Sessions
 from quorate.client.backend import Rows
 from quorate.client.flow import Flow
@@ -55,6 +56,17 @@ class Reads:
             )
 
         return self._layout.visible(read, start, end, limit)
+
+    def list_keys(self, prefix: bytes, separator: bytes, timeout: float) -> Flow[Listing]:
+        """See :class:`~quorate.backends.service.ListingSession`, which the service must have."""
+        floor = self._floor.revision
+        listing = yield from self._read(lambda one: cast(ListingSession, one).list_keys(prefix, separator), timeout)
+        return Listing(listing.keys, max(listing.revision, floor))
+
+    def get_listed(self, keys: Sequence[bytes], timeout: float) -> Flow[list[KeyValue]]:
+        """See :class:`~quorate.backends.service.ListingSession`, which the service must have."""
+        rows = yield from self._read(lambda session: cast(ListingSession, session).get_listed(keys), timeout)
+        return [key_value(row) for row in rows]
 
     def barrier(self, timeout: float) -> Flow[int]:
         floor = self._floor.revision

@@ -28,7 +28,8 @@ from quorate.errors import AccessDenied, NotHappened, QuorateError, Rejected, Un
 
 __all__ = [
     "DELETE_ROWS", "LAST_SECONDS", "REFUSED", "RESERVED_SECONDS", "RETRY_SECONDS", "Committed", "Feed", "Found",
-    "KeyReserved", "KeyRow", "MarkingSession", "NoSpace", "Service", "Session", "Use", "Write",
+    "KeyReserved", "KeyRow", "Listing", "ListingSession", "MarkingSession", "NoSpace", "Service", "Session", "Use",
+    "Write",
 ]  # fmt: skip
 
 MANY_KEYS: Final = 8
@@ -116,6 +117,13 @@ class Found(NamedTuple):
     rows: list[KeyRow]
     revision: int
     more: bool = False
+
+
+class Listing(NamedTuple):
+    """Keys in order. The ``revision`` of their prefix changes with each write below it."""
+
+    keys: list[bytes]
+    revision: int
 
 
 class Committed(NamedTuple):
@@ -226,6 +234,16 @@ class MarkingSession(Protocol):
 
     def remove_marker(self, marker: KeyRow, session: int, *, was_held: bool) -> Reply[bool]:
         """Delete the marker of a lost entry unless its ``session`` may still rely on it. Return whether it is gone."""
+
+
+class ListingSession(Protocol):
+    """A session of a service that has no pages, so that callers list a large prefix once. All reads are fresh."""
+
+    def list_keys(self, prefix: bytes, separator: bytes) -> Reply[Listing]:
+        """List the keys with a prefix. Those that are equal up to a later ``separator`` may appear as that one part."""
+
+    def get_listed(self, keys: Sequence[bytes]) -> Reply[list[KeyRow]]:
+        """Read those of the keys that still exist, in order."""
 
 
 class Service(Protocol):

@@ -104,6 +104,13 @@ class Watches:
             self._mirrors[target] = (mirror, stop)
             return mirror
 
+    def unwatch(self, start: bytes, end: bytes) -> None:
+        """Stop following a range of keys now, and not after ``IDLE_SECONDS``. Pending requests have to ask again."""
+        mirror, stop = self._mirrors.get(_Target(start, end, False), (None, None))
+        if mirror is not None and stop is not None and not mirror.has_ended:
+            stop()
+            mirror.ended()
+
     def _stop_idle(self) -> None:
         """Stop following ranges without recent requests."""
         now = time.monotonic()

@@ -12,14 +12,16 @@ import re
 import time
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, final
+from urllib.parse import quote
 
 from quorate.backends.consul.names import key_of, name_of, names_of, path_of, request_of, rows_of
 from quorate.backends.consul.wire import OPERATIONS_MAX, Agents, Answer
 from quorate.backends.layout import OWN
 from quorate.backends.pages import PAGE_BYTES, next_page_rows
 from quorate.backends.reply import carry, no_pause
-from quorate.backends.service import MANY_KEYS, Found, KeyRow
+from quorate.backends.service import MANY_KEYS, Found, KeyRow, Listing
 from quorate.client.flow import Flow
+from quorate.client.keys import prefix_end
 from quorate.errors import ConfigError, Rejected
 
 __all__ = ["KeyReader", "not_consul"]
@@ -101,6 +103,22 @@ class KeyReader:
         else:
             rows = rows_of(answer.body or (), start, end)
         return Found(rows[:limit] if limit else rows, answer.revision, 0 < limit < len(rows))
+
+    def list_keys(self, prefix: bytes, separator: bytes) -> Flow[Listing]:
+        """See :meth:`quorate.backends.service.ListingSession.list_keys`."""
+        name, _ = request_of(prefix, prefix_end(prefix))
+        answer = yield from self._read(name, f"keys&separator={quote(separator)}" if separator else "keys", True)
+        keys = sorted(map(key_of, answer.body or ()))
+        if separator and any(map(prefix.startswith, keys)):  # the path was shortened to before a separator
+            return (yield from self.list_keys(prefix, b""))
+        return Listing([key for key in keys if key.startswith(prefix)], answer.revision)
+
+    def get_listed(self, keys: Sequence[bytes]) -> Flow[list[KeyRow]]:
+        """See :meth:`quorate.backends.service.ListingSession.get_listed`."""
+        names, items = [name for key in keys for name in names_of(key)], []
+        for first in range(0, len(names), OPERATIONS_MAX):
+            items += (yield from self._read_listed(names[first : first + OPERATIONS_MAX], True))[0]
+        return rows_of(items, b"", b"")
 
     def _is_large(self, names: list[str]) -> Flow[bool]:
         """Estimate whether the values of some names exceed a page."""
