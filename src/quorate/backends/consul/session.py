@@ -19,7 +19,7 @@ from quorate.backends.consul.reader import KeyReader
 from quorate.backends.consul.watch import ConsulWatch
 from quorate.backends.consul.wire import OPERATIONS_MAX, Agents
 from quorate.backends.reply import Reply, carry, failed, no_pause
-from quorate.backends.service import Committed, Feed, Found, KeyReserved, KeyRow, Write
+from quorate.backends.service import Committed, Feed, Found, KeyReserved, KeyRow, Listing, Write
 from quorate.client.flow import Flow
 from quorate.errors import AccessDenied, Indeterminate, LimitExceeded, Rejected, SessionLost
 
@@ -72,6 +72,12 @@ class ConsulSession:
 
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
         return self._run(self._reader.range(start, end, limit, fresh, keys_only))
+
+    def list_keys(self, prefix: bytes, separator: bytes) -> Reply[Listing]:
+        return self._run(self._reader.list_keys(prefix, separator))
+
+    def get_listed(self, keys: Sequence[bytes]) -> Reply[list[KeyRow]]:
+        return self._run(self._reader.get_listed(keys))
 
     def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
         # Keys are deleted one by one, because blocking queries for a part of a deleted tree may not wake up.
