@@ -32,7 +32,7 @@ from quorate.testing.postgres import PostgresServer
 from size.fleet import PATIENCE_SECONDS, Fleet, seconds_of_ended_children
 from size.program import ATTEMPTS, SIZES, TASKS_PER_MODEL, Size, parse_size, source, timed_declarations
 from size.queues import PARTS, QueueBench
-from size.traffic import measure_traffic
+from size.traffic import TRAFFIC_PARTS, measure_traffic
 
 STARTS_PER_SECOND: Final = 10
 REPLACED_WORKERS: Final = 3
@@ -248,8 +248,8 @@ def _serve(service: str) -> Iterator[tuple[Path, str, PostgresServer]]:
 
 def _measure_queues_on(service: str, options: argparse.Namespace) -> dict[str, str]:
     if options.traffic:
-        with _serve(service) as (_, url, _):
-            return asyncio.run(measure_traffic(url, options.backlog))
+        with _serve(service) as (_, url, database):
+            return asyncio.run(measure_traffic(options.traffic, url, database.url, options.backlog))
     figures: dict[str, str] = {}
     for part in options.queues or PARTS:
         with _serve(service) as (folder, url, _):
@@ -295,7 +295,9 @@ def main() -> int:
     parser.add_argument("--idle-seconds", type=float, default=10.0)
     parser.add_argument("--declarations", action="store_true", help="measure only `@app.task`, next to Celery's")
     parser.add_argument("--queues", nargs="*", choices=PARTS, help="measure only queues: these parts, or all")
-    parser.add_argument("--traffic", action="store_true", help="measure only the bytes of a backlog; needs --on")
+    parser.add_argument(
+        "--traffic", nargs="?", const="state", choices=TRAFFIC_PARTS, help="measure only the bytes of a backlog"
+    )
     parser.add_argument("--backlog", type=int, default=30_000, help="how many tasks wait in a queue")
     parser.add_argument("--celery", action="store_true", help="also Celery's waits; needs redis-server and redis")
     options = parser.parse_args()

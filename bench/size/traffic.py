@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import sys
+import time
 from collections.abc import AsyncIterator
 from typing import Final
 from urllib.parse import urlsplit
@@ -13,6 +15,10 @@ import quorate.app as q
 from quorate.client.keys import prefix_end
 from size.fleet import PATIENCE_SECONDS
 
+TRAFFIC_PARTS: Final = ("state", "enqueued", "groups")
+TASKS_PER_GROUP: Final = 100
+GROUPS_MAX: Final = 1000
+STATUS_SECONDS: Final = 3.0
 SENDERS: Final = 16
 MEASURED_TASKS: Final = 320
 """The traffic is that of the first tasks of the drain, while the backlog still has nearly its whole size."""
@@ -45,8 +51,45 @@ class CountingRelay:
                 await writer.drain()
 
 
-async def measure_traffic(url: str, count: int) -> dict[str, str]:
-    """Store a backlog of one task with one worker, and begin to drain it. Returns the column of the report."""
+async def measure_traffic(part: str, url: str, database: str, count: int) -> dict[str, str]:
+    """Return the figures of one of ``TRAFFIC_PARTS``, for ``count`` tasks."""
+    if part == "state":
+        return await _measure_state(url, count)
+    groups = min(max(count // TASKS_PER_GROUP, 1), GROUPS_MAX) if part == "groups" else 1
+    row = f"state in PostgreSQL: bytes sent for each of {count:,} tasks, enqueued in {groups:,} group"
+    return {row + "s" * (groups > 1): f"{await _measure_enqueued(url, database, count, groups):,.0f}"}
+
+
+async def _measure_enqueued(url: str, database: str, count: int, groups: int) -> float:
+    """Enqueue tasks without a worker. Return the bytes for each, while a worker executes all and counts its queue."""
+    app, relay, begun = q.App("shop"), CountingRelay(url), list[int]()
+    queue = app.queue("bulk", concurrency=64)
+
+    @app.task(queue=queue)
+    async def mail(number: int) -> None:
+        begun.append(number)
+
+    async with app.connect(url):
+        for group in range(groups):
+            sender = mail.at(group=str(group), timeout=PATIENCE_SECONDS)
+            await sender.aenqueue_many((number,) for number in range(group, count, groups))
+    async with relay.serve() as relayed_url, app.run(relayed_url, store=database, ttl=LEASE_SECONDS):
+        progress, progress_at = 0, time.monotonic()
+        while len(begun) < count and time.monotonic() < progress_at + PATIENCE_SECONDS:
+            if len(begun) > progress:
+                progress, progress_at = len(begun), time.monotonic()
+            try:
+                print(f"{progress:,} begun, {(await queue.status()).incoming:,} incoming", file=sys.stderr)
+            except quorate.QuorateError as error:
+                print(f"cannot count the queue: {error}", file=sys.stderr)
+            await asyncio.sleep(STATUS_SECONDS)
+    if sorted(begun) != list(range(count)):
+        raise RuntimeError(f"{len(set(begun)):,} of {count:,} tasks have begun, with {len(begun):,} attempts")
+    return relay.received_bytes / count
+
+
+async def _measure_state(url: str, count: int) -> dict[str, str]:
+    """Store a backlog of one task in the service with one worker, and begin to drain it."""
     app, relay, has_drained_enough = q.App("shop"), CountingRelay(url), asyncio.Event()
     queue, numbers, begun = app.queue("bulk"), iter(range(count)), list[int]()
 
@@ -64,14 +107,16 @@ async def measure_traffic(url: str, count: int) -> dict[str, str]:
         await queue.pause()
         await asyncio.gather(*(send() for _ in range(SENDERS)))
         keys, size = await _measure_rows(worker.client, b"state/mail/", b"search/mail/")
-        before = relay.received_bytes
+        before, began = relay.received_bytes, time.process_time()
         await queue.resume()
         await asyncio.wait_for(has_drained_enough.wait(), PATIENCE_SECONDS)
         received = (relay.received_bytes - before) / len(begun)
+        seconds = (time.process_time() - began) / len(begun)
         await queue.pause()
     return {
         "keys and bytes of a waiting task, without the service's overhead": f"{keys / count:.0f}, {size / count:,.0f}",
         f"bytes that the service sends for each task, while {count:,} wait": f"{received:,.0f}",
+        "processor time of the worker for each": f"{1e3 * seconds:.1f} ms",
     }
 
 
