@@ -120,7 +120,7 @@ class Found(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """Keys in order. The ``revision`` of their prefix changes with each write below it."""
+    """Keys in order, at ``revision`` or later."""
 
     keys: list[bytes]
     revision: int

@@ -23,6 +23,7 @@ from quorate.backends.pages import FIRST_ROWS, next_page_rows
 from quorate.backends.reply import Reply
 from quorate.backends.service import DELETE_ROWS, Found, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
+from quorate.backends.zookeeper.listings import NAMES_MAX, read_kept_keys
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.wire import ListNames, MultiRead
@@ -39,8 +40,6 @@ READ_OVERHEAD_BYTES: Final = 32
 """Room for the headers of a request, for each of its nodes."""
 PAGE_ROWS: Final = 2500
 """See :attr:`quorate.backends.service.Service.page_rows`."""
-NAMES_MAX: Final = 5000
-"""How many names of a listing are decoded at a time."""
 TAG: Final = make_acl("world", "anyone")
 TALLY: Final = ".t1"
 """The path of a tally is that of its generation node with this suffix."""
@@ -160,8 +159,9 @@ class Scan:
         """List the keys of the range in order."""
         fresh = fresh or _is_behind(self._connection, self._namespace)
         synced = self._connection.call("sync_async", "/") if fresh else None  # later requests wait for it
-        directories = [self._base]
-        keys = []
+        kept = yield from read_kept_keys(self._connection, self._start, self._end)
+        directories, keys = ([self._base], []) if kept is None else ([], kept.keys)
+        self._revision = 0 if kept is None else kept.revision
         while window := _take(directories, WINDOW):
             paths = [directory_of(parts) or "/" for parts in window]
             for at, listed in (yield from self._ask(lambda path: ListNames(path, None), paths)):
@@ -178,7 +178,7 @@ class Scan:
                             keys.append(key)
         if synced is not None:
             yield synced
-        return sorted(keys)
+        return sorted(keys) if kept is None else keys
 
     def _narrow(self, directory: str, names: list[str]) -> list[str]:
         """Drop most keys of a listing that are outside the range. That is much faster than decoding their names."""
