@@ -64,9 +64,12 @@ class Reads:
         return Listing(listing.keys, max(listing.revision, floor))
 
     def get_listed(self, keys: Sequence[bytes], timeout: float) -> Flow[list[KeyValue]]:
-        """See :class:`~quorate.backends.service.ListingSession`, which the service must have."""
-        rows = yield from self._read(lambda session: cast(ListingSession, session).get_listed(keys), timeout)
-        return [key_value(row) for row in rows]
+        """Return those of some keys that still exist, by a fresh read. They must fit into a transaction of etcd."""
+        if self._link.service.capabilities.service == "consul":
+            rows = yield from self._read(lambda session: cast(ListingSession, session).get_listed(keys), timeout)
+        else:
+            rows = (yield from self._read(lambda session: session.get(keys, fresh=True), timeout)).rows
+        return [key_value(row) for row in rows if row.exists]
 
     def barrier(self, timeout: float) -> Flow[int]:
         floor = self._floor.revision

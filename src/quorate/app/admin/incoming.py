@@ -13,6 +13,7 @@ from quorate.aio import Client
 from quorate.app.placement.table import HAS_INCOMING
 from quorate.app.state.store import Row
 from quorate.app.tasks.intake.enqueuing import store_with_client
+from quorate.app.tasks.intake.listing import open_rows
 from quorate.app.tasks.intake.rows import INCOMING
 from quorate.client.keys import prefix_end
 
@@ -31,8 +32,8 @@ def is_incoming(row: Row) -> bool:
 
 async def dump_incoming(client: Client) -> AsyncIterator[list[Row]]:
     """Yield the rows in pages. ``client`` is in the app's namespace."""
-    start, limit = INCOMING, 1
-    while page := await client.range(start, prefix_end(INCOMING), limit=limit):
+    reader, start, limit = await open_rows(client), INCOMING, 1
+    while page := await reader.range(start, prefix_end(INCOMING), limit=limit):
         yield [Row(COMPONENT, row.key.removeprefix(INCOMING), "head", None, b"", row.value) for row in page]
         start = page[-1].key + b"\0"
         limit = min(2 * limit, PAGE_ROWS, 1 + PAGE_BYTES // max(len(row.value) + 1 for row in page))

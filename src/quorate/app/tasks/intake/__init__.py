@@ -5,6 +5,7 @@
     enqueuing.py   enqueue() in its caller
     rows.py        the rows that it stores
     lookups.py     counts them, and checks whether one exists
+    listing.py     keeps their names on Consul, which has no pages
     relay.py       the singleton that starts their runs;  turns.py reads them in a fair order
     headroom.py    refuses starts before the store is too full for the backlog to drain
 """

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from typing import Final
+from typing import TYPE_CHECKING, Final, cast
 
 from quorate.aio import Client
 from quorate.app.core.batches import in_batches
 from quorate.app.delivery.row_starts import SourceRow
 from quorate.app.health.status import WorkCount
+from quorate.app.tasks.intake.listing import listed_rows_of
 from quorate.app.tasks.intake.rows import INCOMING, end_of, folder_of, lane_of, level_of, task_of, time_of
 from quorate.client.keys import prefix_end
 from quorate.client.native import NativeBackend
+
+if TYPE_CHECKING:
+    from quorate.backends.backend import ServiceBackend
 
 __all__ = ["count_enqueued", "has_enqueued_rows"]
 
@@ -20,15 +24,26 @@ SAMPLED_LANES: Final = 16
 """A task's age is that of the oldest row in its first lanes, and in the first lane of as many further priorities."""
 READS_AT_ONCE: Final = 64
 
+_END: Final = prefix_end(INCOMING)
+
 
 async def count_enqueued(client: Client, now: float) -> dict[str, WorkCount]:
-    """Return the number and the age of the rows, by task."""
+    """Return the number and the age of the rows, by task. On Consul, those of many rows may be a while old."""
+    if (listed := listed_rows_of(client)) is not None:
+        await listed.refresh()
+
+    async def find_next(start: bytes) -> list[bytes]:
+        if listed is not None:
+            return listed.names(start, _END, 1)
+        return [row.key for row in await client.range(start, _END, limit=1)]
+
     piles: dict[str, WorkCount] = {}
     start, samples = INCOMING, 0
-    while rows := await client.range(start, prefix_end(INCOMING), limit=1):
-        name = rows[0].key
+    while names := await find_next(start):
+        name = names[0]
         if (task := task_of(name)) not in piles:
-            piles[task], samples = WorkCount(await client.count(prefix=folder_of(task)), 0.0), 0
+            count = await (listed or client).count(folder_of(task), prefix_end(folder_of(task)))
+            piles[task], samples = WorkCount(count, 0.0), 0
         piles[task].age = max(piles[task].age, now - (time_of(name) or now))
         samples += 1
         if samples < 2 * SAMPLED_LANES:
@@ -41,6 +56,12 @@ async def count_enqueued(client: Client, now: float) -> dict[str, WorkCount]:
 async def has_enqueued_rows(client: Client, rows: list[SourceRow]) -> list[bool]:
     """Return whether each row exists. The id of a row is its name within the folder of its task."""
     core = client._core
+    if client.capabilities.service != "quorate":
+        keys, existing = [core.prefix + folder_of(task) + id for task, id in rows], set[bytes]()
+        for batch in in_batches(keys, READS_AT_ONCE):
+            reading = cast("ServiceBackend", core.backend).get_listed(batch, core.seconds(None))
+            existing.update(row.key for row in await client._runner.run(reading))
+        return [key in existing for key in keys]
     if isinstance(backend := core.backend, NativeBackend):
         batches = in_batches([core.prefix + folder_of(task) + id for task, id in rows], READS_AT_ONCE)
         reads = [client._runner.run(backend.get_many(names, core.seconds(None))) for names in batches]

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, Protocol, final
 from quorate.aio import Client
 from quorate.api.core import Found
 from quorate.app.delivery.relay import COMMIT_BYTES
+from quorate.app.tasks.intake.listing import RowReader, listed_rows_of
 from quorate.app.tasks.intake.rows import INCOMING, end_of, lane_for, lane_of, level_of, rank_of, section_of, task_of
 from quorate.client.keys import prefix_end
 from quorate.store import KeyValue
@@ -41,6 +42,8 @@ class RowTurn(NamedTuple):
     is_empty: bool
     """Whether no rows exist at all."""
     revision: int
+    has_many_rows: bool
+    """Whether the turn has met more than a few rows, including those that cannot be started."""
 
 
 class RowFilter(Protocol):
@@ -73,7 +76,8 @@ class RowTurns:
     """The reads of one relay. ``client`` is in the app's namespace."""
 
     def __init__(self, client: Client, filter: RowFilter) -> None:
-        self._client = client
+        self._listed = listed_rows_of(client)
+        self._reader: RowReader = self._listed or client
         self._filter = filter
         self._position = INCOMING
         """Where the next turn begins to read."""
@@ -83,13 +87,16 @@ class RowTurns:
 
     async def read_next(self, open_names: Collection[bytes]) -> RowTurn:
         """Return the rows of the next turn, without the ``open_names``, whose starts have no answer yet."""
-        self._open_names = open_names
+        self._open_names, has_many_rows = open_names, False
+        if self._listed is not None:
+            await self._listed.refresh()
         # Read from the position to the end, and then from the beginning, until a page has rows that can be relayed.
         is_whole_pass, is_searching, revision = self._position == INCOMING, False, 0
         while True:
             start = self._position
             page = await self._read(start, _END, self._page_rows)
             revision = revision or page.revision
+            has_many_rows |= page.more or len(page) > FIRST_PAGE_ROWS
             if not page.more:
                 rows, self._position = self._select(page), INCOMING
                 if start == INCOMING:
@@ -105,7 +112,7 @@ class RowTurns:
                 rows += await self._finish_task(task_of(rows[-1].key))
             if rows or (is_whole_pass and not page.more):
                 has_read_all = is_whole_pass and not (page.more or is_searching)
-                return RowTurn(rows, has_read_all, start == INCOMING and not page, revision)
+                return RowTurn(rows, has_read_all, start == INCOMING and not page, revision, has_many_rows)
             is_whole_pass |= not page.more
 
     async def _finish_task(self, task: str) -> list[KeyValue]:
@@ -122,10 +129,10 @@ class RowTurns:
 
     async def _read(self, start: bytes, end: bytes, count: int) -> Found:
         """Return at least ``count`` rows besides the open ones, if the range has so many."""
-        page = await self._client.range(start, end, limit=count)
+        page = await self._reader.range(start, end, limit=count)
         if page.more and page[0].key in self._open_names:
             lane = lane_of(page[0].key)
-            page = await self._client.range(
+            page = await self._reader.range(
                 start, end, limit=count + sum(name.startswith(lane) for name in self._open_names)
             )
         if page:
