@@ -31,6 +31,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.placement.table import HOSTING_FORMAT, Table
 from quorate.app.stats.problems import first_line
+from quorate.app.tasks.intake.listing import listed_rows_of, unwatch_rows
 from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.tasks.intake.rows import INCOMING, VERSION, IncomingRow, task_of
 from quorate.app.tasks.intake.turns import RowTurns, in_fair_order
@@ -118,9 +119,14 @@ class IncomingRelay(Relay):
         self._start(RELAY, self.incoming.relays, self.incoming.outbox, "the enqueued tasks")
 
     def _stop(self) -> None:
+        self._end_watch()
+        super()._stop()
+
+    def _end_watch(self) -> None:
         if self._watch is not None:
             self._watch.cancel()
-        super()._stop()
+            self._watch = None
+            unwatch_rows(self._client)
 
     async def _relay_one_round(self) -> Round:
         began = time.monotonic()
@@ -131,6 +137,10 @@ class IncomingRelay(Relay):
             self._resting, self._rest_ends_at = set(), began + REST_SECONDS
         self._found_obstacles = {}
         turn = await self._turns.read_next({cast(bytes, row.id) for row in self._starts.open.values()})
+        # On ZooKeeper and Consul, a watch reads all rows of its prefix, and Consul sends them again at each change.
+        may_watch = turn.is_empty or not turn.has_many_rows or self._client.capabilities.watch == "every"
+        if not may_watch:
+            self._end_watch()
         rows = self._choose_rows(turn.rows)
         served = {row.message.component for row in rows}
         unread = (
@@ -146,7 +156,7 @@ class IncomingRelay(Relay):
             # Passing over rows that cannot be started takes at most a quarter of the time.
             await asyncio.sleep(min(max(3 * (time.monotonic() - began), WAIT_SECONDS / 10), BLOCKED_SECONDS))
             return Round(0.0, is_idle=bool(self._resting))
-        if self._watch is None or self._watch.done():
+        if may_watch and (self._watch is None or self._watch.done()):
             self._watch = self._activation.environment.tasks.start(self._wake_at_change(turn.revision))
         if not turn.is_empty:
             is_brief = turn.rows or self._key.latest.unsent
@@ -224,6 +234,8 @@ class IncomingRelay(Relay):
                 raise result
             if not result.succeeded:
                 raise Moved("another worker relays the enqueued tasks now")
+        if (listed := listed_rows_of(self._client)) is not None:
+            listed.forget(names)
         names.clear()
 
     async def _wake_at_change(self, revision: int) -> None:
