@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import quorate.aio
 import quorate.app as q
+from quorate.app.tasks.intake.rows import INCOMING
 from quorate.client.keys import prefix_end
 from size.fleet import PATIENCE_SECONDS
 
@@ -21,6 +22,7 @@ GROUPS_MAX: Final = 1000
 STATUS_SECONDS: Final = 3.0
 SENDERS: Final = 16
 MEASURED_TASKS: Final = 320
+MEASURED_ENQUEUED_TASKS: Final = 2000
 """The traffic is that of the first tasks of the drain, while the backlog still has nearly its whole size."""
 LEASE_SECONDS: Final = 30
 
@@ -56,36 +58,40 @@ async def measure_traffic(part: str, url: str, database: str, count: int) -> dic
     if part == "state":
         return await _measure_state(url, count)
     groups = min(max(count // TASKS_PER_GROUP, 1), GROUPS_MAX) if part == "groups" else 1
-    row = f"state in PostgreSQL: bytes sent for each of {count:,} tasks, enqueued in {groups:,} group"
-    return {row + "s" * (groups > 1): f"{await _measure_enqueued(url, database, count, groups):,.0f}"}
+    return await _measure_enqueued(url, database, count, groups)
 
 
-async def _measure_enqueued(url: str, database: str, count: int, groups: int) -> float:
-    """Enqueue tasks without a worker. Return the bytes for each, while a worker executes all and counts its queue."""
-    app, relay, begun = q.App("shop"), CountingRelay(url), list[int]()
-    queue = app.queue("bulk", concurrency=64)
+async def _measure_enqueued(url: str, database: str, count: int, groups: int) -> dict[str, str]:
+    """Enqueue tasks without a worker. A worker with the state in PostgreSQL then begins them, and counts its queue."""
+    app, relay = q.App("shop"), CountingRelay(url)
+    queue, bytes_at_beginnings = app.queue("bulk", concurrency=64), list[int]()
 
     @app.task(queue=queue)
     async def mail(number: int) -> None:
-        begun.append(number)
+        bytes_at_beginnings.append(relay.received_bytes)
+
+    async def count_until_enough_have_begun() -> None:
+        while len(bytes_at_beginnings) < min(count, MEASURED_ENQUEUED_TASKS):
+            try:
+                print(f"{(await queue.status()).incoming:,} tasks are incoming", file=sys.stderr)
+            except quorate.QuorateError as error:
+                print(f"cannot count the queue: {error}", file=sys.stderr)
+            await asyncio.sleep(STATUS_SECONDS)
 
     async with app.connect(url):
         for group in range(groups):
             sender = mail.at(group=str(group), timeout=PATIENCE_SECONDS)
             await sender.aenqueue_many((number,) for number in range(group, count, groups))
     async with relay.serve() as relayed_url, app.run(relayed_url, store=database, ttl=LEASE_SECONDS):
-        progress, progress_at = 0, time.monotonic()
-        while len(begun) < count and time.monotonic() < progress_at + PATIENCE_SECONDS:
-            if len(begun) > progress:
-                progress, progress_at = len(begun), time.monotonic()
-            try:
-                print(f"{progress:,} begun, {(await queue.status()).incoming:,} incoming", file=sys.stderr)
-            except quorate.QuorateError as error:
-                print(f"cannot count the queue: {error}", file=sys.stderr)
-            await asyncio.sleep(STATUS_SECONDS)
-    if sorted(begun) != list(range(count)):
-        raise RuntimeError(f"{len(set(begun)):,} of {count:,} tasks have begun, with {len(begun):,} attempts")
-    return relay.received_bytes / count
+        await asyncio.wait_for(count_until_enough_have_begun(), PATIENCE_SECONDS)
+    async with app.connect(url) as caller:
+        relayed = count - await caller.client.count(prefix=INCOMING, timeout=PATIENCE_SECONDS)
+    before, after = bytes_at_beginnings[0], relay.received_bytes - bytes_at_beginnings[0]
+    return {
+        "enqueued tasks; their groups; how many became runs": f"{count:,}; {groups:,}; {relayed:,}",
+        "bytes that the service sends until the first begins, for each enqueued task": f"{before / count:,.0f}",
+        "bytes that it sends from then on, for each run": f"{after / relayed:,.0f}",
+    }
 
 
 async def _measure_state(url: str, count: int) -> dict[str, str]:
