@@ -1,0 +1,221 @@
+"""ZooKeeper and Consul have no pages. Still, the cost of an enqueued task does not grow with the number that wait."""
+
+import asyncio
+import contextlib
+import socket
+
+import pytest
+
+import quorate.aio
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import until
+from app.tasks.test_queues import Shop
+from backends.servers import CONSUL
+from backends.setups import PATIENCE, POSTGRES
+from quorate.app.admin.incoming import dump_incoming
+from quorate.app.placement.table import HAS_INCOMING
+from quorate.app.tasks.intake import listing
+from quorate.app.tasks.intake.enqueuing import store_with_client
+from quorate.app.tasks.intake.lookups import count_enqueued, has_enqueued_rows
+from quorate.app.tasks.intake.rows import INCOMING, folder_of, lane_for
+from quorate.app.tasks.intake.turns import RowTurns
+from quorate.backends.zookeeper import listings
+
+ZOOKEEPER = "zookeeper-3.8"
+on_both = pytest.mark.parametrize("service", [ZOOKEEPER, CONSUL])
+on_zookeepers = pytest.mark.parametrize("service", [ZOOKEEPER, pytest.param("zookeeper-3.9", marks=pytest.mark.slow)])
+
+
+@pytest.fixture(autouse=True)
+def _small_sizes(monkeypatch):
+    """A hundred rows are many, and a listing does not expire, however slow the machine is."""
+    monkeypatch.setattr(listing, "FEW_NAMES", 50)
+    monkeypatch.setattr(listing, "NAMES_PER_REQUEST", 10)
+    monkeypatch.setattr(listing, "SECONDS_PER_NAME", PATIENCE)
+    monkeypatch.setattr(listings, "NAMES_MAX", 70)
+
+
+class Tap:
+    """A proxy that keeps all that a server sends."""
+
+    def __init__(self, deployment):
+        self.received = bytearray()
+        self._deployment, self._address = deployment, deployment.cluster.members[0].address
+
+    @contextlib.asynccontextmanager
+    async def serve(self):
+        with contextlib.closing(await asyncio.start_server(self._pass_on, "127.0.0.1", 0)) as server:
+            yield self._deployment.url.replace(self._address, f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+
+    async def _pass_on(self, from_client, to_client):
+        with contextlib.closing(to_client), contextlib.suppress(asyncio.CancelledError):
+            from_server, to_server = await asyncio.open_connection(*self._address.split(":"))
+            await asyncio.gather(copy(from_client, to_server, bytearray()), copy(from_server, to_client, self.received))
+
+    def mentions(self, name):
+        """Return how often the server has sent the name of a row."""
+        return self.received.count(name.rpartition(b"/")[2])
+
+
+async def copy(reader, writer, record):
+    with contextlib.closing(writer), contextlib.suppress(OSError):
+        while data := await reader.read(1 << 16):
+            record += data
+            writer.write(data)
+
+
+class AllRows:
+    """The filter of a relay that can start each row."""
+
+    def may_start(self, task):
+        return True
+
+    def is_blocked(self, row):
+        return False
+
+    def has_many_failures(self, task):
+        return False
+
+
+@contextlib.asynccontextmanager
+async def two_clients(deployment):
+    """Yield a client that writes rows, one that reads them, and the tap of the latter."""
+    tap = Tap(deployment)
+    async with (
+        tap.serve() as url,
+        quorate.aio.connect(deployment.url, timeout=PATIENCE) as writer,
+        quorate.aio.connect(url, timeout=PATIENCE) as reader,
+    ):
+        yield writer.namespace(".quorate/app/shop/"), reader.namespace(".quorate/app/shop/"), tap
+
+
+async def store(client, lanes, count):
+    """Store rows in some lanes, and return their names."""
+    await client.put(HAS_INCOMING, b"")
+    names = [b"%b0665%010xcafe" % (lanes[number % len(lanes)], number) for number in range(count)]
+    await store_with_client(client, [(name, b"row") for name in names], None)
+    return names
+
+
+async def counts_of(client):
+    return {task: pile.count for task, pile in (await count_enqueued(client, 0.0)).items()}
+
+
+LANES = {
+    "one lane": [lane_for("mail", 0, "")],
+    "groups": [lane_for("mail", 0, group) for group in "abc"],
+    "names of 0.6": [folder_of("mail")],
+}
+
+
+@on_both
+@pytest.mark.parametrize("lanes", LANES)
+@in_event_loop
+async def test_turns_and_counts_list_a_backlog_once_and_still_find_new_rows(deployments, service, lanes, monkeypatch):
+    monkeypatch.setattr("quorate.app.tasks.intake.turns.PAGE_ROWS", 16)
+    async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
+        names, turns = await store(writer, LANES[lanes], 150), RowTurns(reader, AllRows())
+        assert await counts_of(reader) == {"mail": 150}
+        for lane in lane_for("mail", 5, ""), lane_for("mail", 0, "small"), lane_for("other", 0, ""):
+            [new] = await store(writer, [lane], 1)
+            assert new in [row.key for _ in range(3) for row in (await turns.read_next(())).rows]
+            assert sum((await counts_of(reader)).values()) == 151
+            await writer.delete(new)
+        await writer.delete(names[0])
+        rows = [row.key for _ in range(3) for row in (await turns.read_next(())).rows]
+        assert (names[0] in rows, names[1] in rows) == (False, True)
+        assert await counts_of(reader) == {"mail": 149}
+        assert tap.mentions(names[-1]) == 1
+
+
+@on_both
+@in_event_loop
+async def test_export_lists_a_backlog_once(deployments, service):
+    async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
+        names = await store(writer, LANES["groups"], 150)
+        assert [INCOMING + row.key async for page in dump_incoming(reader) for row in page] == sorted(names)
+        assert tap.mentions(max(names)) <= 2  # Consul also sends it with its value
+
+
+@in_event_loop
+async def test_owner_checks_many_rows_at_once(plain_url):
+    async with quorate.aio.connect(plain_url, timeout=PATIENCE) as client:
+        names = await store(client, LANES["groups"], 70)
+        for name in (deleted := names[::23]):
+            await client.delete(name)
+        rows = [("mail", name.removeprefix(folder_of("mail"))) for name in names]
+        assert await has_enqueued_rows(client, rows) == [name not in deleted for name in names]
+
+
+@in_event_loop
+async def test_consuls_listing_expires_only_if_rows_have_changed(deployments, monkeypatch):
+    monkeypatch.setattr(listing, "SECONDS_PER_NAME", 0.0)
+    async with two_clients(deployments.new(CONSUL, "plain")) as (writer, reader, tap):
+        names = await store(writer, LANES["one lane"], 60)
+        assert await counts_of(reader) == await counts_of(reader) == {"mail": 60}
+        assert tap.mentions(names[-1]) == 1
+        await store(writer, LANES["one lane"], 61)
+        assert await counts_of(reader) == {"mail": 61}
+
+
+@on_zookeepers
+@pytest.mark.parametrize("event", ["lost connection", "idleness", "drain"])
+@in_event_loop
+async def test_zookeepers_listing_misses_no_change_after_its_watch_ends(deployments, service, event, monkeypatch):
+    async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
+        names = await store(writer, LANES["one lane"], 100)
+        assert await reader.count(prefix=INCOMING) == 100
+        [connection] = reader._core.backend.service._connections
+        with monkeypatch.context() as patch:
+            if event == "lost connection":
+                connection.client._connection._socket.shutdown(socket.SHUT_RDWR)
+            elif event == "idleness":
+                patch.setattr(listings, "IDLE_SECONDS", 0.0)
+                await writer.delete(names[0])
+                await until(lambda: len(connection.watchers), 0)
+            else:
+                await writer.delete_range(prefix=INCOMING)
+                assert (await reader.count(prefix=INCOMING), connection.watchers) == (0, set())
+                await store(writer, LANES["one lane"], 100)
+        for number in range(3):
+            await writer.delete(names[number])
+            assert [row.key for row in await reader.range(prefix=INCOMING, limit=1)] == [names[number + 1]]
+            assert not number or not tap.mentions(names[-1])
+            tap.received.clear()
+
+
+@on_both
+@in_event_loop
+async def test_backlog_drains_into_postgresql_beside_rows_that_nobody_can_start(deployments, service):
+    deployment, shop = deployments.new(service, "plain"), Shop(concurrency=16)
+    database = deployments.new(POSTGRES, "plain").url.partition("&namespace=")[0]
+    names = [f"{group}{number}" for group in "abc" for number in range(30)]
+    async with shop.app.connect(deployment.url) as caller, (tap := Tap(deployment)).serve() as url:
+        for group in "abc":
+            await shop.work.at(group=group, timeout=PATIENCE).aenqueue_many((one,) for one in names if group in one)
+        unknown = await store(caller.client, [lane_for("unknown", 0, "")], 300)
+        async with shop.app.run(f"{url}?timeout={PATIENCE}", store=database, ttl=30):
+            await until(lambda: len(shop.begun) >= len(names))
+            await shop.work.at(timeout=PATIENCE).aenqueue("late")
+            await until(lambda: sorted(shop.begun), sorted([*names, "late"]))
+    assert tap.mentions(unknown[-1]) == 1
+
+
+@on_both
+@in_event_loop
+async def test_relay_watches_only_while_there_are_few_rows(deployments, service):
+    shop = Shop()
+    async with shop.app.run(f"{deployments.new(service, 'plain').url}?timeout={PATIENCE}", ttl=30) as worker:
+        mirrors = worker.client._core.backend._watches._mirrors
+
+        def is_watching():
+            return any(one.start.endswith(INCOMING) and not mirrors[one][0].has_ended for one in list(mirrors))
+
+        await shop.work.aenqueue("first")
+        await until(is_watching)
+        await store(worker.client, [lane_for("unknown", 0, "")], 20)
+        await until(lambda: not is_watching())
+        await worker.client.delete_range(prefix=folder_of("unknown"))
+        await until(is_watching)
+        await shop.work.aenqueue("second")
+        await until(lambda: shop.begun, ["first", "second"])
