@@ -178,11 +178,11 @@ groups:
           summary: "The queue {{ $labels.queue }} is behind. See `quorate app queues {{ $labels.app }}`."
 
       - alert: QuorateStoreFilling
-        expr: max by (app) (quorate_app_health_reason{reason="store_filling"})
+        expr: max by (app) (quorate_app_health_reason{reason=~"store_filling|store_crowded"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The cluster's store is full, or will be within a day. See `quorate app status {{ $labels.app }}`."
+          summary: "The cluster's store is full, or the app is outgrowing it. See `quorate app status {{ $labels.app }}`."
 
       - alert: QuorateWorkerUnhealthy
         expr: |

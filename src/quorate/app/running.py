@@ -42,7 +42,7 @@ from quorate.app.delivery.outbox import Outbox
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.reminders import Reminders
 from quorate.app.delivery.row_starts import RowSources
-from quorate.app.health import checks, growth
+from quorate.app.health import checks, crowding, growth
 from quorate.app.health.clocks import ClockComparison
 from quorate.app.health.metrics import MetricsFile
 from quorate.app.health.monitor import HealthMonitor
@@ -551,6 +551,9 @@ class Running:
         probe = checks.ReachabilityProbe(self.watcher, peers, problems, self.membership.publish)
         known = {"jobs", *definitions}
         orphans = OrphanFinder(self.client, self.watcher, self.store, definitions.values())
+        if isinstance(self.store, ClusterStore) and self.client.capabilities.service in crowding.SERVICES:
+            counter = monitor.crowding = crowding.StoreCrowding(self.app.name, self.client, table)
+            stack.callback(tasks.repeat(lambda: counter.sample(self.name)).cancel)
         reconsider = self.membership.reconsider
         for task in (
             tasks.start(topics.handle()),

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from quorate.app.health.backlog import BacklogCounter
+from quorate.app.health.crowding import StoreCrowding
 from quorate.app.health.growth import StoreGrowth
 from quorate.app.health.status import (
     AwaitedWorker,
@@ -134,6 +135,8 @@ class HealthMonitor:
         """For each task that a new child process cannot execute, the reason."""
         self.growth: StoreGrowth | None = None
         """Tracks how fast the cluster's store fills up. None if the app keeps its state elsewhere."""
+        self.crowding: StoreCrowding | None = None
+        """Counts the state in ZooKeeper or Consul. None if the app keeps its state elsewhere."""
         self._count_stuck_runs = count_stuck_runs
         self._store = host.storage.store
         self.table: Final = watcher.table
@@ -222,6 +225,7 @@ class HealthMonitor:
             clock_offsets=offsets.by_worker if offsets.lowest or offsets.highest else {},
             child_obstacles=dict(self.child_obstacles),
             awaited=self.find_awaited(),
+            crowding="" if self.crowding is None else self.crowding.warning,
         )
 
     def _recent_queues(self) -> Sequence[QueueLoad] | str:

@@ -43,7 +43,7 @@ _STATUS_OF: Final = {
     **dict.fromkeys(("messages_waiting", "messages_set_aside", "reminders_overdue"), "needs attention"),
     **dict.fromkeys(("runs_stuck", "runs_would_be_stuck", "runs_undeclared", "store_filling"), "needs attention"),
     **dict.fromkeys(("steps_failing", "runs_failing", "limit_deadlock", "schedule_held_up"), "needs attention"),
-    **dict.fromkeys(("queue_behind", "queue_paused", "queue_no_worker"), "needs attention"),
+    **dict.fromkeys(("queue_behind", "queue_paused", "queue_no_worker", "store_crowded"), "needs attention"),
     **dict.fromkeys(("threads_overdue", "children_failing", "clock_off", "worker_frozen"), "needs attention"),
     "unknown": "unknown",
 }
@@ -202,6 +202,8 @@ class Report(msgspec.Struct, omit_defaults=True):
     """By worker: how many seconds its wall clock is ahead of this worker's. Empty if all agree."""
     awaited: dict[str, AwaitedWorker] = {}
     """By the id of its process."""
+    crowding: str = ""
+    """A warning that the app keeps too much state in ZooKeeper or Consul."""
 
 
 class Reason(NamedTuple):
@@ -338,6 +340,8 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
     for name, report in reports.items():
         if not report.is_connected:
             yield Reason("cut_off", "", f"the worker {name} has lost contact with the cluster; see `quorate status`")
+        if report.crowding:
+            yield Reason("store_crowded", "", report.crowding)
         for other in report.unreachable:
             yield Reason("unreachable", "", describe_unreachable(name, other))
         for component, error in report.unhealthy.items():
