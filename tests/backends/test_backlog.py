@@ -32,7 +32,6 @@ def _small_sizes(monkeypatch):
     monkeypatch.setattr(listing, "FEW_NAMES", 50)
     monkeypatch.setattr(listing, "NAMES_PER_REQUEST", 10)
     monkeypatch.setattr(listing, "SECONDS_PER_NAME", PATIENCE)
-    monkeypatch.setattr(listings, "NAMES_MAX", 70)
 
 
 class Tap:
@@ -132,7 +131,7 @@ async def test_turns_and_counts_list_a_backlog_once_and_still_find_new_rows(depl
 @in_event_loop
 async def test_export_lists_a_backlog_once(deployments, service):
     async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
-        names = await store(writer, LANES["groups"], 150)
+        names = await store(writer, [*LANES["groups"], lane_for("café 50%", 0, "")], 150)
         assert [INCOMING + row.key async for page in dump_incoming(reader) for row in page] == sorted(names)
         assert tap.mentions(max(names)) <= 2  # Consul also sends it with its value
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import cast, final
+from typing import Any, cast, final
 
 from quorate.backends.command import key_value
 from quorate.backends.entries import entries_of, holders_in, is_entry, permit_of
@@ -47,6 +47,9 @@ class Reads:
         return Rows([key_value(row) for row in fetched.rows], fetched.more, max(fetched.revision, floor))
 
     def count(self, start: bytes, end: bytes, local: bool, timeout: float) -> Flow[int]:
+        if self._link.service.capabilities.service == "zookeeper" and b"" < end <= self._layout.own:
+            # The range has no hidden keys. Making a row of each key would hold up the renewals of the session.
+            return int((yield from self._read(lambda one: cast(Any, one).count(start, end, fresh=not local), timeout)))
         return len((yield from self._range(start, end, 0, local, timeout, keys_only=True)).rows)
 
     def _range(self, start: bytes, end: bytes, limit: int, local: bool, timeout: float, keys_only: bool) -> Flow[Found]:

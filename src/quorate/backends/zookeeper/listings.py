@@ -9,28 +9,31 @@ the session lists the directory again.
 from __future__ import annotations
 
 import contextlib
+import string
 import time
 from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Any, Final, final
 
 from kazoo.exceptions import MarshallingError, NoNodeError, UnimplementedError
-from kazoo.protocol.states import EventType, WatchedEvent
+from kazoo.protocol.serialization import GetChildren2, stat_struct
+from kazoo.protocol.states import EventType, WatchedEvent, ZnodeStat
 
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Listing
 from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of
+from quorate.backends.zookeeper.wire import ListNames
 from quorate.client.flow import Flow
 
-__all__ = ["NAMES_MAX", "read_kept_keys"]
+__all__ = ["read_kept_keys"]
 
 FEW_NAMES: Final = 64
 """A directory with at most this many nodes is listed for each read."""
-NAMES_MAX: Final = 5000
-"""How many names of a listing are decoded at a time."""
 IDLE_SECONDS: Final = 150.0
 """How long a listing is kept after its last read. Health counts the tasks more often than that."""
+
+_PLAIN_BYTES: Final = f"{string.ascii_letters}{string.digits}_.~/-".encode()
 
 
 def read_kept_keys(connection: SessionConnection, start: bytes, end: bytes) -> Flow[Listing | None]:
@@ -47,6 +50,14 @@ def read_kept_keys(connection: SessionConnection, start: bytes, end: bytes) -> F
     return None
 
 
+class _ListNamesWithStatus(GetChildren2):  # type: ignore[misc]
+    """Like :class:`ListNames`, and also returns the status of the directory."""
+
+    def deserialize(self, answer: bytes, offset: int) -> tuple[list[str], Any]:
+        names = ListNames(self.path, None).deserialize(answer[: -stat_struct.size], offset)
+        return names, ZnodeStat._make(stat_struct.unpack(answer[-stat_struct.size :]))
+
+
 @final
 class KeptListing:
     """The keys of a directory that has no directories. All methods run in the thread of the connection."""
@@ -60,10 +71,8 @@ class KeptListing:
         self._clear()
 
     def _clear(self) -> None:
-        self._created = self._changes = 0  # the `czxid` and the `cversion` of the directory that has `_names`
-        self._names: set[str] = set()
+        self._created = self._changes = 0  # the `czxid` and the `cversion` of the directory that has `_keys`
         self._keys: list[bytes] = []  # in order
-        self._undecoded: list[str] = []  # the names whose presence in `_keys` may be outdated
 
     def read(self, stat: Any, start: bytes, end: bytes) -> Flow[Listing | None]:
         """See :func:`read_kept_keys`. ``stat`` is the status of the directory, which has just arrived."""
@@ -72,10 +81,6 @@ class KeptListing:
             if self._listing is None or self._listing.done:
                 self._listing = carry(self._list(), no_pause)
             yield self._listing
-        while len(self._undecoded) > NAMES_MAX:
-            self._decode_some()
-            yield self._connection.call("sync_async", "/")  # let this thread handle a renewal
-        self._decode_some()
         if not self._created:  # it has ended meanwhile
             return None
         return Listing(self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)], revision)
@@ -85,21 +90,18 @@ class KeptListing:
         with contextlib.suppress(MarshallingError, UnimplementedError):  # `WatchManagerOptimized` has no such watches
             yield self._connection.watch_children(self._path, self)
         try:
-            answer: Any = yield self._connection.call("get_children_async", self._path, include_data=True)
+            names, stat = yield self._connection.read(_ListNamesWithStatus(self._path, None))
         except NoNodeError:
             return
-        names, stat = answer
-        self._created, self._changes = stat.czxid, stat.cversion
-        self._names, self._undecoded = set(names), sorted(names, reverse=True)  # most keys are then appended
+        self._created, self._changes, self._keys = stat.czxid, stat.cversion, sorted(self._keys_of(names))
 
-    def _decode_some(self) -> None:
-        for _ in range(min(len(self._undecoded), NAMES_MAX)):
-            name = self._undecoded.pop()
-            for key, is_directory in children_of(self.parts, [name], b"", b""):
-                if not is_directory:
-                    at = bisect_left(self._keys, key)
-                    is_known = self._keys[at : at + 1] == [key]
-                    self._keys[at : at + is_known] = [key] if name in self._names else []
+    def _keys_of(self, names: list[str]) -> list[bytes]:
+        """Decode names. The usual ones take a shortcut, because the renewals of the session wait meanwhile."""
+        leaves = " ".join(names).replace("%2F", "/").encode() + b" "
+        if leaves.translate(None, _PLAIN_BYTES) == b"= " * len(names) and leaves.count(b"= ") == len(names):
+            prefix = b"/".join([*self.parts, b""])
+            return [prefix + leaf for leaf in leaves.split(b"= ")[:-1]]
+        return [key for key, is_directory in children_of(self.parts, names, b"", b"") if not is_directory]
 
     # See :class:`~quorate.backends.zookeeper.connection.Watcher`.
 
@@ -109,10 +111,13 @@ class KeptListing:
             return
         if time.monotonic() > self._read_at + IDLE_SECONDS:
             self.end()
-        elif self._created and event.type == (EventType.DELETED if name in self._names else EventType.CREATED):
-            self._names ^= {name}
-            self._undecoded.append(name)
-            self._changes += 1
+        elif self._created:
+            for key in self._keys_of([name]):
+                at = bisect_left(self._keys, key)
+                is_known = self._keys[at : at + 1] == [key]
+                if event.type == (EventType.DELETED if is_known else EventType.CREATED):
+                    self._keys[at : at + is_known] = [] if is_known else [key]
+                    self._changes += 1
 
     def paths(self) -> list[str]:
         return [self._path]

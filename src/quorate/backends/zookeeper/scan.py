@@ -23,7 +23,7 @@ from quorate.backends.pages import FIRST_ROWS, next_page_rows
 from quorate.backends.reply import Reply
 from quorate.backends.service import DELETE_ROWS, Found, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
-from quorate.backends.zookeeper.listings import NAMES_MAX, read_kept_keys
+from quorate.backends.zookeeper.listings import read_kept_keys
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.wire import ListNames, MultiRead
@@ -40,6 +40,8 @@ READ_OVERHEAD_BYTES: Final = 32
 """Room for the headers of a request, for each of its nodes."""
 PAGE_ROWS: Final = 2500
 """See :attr:`quorate.backends.service.Service.page_rows`."""
+NAMES_MAX: Final = 5000
+"""How many names of a listing are decoded at a time."""
 TAG: Final = make_acl("world", "anyone")
 TALLY: Final = ".t1"
 """The path of a tally is that of its generation node with this suffix."""
@@ -134,6 +136,10 @@ class Scan:
                 elif node := node_of(result):
                     rows.append(row_of(keys[path], *node, None))
         return rows
+
+    def count(self, fresh: bool) -> Flow[int]:
+        """Return the number of keys."""
+        return len((yield from self._keys(fresh)))
 
     def deletable(self, limit: int) -> Flow[Found]:
         """See :meth:`quorate.backends.service.Session.deletable`."""

@@ -45,6 +45,9 @@ class ZooKeeperSession:
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
         return self._connection.run(Scan(self._connection, self._namespace, start, end).read(limit, fresh, keys_only))
 
+    def count(self, start: bytes, end: bytes, *, fresh: bool) -> Reply[int]:
+        return self._connection.run(Scan(self._connection, self._namespace, start, end).count(fresh))
+
     def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
         return self._connection.run(Scan(self._connection, self._namespace, start, end).deletable(limit))
 
