@@ -17,6 +17,7 @@ from quorate.app.placement.table import HAS_INCOMING
 from quorate.app.tasks.intake import listing
 from quorate.app.tasks.intake.enqueuing import store_with_client
 from quorate.app.tasks.intake.lookups import count_enqueued, has_enqueued_rows
+from quorate.app.tasks.intake.pending import EarlierRows
 from quorate.app.tasks.intake.rows import INCOMING, folder_of, lane_for
 from quorate.app.tasks.intake.turns import RowTurns
 from quorate.backends.zookeeper import listings
@@ -134,6 +135,22 @@ async def test_export_lists_a_backlog_once(deployments, service):
         names = await store(writer, [*LANES["groups"], lane_for("café 50%", 0, "")], 150)
         assert [INCOMING + row.key async for page in dump_incoming(reader) for row in page] == sorted(names)
         assert tap.mentions(max(names)) <= 2  # Consul also sends it with its value
+
+
+@on_both
+@in_event_loop
+async def test_wait_for_an_id_lists_a_backlog_once(deployments, service):
+    async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
+        names = await store(writer, LANES["one lane"], 100)
+        has_rows, revision = await listing.peek_rows(reader, folder_of("mail"))
+        earlier = EarlierRows(reader, "mail", revision)
+        for name in names[:3]:
+            await writer.delete(name)
+            assert not await earlier.are_gone()
+        assert (has_rows, tap.mentions(names[-1])) == (True, 1)
+        await writer.delete_range(prefix=INCOMING)
+        assert await earlier.are_gone()
+        assert not (await listing.peek_rows(reader, folder_of("mail")))[0]
 
 
 @in_event_loop

@@ -24,6 +24,7 @@ from quorate.app.database.relay import PREFIX, define_relay
 from quorate.app.model.definition import Declarer
 from quorate.app.model.extensions import Extensions
 from quorate.app.state.scan import PacedScan
+from quorate.app.tasks.intake.listing import open_rows, peek_rows
 from quorate.app.tasks.intake.pending import EarlierRows
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import INCOMING, folder_of, task_of
@@ -46,7 +47,7 @@ async def wait_for_arrivals(
     ``on_progress`` gets an estimate of how many tasks are left.
     """
     admin, names = reader.admin, {name for name in workflows if not reader.admin.table.is_undeclared(name)}
-    revision = (await admin.client.range(INCOMING, prefix_end(INCOMING), limit=1)).revision
+    _, revision = await peek_rows(admin.client, INCOMING)
     enqueued = {
         folder: EarlierRows(admin.client, task_of(folder), revision) for folder in await _find_folders(admin, names)
     }
@@ -139,8 +140,8 @@ async def _wait_for_none(
 
 async def _find_folders(admin: Admin, workflows: Collection[str]) -> list[bytes]:
     """Return the folders of those tasks that have rows of ``enqueue``."""
-    folders, start = [], INCOMING
-    while rows := await admin.client.range(start, prefix_end(INCOMING), limit=1):
+    reader, folders, start = await open_rows(admin.client), [], INCOMING
+    while rows := await reader.range(start, prefix_end(INCOMING), limit=1):
         folder = folder_of(task := task_of(rows[0].key))
         folders += [folder] * (task in workflows)
         start = max(prefix_end(folder), rows[0].key + b"\0")

@@ -25,7 +25,7 @@ from quorate.store import KeyValue
 if TYPE_CHECKING:
     from quorate.backends.backend import ServiceBackend
 
-__all__ = ["ListedRows", "RowReader", "listed_rows_of", "open_rows", "unwatch_rows"]
+__all__ = ["ListedRows", "RowReader", "listed_rows_of", "open_rows", "peek_rows", "unwatch_rows"]
 
 FEW_NAMES: Final = 500
 """Up to this many rows or lanes are listed at each refresh."""
@@ -44,7 +44,8 @@ _by_client: Final[weakref.WeakKeyDictionary[Client, ListedRows]] = weakref.WeakK
 class ListedRows:
     """The names of the rows, as far as they are known. ``client`` is in the app's namespace, and must outlive this."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, folder: bytes = INCOMING) -> None:
+        self._folder = folder
         self._client: Client = weakref.proxy(client)
         self._prefix = client._core.prefix
         self._backend = cast("ServiceBackend", client._core.backend)
@@ -63,11 +64,11 @@ class ListedRows:
                 await self._list_lanes()
 
     async def _list_rows(self) -> None:
-        self._names, self._revision = await self._list(INCOMING)
+        self._names, self._revision = await self._list(self._folder)
         self._rows_due_at = _next_listing_at(self._names)
 
     async def _list_lanes(self) -> None:
-        lanes, revision = await self._list(INCOMING, LANE_END)
+        lanes, revision = await self._list(self._folder, LANE_END)
         self._lanes_due_at = _next_listing_at(lanes)
         known = {lane: self._names_in(lane) for lane in lanes}
         new_lanes = [lane for lane in lanes if not known[lane]]
@@ -137,13 +138,23 @@ def listed_rows_of(client: Client) -> ListedRows | None:
     return _by_client.get(client) or _by_client.setdefault(client, ListedRows(client))
 
 
-async def open_rows(client: Client) -> RowReader:
-    """Return a reader for many pages. It has all rows that exist now, and may lack later ones."""
+async def open_rows(client: Client, folder: bytes = INCOMING) -> RowReader:
+    """Return a reader for many pages. It has all rows that a folder has now, and may lack later ones."""
     if listed_rows_of(client) is None:
         return client
-    rows = ListedRows(client)
+    rows = ListedRows(client, folder)
     await rows.refresh()
     return rows
+
+
+async def peek_rows(client: Client, folder: bytes) -> tuple[bool, int]:
+    """Return whether a folder has rows, and a revision up to which all of them were stored."""
+    if (listed := listed_rows_of(client)) is None:
+        rows = await client.range(folder, prefix_end(folder), limit=1)
+        return bool(rows), rows.revision
+    # Each name has a zero early on: in its time, if not before.
+    beginnings, revision = await listed._list(folder, b"0")
+    return bool(beginnings), revision
 
 
 def unwatch_rows(client: Client) -> None:

@@ -18,6 +18,7 @@ from quorate.app.calling.arrival import Arrival
 from quorate.app.delivery.row_starts import RowSources
 from quorate.app.model.retry import backoff
 from quorate.app.placement.table import COMPONENTS, Table
+from quorate.app.tasks.intake.listing import RowReader, open_rows, peek_rows
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import folder_of
 from quorate.client.keys import prefix_end
@@ -43,13 +44,14 @@ class EarlierRows:
     def __init__(self, client: Client, task: str, revision: int) -> None:
         self.revision: Final = revision
         self._client = client
+        self._reader: RowReader | None = None
         self._start = folder_of(task)
         self._end = prefix_end(self._start)
 
     async def are_gone(self, deadline: float = math.inf) -> bool:
         """Return whether all are deleted. Returns False if that is still unknown at the ``deadline``."""
-        limit = 1
-        while rows := await self._client.range(self._start, self._end, limit=limit):
+        self._reader, limit = self._reader or await open_rows(self._client, self._start), 1
+        while rows := await self._reader.range(self._start, self._end, limit=limit):
             for row in rows:
                 if row.create_revision <= self.revision:
                     self._start = row.key
@@ -101,10 +103,8 @@ class PendingStarts:
     ) -> Arrival:
         """Wait until a key has a run, or cannot get one from the rows up to ``revision``, which defaults to now."""
         deadline, folder = time.monotonic() + seconds, folder_of(task)
-        rows = await self._client.range(folder, prefix_end(folder), limit=1)
-        revision = rows.revision if revision is None else revision
-        has_rows, check_count = bool(rows), 0
-        del rows  # its value may be large
+        has_rows, latest_revision = await peek_rows(self._client, folder)
+        revision, check_count = latest_revision if revision is None else revision, 0
         with self._share_check(task) as check:
             while not has_run():
                 # A start moves from its row to a message, if any, and then to its run. Looking in that order cannot
