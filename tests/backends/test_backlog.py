@@ -12,6 +12,7 @@ from app.support.fault_rig import until
 from app.tasks.test_queues import Shop
 from backends.servers import CONSUL
 from backends.setups import PATIENCE, POSTGRES
+from quorate.api.core import Core
 from quorate.app.admin.incoming import dump_incoming
 from quorate.app.placement.table import HAS_INCOMING
 from quorate.app.tasks.intake import listing
@@ -235,3 +236,25 @@ async def test_relay_watches_only_while_there_are_few_rows(deployments, service)
         await until(is_watching)
         await shop.work.aenqueue("second")
         await until(lambda: shop.begun, ["first", "second"])
+
+
+@in_event_loop
+async def test_relay_deletes_a_page_although_consul_commits_only_a_part_within_a_timeout(deployments, monkeypatch):
+    shop, transact, queued = Shop(), Core.transact, []
+
+    def time_out_behind_four_others(core, conditions, operations, *rest, **named):
+        if not any(folder_of("unknown") in operation for operation in operations):
+            return (yield from transact(core, conditions, operations, *rest, **named))
+        if len(queued) == 4:
+            raise quorate.RequestTimeout("the service did not answer in time")
+        queued.append(operations)
+        try:
+            return (yield from transact(core, conditions, operations, *rest, **named))
+        finally:
+            queued.pop()
+
+    async with shop.app.run(f"{deployments.new(CONSUL, 'plain').url}?timeout={PATIENCE}", ttl=30) as worker:
+        names = await store(worker.client, [lane_for("unknown", 0, "")], 100)
+        monkeypatch.setattr(Core, "transact", time_out_behind_four_others)
+        worker.incoming.started_rows.extend(names)
+        await until(lambda: worker.client.count(prefix=INCOMING), 0)

@@ -49,6 +49,8 @@ TASK_MESSAGES_MAX: Final = 1024
 REST_SECONDS: Final = 1.0
 RESTING_MAX: Final = 10_000
 """Such a row is not tried again for about ``REST_SECONDS``, unless there are more than ``RESTING_MAX``."""
+DELETIONS_AT_ONCE: Final = 4
+"""How many transactions share one timeout. Consul needs 14 for a page, and commits them one after another."""
 WAIT_SECONDS: Final = 0.05
 """The pause if all rows wait for something that is usually brief, such as the delivery of earlier starts."""
 BLOCKED_SECONDS: Final = 0.5
@@ -222,8 +224,12 @@ class IncomingRelay(Relay):
 
     async def _delete(self, names: list[bytes]) -> None:
         """Delete rows, and clear the list of their names. Raises Moved if another worker has the relay."""
-        if not names:
-            return
+        while part := names[: DELETIONS_AT_ONCE * (self._client.capabilities.transaction_operations - 1)]:
+            await self._delete_at_once(part)
+            if names[: len(part)] == part:  # an earlier instance of the relay may have been faster
+                del names[: len(part)]
+
+    async def _delete_at_once(self, names: list[bytes]) -> None:
         core, owned = self._client._core, self._activation.owned
         fence = [(op.create_revision(claim_key(*owned.slot_id)) == owned.epoch).encoded(core.prefix)]
         deletions = [commands.do_delete(core.prefix + name) for name in names]
@@ -236,7 +242,6 @@ class IncomingRelay(Relay):
                 raise Moved("another worker relays the enqueued tasks now")
         if (listed := listed_rows_of(self._client)) is not None:
             listed.forget(names)
-        names.clear()
 
     async def _wake_at_change(self, revision: int) -> None:
         history = WatchedHistory(self._client._core, INCOMING, True, revision)
