@@ -42,7 +42,7 @@ class RowTurn(NamedTuple):
     is_empty: bool
     """Whether no rows exist at all."""
     revision: int
-    has_many_rows: bool
+    has_many_rows: bool = False
     """Whether the turn has met more than a few rows, including those that cannot be started."""
 
 
@@ -87,7 +87,8 @@ class RowTurns:
 
     async def read_next(self, open_names: Collection[bytes]) -> RowTurn:
         """Return the rows of the next turn, without the ``open_names``, whose starts have no answer yet."""
-        self._open_names, has_many_rows = open_names, False
+        self._open_names = open_names
+        has_many_rows = False
         if self._listed is not None:
             await self._listed.refresh()
         # Read from the position to the end, and then from the beginning, until a page has rows that can be relayed.
