@@ -109,7 +109,7 @@ from quorate.app.tasks.counting.undeclared import add_undeclared_runs
 from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.tasks.intake.enqueuing import store_with_client
 from quorate.app.tasks.intake.pending import PendingStarts
-from quorate.app.tasks.intake.relay import IncomingTasks, find_missing_relay
+from quorate.app.tasks.intake.relay import RELAY, IncomingTasks, find_missing_relay
 from quorate.app.tasks.programs import store_programs
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.slots import follow_stored_slots
@@ -549,7 +549,7 @@ class Running:
         stack.callback(monitor.close)
         metrics_file = stack.enter_context(closing(MetricsFile(self.app.name)))
         probe = checks.ReachabilityProbe(self.watcher, peers, problems, self.membership.publish)
-        known = {"jobs", *definitions}
+        known = {"jobs", *definitions, *[RELAY] * has_tasks}
         orphans = OrphanFinder(self.client, self.watcher, self.store, definitions.values())
         if isinstance(self.store, ClusterStore) and self.client.capabilities.service in crowding.SERVICES:
             counter = monitor.crowding = crowding.StoreCrowding(self.app.name, self.client, table)

@@ -143,7 +143,8 @@ class Tasks(TransactionTestCase):
             await asyncio.to_thread(release.wait, 60)
             return await deliver(*arguments)
 
-        with mock.patch.object(Outbox, "attempt", deliver_later), worker() as rig:
+        as_messages = mock.patch("quorate.app.delivery.relay.Relay._find_direct_starts", lambda _, rows: ([], rows))
+        with as_messages, mock.patch.object(Outbox, "attempt", deliver_later), worker() as rig:
             result = tasks.add.enqueue(1, 2)
             until(lambda: not WaitingRow.objects.exists())
             try:
