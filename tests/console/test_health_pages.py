@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from app.support.apps.health_app import breakable_app, speed_up_monitor, worker
+from app.support.apps.history_app import PATIENCE, Mill
 from cli.running import until
 from console.test_pages import MARKUP, visit, words
 from quorate.app.admin.connection import Admin
@@ -36,6 +37,14 @@ def test_app_page_shows_backlog_versions_running_calls_and_events(url, monkeypat
                 patient.broken.clear()
             shows("clinic healthy")
         shows("clinic unavailable .* no worker runs.* Store unknown .* Backlog unknown .* left w1 .* joined w1")
+
+
+def test_app_page_shows_how_far_history_goes_back(url, monkeypatch):
+    speed_up_monitor(monkeypatch)
+    mill = Mill(min_retention=3600)
+    with visit(url) as http, SyncRunning(lambda: mill.app.run(url, ttl=PATIENCE)) as running:
+        running.call(mill.end("a"))
+        until(lambda: re.search(r"History .*Goes back to grind [\w. ]+ Methods", words(http.get("/app"))))
 
 
 def test_first_page_names_an_app_that_is_unavailable(url, monkeypatch):
