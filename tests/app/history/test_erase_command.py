@@ -17,6 +17,7 @@ from app.support.apps.history_app import Mill
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, row_keys, until
 from quorate.app.delivery.outbox import Outbox
+from quorate.app.history import eraser
 from quorate.app.placement import membership
 from quorate.app.tasks.intake.relay import IncomingRelay
 from quorate.app.workflows.journal import retention
@@ -106,6 +107,7 @@ async def test_no_command_erases_a_run_whose_incoming_row_remains(url, monkeypat
     mill, release, delete = Mill(), asyncio.Event(), IncomingRelay._delete
     monkeypatch.setattr(IncomingRelay, "_delete", delete_later)
     monkeypatch.setattr(retention, "ROW_PAUSES_SECONDS", ())
+    monkeypatch.setattr(eraser, "NEEDED_SECONDS", 0.0)
     async with mill.app.run(url, ttl=PATIENCE) as worker:
         await mill.grind.at("a").aenqueue("corn")
         await until(lambda: mill.ids(status="completed"), ["a"])
@@ -115,6 +117,34 @@ async def test_no_command_erases_a_run_whose_incoming_row_remains(url, monkeypat
         release.set()
         await until(lambda: worker.client.range(prefix="incoming/grind/"), [])
         await erase(url, "grind --yes")
+        assert await mill.ids() == []
+
+
+@in_event_loop
+async def test_erasure_of_one_run_waits_until_the_run_is_no_longer_needed(url, monkeypatch):
+    async def delete_later(relay, names):
+        if names:
+            await release.wait()
+        await delete(relay, names)
+
+    async def release_after_refusal(*arguments):
+        try:
+            await check(*arguments)
+        except quorate.errors.Rejected:
+            release.set()
+            raise
+
+    mill, release = Mill(), asyncio.Event()
+    delete, check = IncomingRelay._delete, eraser.RunEraser.check_unneeded
+    monkeypatch.setattr(IncomingRelay, "_delete", delete_later)
+    monkeypatch.setattr(eraser.RunEraser, "check_unneeded", release_after_refusal)
+    monkeypatch.setattr(eraser, "NEEDED_SECONDS", PATIENCE)
+    monkeypatch.setattr(retention, "ROW_PAUSES_SECONDS", ())
+    async with mill.app.run(url, ttl=PATIENCE):
+        await mill.grind.at("a").aenqueue("corn")
+        await until(lambda: mill.ids(status="completed"), ["a"])
+        await asyncio.to_thread(Shell(url).run, "erase clinic grind a --yes --timeout 60")
+        assert release.is_set()
         assert await mill.ids() == []
 
 

@@ -262,6 +262,9 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float, e
         _log.warning("an operator has erased a key of %s", owned.definition.name)  # a key may be personal data
 
     await refuse_open_run()  # check now too, because between_instances() would interrupt the run's steps
+    if eraser is not None and owned.definition.is_workflow:
+        await eraser.wait_until_unneeded(owned, key, start_by)
+        await refuse_open_run()  # it may have been resumed meanwhile
     await host.between_instances(owned, key, erase, start_by)
 
 

@@ -26,7 +26,9 @@ __all__ = ["RunEraser"]
 
 ROUNDING_SECONDS: Final = 2e-6
 """An operator's list has the times of runs in microseconds."""
-SWEEP_POLL_SECONDS: Final = 0.02
+POLL_SECONDS: Final = 0.02
+NEEDED_SECONDS: Final = 10.0
+"""The longest time for which the erasure of a single run waits until that run is no longer needed."""
 
 _ROW_REMAINS: Final = "the row that has started it is not deleted yet, and would start it again: try again later"
 _UNDELIVERED: Final = "it is still delivering its outcome: try again later"
@@ -70,6 +72,16 @@ class RunEraser:
             await gather_all(map(erase, states))
         return spared
 
+    async def wait_until_unneeded(self, owned: OwnedSlot, key: bytes, start_by: float) -> None:
+        """Give a run that has just ended time to pass :meth:`check_unneeded`. Half of the request's time is left."""
+        now = time.monotonic()
+        deadline = now + min((start_by - now) / 2, NEEDED_SECONDS)
+        while time.monotonic() < deadline and not owned.closing:
+            with contextlib.suppress(Rejected), contextlib.closing(owned.open(key)) as state:
+                await self.check_unneeded(state)
+                return
+            await asyncio.sleep(POLL_SECONDS)
+
     async def check_unneeded(self, state: KeyState) -> None:
         """Raise Rejected if erasing the key of an ended run would repeat that run, or leave a parent waiting."""
         await state.load()
@@ -106,7 +118,7 @@ class RunEraser:
         while request.is_early and state.latest.incarnation and time.monotonic() < start_by:
             if await state.get("sweep", SWEEP_ERASED) is None:
                 break
-            await asyncio.sleep(SWEEP_POLL_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def _check(self, owned: OwnedSlot, state: KeyState, request: EraseRuns, gone_rows: Container[bytes]) -> bool:
         """Return whether a loaded key still has a run. Raises Rejected if that run has to stay."""
