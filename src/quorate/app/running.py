@@ -47,7 +47,7 @@ from quorate.app.health.clocks import ClockComparison
 from quorate.app.health.metrics import MetricsFile
 from quorate.app.health.monitor import HealthMonitor
 from quorate.app.history.early import EarlyErasure
-from quorate.app.history.figures import add_history_sizes, add_history_starts
+from quorate.app.history.figures import add_history_sizes, add_history_starts, count_erasable_runs
 from quorate.app.indexes.client import IndexClient
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.job import Job
@@ -410,7 +410,10 @@ class Running:
             self.engine.app_version = options.worker.version
             if (task_programs := [one for one in programs if one.queued]) and isinstance(self.store, IndexStore):
                 pending = PendingStarts(self.client, sources, table)
-                self.queues = WorkerQueues(self.engine, task_programs, self.store, clients, options.threads, pending)
+                count_erasable = functools.partial(count_erasable_runs, self.store, programs, self.engine.clock.now)
+                self.queues = WorkerQueues(
+                    self.engine, task_programs, self.store, clients, options.threads, pending, count_erasable
+                )
                 stack.callback(self.queues.close)
             self.resources.add({Engine: self.engine})
             if self.on_engine is not None:

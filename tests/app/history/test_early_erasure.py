@@ -122,11 +122,47 @@ async def test_oldest_runs_go_first_whatever_their_task_start_and_former_retenti
             await until(has_only_the_newest)
 
 
+@in_event_loop
+async def test_tasks_that_have_ended_since_the_last_count_cause_no_refusal(monkeypatch):
+    monkeypatch.setattr(headroom, "OUTCOME_BYTES", 1 << 20)
+    monkeypatch.setattr(headroom, "SAMPLE_SECONDS", 0.0)
+    monkeypatch.setattr(headroom, "COUNT_REST", 1e9)
+    mill = Mill()
+    async with run_app(mill.app, workers=1) as rig:
+        await rig.client.set_limits(store_bytes=5 << 20)
+        for number in range(20):
+            await mill.end(str(number))
+            await rig.settle()
+        assert len(await mill.ids(status="completed")) == 20
+
+
+@in_event_loop
+async def test_history_that_may_be_erased_counts_as_room_for_outcomes(monkeypatch):
+    async def start_tasks(count):
+        for _ in range(count):
+            await mill.sift.at(timeout=PATIENCE).start("corn")
+            await rig.settle()
+
+    monkeypatch.setattr(headroom, "OUTCOME_BYTES", 1 << 20)
+    monkeypatch.setattr(headroom, "SAMPLE_SECONDS", 0.0)
+    monkeypatch.setattr(headroom, "COUNT_REST", 0.0)
+    mill = Mill(min_retention=HOUR)
+    async with run_app(mill.app, workers=1) as rig:
+        await asyncio.gather(*(mill.end(str(number)) for number in range(20)))
+        await mill.sift.queue.pause()
+        await rig.client.set_limits(store_bytes=3 << 20)
+        with pytest.raises(quorate.CallFailed, match="tasks that wait need"):
+            await start_tasks(8)
+        await rig.clock.advance(2 * HOUR)
+        await start_tasks(6)
+        with pytest.raises(quorate.CallFailed, match="tasks that wait need"):
+            await start_tasks(12)
+
+
 @pytest.mark.parametrize("limit", ["keys", "store_bytes", "client_bytes"])
 @in_event_loop
-async def test_store_takes_twenty_times_as_many_tasks_as_it_can_hold(limit, tmp_path, monkeypatch):
+async def test_store_takes_twenty_times_as_many_tasks_as_it_can_hold(limit, tmp_path):
     """Each wave waits for the erasure, so that no speed matters. ``python -m bench history`` does not wait."""
-    monkeypatch.setattr(headroom, "COUNT_REST", 0.0)
     secret, grant, mill = tmp_path / "cluster", tmp_path / "workers", Mill(min_retention=0)
     quorate_secret("new", secret)
     quorate_secret("grant", "workers", "--secret", secret, "--write", ".quorate/app/clinic/", "-o", grant)

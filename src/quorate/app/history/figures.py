@@ -1,7 +1,8 @@
-"""Measures the ended runs of workflows for the status and the health report. This needs none of their code."""
+"""Measures the ended runs of workflows for the status, the health report and the admission of new tasks."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from quorate.app.core.batches import read_each
@@ -11,8 +12,9 @@ from quorate.app.health.status import Backlog, HistorySize
 from quorate.app.history.oldest import EXPENDABLE, decode_times, runs_with_status
 from quorate.app.placement.table import Table
 from quorate.app.state.store import Address, IndexStore, Match, scan_page
+from quorate.app.workflows.replay.program import Program
 
-__all__ = ["RUN_KEYS", "add_history_sizes", "add_history_starts"]
+__all__ = ["RUN_KEYS", "add_history_sizes", "add_history_starts", "count_erasable_runs"]
 
 SAMPLE_RUNS: Final = 8
 SAMPLE_ROWS: Final = 1000
@@ -46,6 +48,17 @@ async def add_history_sizes(table: Table, store: IndexStore, growth: StoreGrowth
     await growth.check_level()
     if growth.full or growth.filling:
         await read_each(sorted(table.index_rows.keys() & backlog.keys()), add)
+
+
+async def count_erasable_runs(store: IndexStore, programs: Sequence[Program], now: Callable[[], float]) -> int:
+    """Count the runs that are older than their ``min_retention``. This goes by their starts, as the index does."""
+    cutoffs = {program.name: now() - program.min_retention for program in programs if program.min_retention is not None}
+
+    async def count(workflow: str) -> int:
+        ranges = [runs_with_status(workflow, status, cutoffs[workflow]) for status in EXPENDABLE]
+        return sum([(await store.count(rows))[0] for rows in ranges])
+
+    return sum((await read_each(cutoffs, count)).values()) if cutoffs else 0
 
 
 async def _measure(store: IndexStore, workflow: str, status: str) -> HistorySize | None:

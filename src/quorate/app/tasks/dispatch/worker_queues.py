@@ -7,7 +7,7 @@ import contextlib
 import logging
 import operator
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, final
 
 from quorate.app.core.records.slots import TaskOffer
@@ -49,7 +49,7 @@ class WorkerQueues:
 
     def __init__(
         self, engine: Engine, tasks: Sequence[Program], store: IndexStore, clients: LimitClients, threads: int | None,
-        pending: StartWaiter,
+        pending: StartWaiter, count_erasable: Callable[[], Awaitable[int]],
     ) -> None:  # fmt: skip
         self.pending = pending
         self.offers: Final = {program.name: _describe_task(program) for program in tasks}
@@ -58,7 +58,7 @@ class WorkerQueues:
         self._reader = BacklogReader(store)
         self._headroom: Headroom | None = None
         if isinstance(store, ClusterStore):
-            self._headroom = Headroom(engine.environment, store.read_usage, self._count_open_tasks)
+            self._headroom = Headroom(engine.environment, store.read_usage, self._count_open_tasks, count_erasable)
         self._processes: Processes | None = None
         self._admission = Admission({task.name: self._set_up_bounds(task, threads) for task in tasks}, self._on_room)
         limits: dict[str, PermitClient] = {

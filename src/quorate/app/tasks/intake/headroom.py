@@ -24,6 +24,8 @@ __all__ = ["Headroom"]
 OUTCOME_KEYS: Final = 1
 OUTCOME_BYTES: Final = 1024
 """By how much a task may grow until it has ended. A result is stored twice, so this allows for one of 400 bytes."""
+RUNS_PER_OUTCOME: Final = 2
+"""Erasing this many ended runs, however small, makes room for one outcome."""
 TASK_KEYS_MIN: Final = 3
 """The rows of an open task: its head, its status in the index, and its place in the backlog or its reminder."""
 RELAYED_SHARE: Final = 1 / 32
@@ -35,7 +37,7 @@ NEARLY_FULL: Final = 0.9
 SAMPLE_SECONDS: Final = 0.5
 """How often a worker asks for the size of the store while it gets starts."""
 COUNT_REST: Final = 20.0
-"""A count of the tasks is used for this many times as long as it has taken."""
+"""While starts are refused, a count of the tasks is used for this many times as long as it has taken."""
 
 
 @final
@@ -43,17 +45,19 @@ class Headroom:
     """One worker's view of the store. It may be a moment old, which the nodes' reserve covers.
 
     ``read_usage`` returns the use of each limit, and ``count_tasks`` the number of the app's tasks that have not ended.
+    ``count_erasable`` returns the number of runs that ``min_retention`` allows to be erased.
     """
 
     def __init__(
         self, environment: Environment, read_usage: Callable[[], Awaitable[Mapping[Limit, StoreUsage]]],
-        count_tasks: Callable[[], Awaitable[int]],
+        count_tasks: Callable[[], Awaitable[int]], count_erasable: Callable[[], Awaitable[int]],
     ) -> None:  # fmt: skip
         self.ample_until = -math.inf
         """Until this time of ``time.monotonic()``, :meth:`check` would return False for any start."""
         self._tasks = environment.tasks
         self._read_usage = read_usage
         self._count_tasks = count_tasks
+        self._count_erasable = count_erasable
         self._usage: Mapping[Limit, StoreUsage] = {}
         self._counted_tasks = self._counted_keys = 0
         """The last count, and the fewest keys that the store has had since then."""
@@ -98,16 +102,23 @@ class Headroom:
                 return limit
         return None
 
+    async def _count_tasks_without_room(self) -> int:
+        """Count the open tasks, except those for whose outcomes early erasure can make room."""
+        if not (tasks := await self._count_tasks()):
+            return 0
+        return max(tasks - await self._count_erasable() // RUNS_PER_OUTCOME, 0)
+
     async def _sample(self) -> None:
         with contextlib.suppress(QuorateError):  # the starts report an outage themselves
             if not (usage := await self._read_usage()):
                 self._sample_at = self.ample_until = math.inf
                 return
             keys, began = usage[Limit.KEYS].used, time.monotonic()
+            may_count = began >= self._count_at or self._find_exceeded(is_relayed=False) is None
             earlier, self._usage, self._counted_keys = self._usage, usage, min(self._counted_keys, keys)
-            if self._find_exceeded(is_relayed=False) is not None and began >= self._count_at:
+            if self._find_exceeded(is_relayed=False) is not None and may_count:
                 self._usage = earlier  # an estimate alone must not begin to refuse starts
-                self._counted_tasks = await self._count_tasks()
+                self._counted_tasks = await self._count_tasks_without_room()
                 self._usage, self._counted_keys = usage, keys
                 self._count_at = time.monotonic() + COUNT_REST * (time.monotonic() - began)
         self._sample_at = time.monotonic() + SAMPLE_SECONDS
