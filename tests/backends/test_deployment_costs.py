@@ -93,12 +93,27 @@ async def test_process_reads_the_table_from_zookeeper_once(zookeeper, requests):
         assert requests == {"GetChildren2": 1, "MultiRead": 3}
 
 
+@pytest.mark.parametrize("folder", ["files/", ".quorate/queue/jobs/i/", ".quorate/app/shop/entries/"])
+def test_values_that_may_be_large_are_read_from_zookeeper_one_by_one(zookeeper, requests, folder):
+    """With multi-reads, six readers of 34 values of 450 kB stop a server that has a heap of 256 MB."""
+    keys = [f"{folder}{number}" for number in range(3)]
+    with connect(zookeeper.url) as client:
+        client.put_many(dict.fromkeys(keys, b"a"))
+        requests.clear()
+        assert len(client.range(prefix=folder)) == 3
+        with client.watch(folder, prefix=True) as watch:
+            assert client.get(f"{folder}missing") is None
+            assert (requests["GetData"], requests["MultiRead"]) == (7, 0)
+            assert client.transaction().when(*map(op.exists, keys)).then(*map(op.delete, keys)).commit()
+            assert next_changes(watch, 3) == dict.fromkeys(keys)
+
+
 @pytest.mark.slow
 def test_multi_read_fits_a_small_buffer(monkeypatch):
     monkeypatch.setenv("JAVA_TOOL_OPTIONS", "-Djute.maxbuffer=8192")
     with cluster_of(ZOOKEEPER) as cluster, connect(f"{cluster.url}/p?jute_maxbuffer=8192") as client:
         for number in range(12):
-            client.put(f"{number:01000}", b"")
+            client.put(f"{LIVE}{number:01000}", b"")
         assert len(client.range()) == 12
 
 

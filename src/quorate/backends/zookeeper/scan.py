@@ -10,17 +10,19 @@ so it checks the origin of each node:
 
 from __future__ import annotations
 
+import itertools
 import logging
 import os.path
+import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
 from kazoo.exceptions import NoAuthError, NoNodeError
-from kazoo.protocol.serialization import GetACL
+from kazoo.protocol.serialization import GetACL, GetData
 from kazoo.security import make_acl
 
 from quorate.backends.pages import FIRST_ROWS, next_page_rows
-from quorate.backends.reply import Reply
+from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import DELETE_ROWS, Found, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.listings import read_kept_keys
@@ -35,7 +37,13 @@ __all__ = ["PAGE_ROWS", "TAG", "TALLY", "WINDOW", "Scan", "node_of", "read_keys"
 WINDOW: Final = 128
 """The maximum number of nodes that a range or watch reads at once. The renewals of the session wait behind them."""
 READ_NODES_MAX: Final = 32
-"""The most nodes in one request. Each may have a megabyte, and the server builds the whole answer in its memory."""
+"""The most nodes in one request."""
+READ_TOGETHER: Final = re.compile(r"/\.quorate/(backend/generations|app/[^/]+/(live|incoming))/")
+"""The nodes that share requests. They are small, except for incoming rows, whose readers size their pages by bytes.
+
+A server builds the whole answer in its memory, for each reader anew. With large values, a few readers can exhaust its
+heap. The answer for a single node comes from a cache that all readers share.
+"""
 READ_OVERHEAD_BYTES: Final = 32
 """Room for the headers of a request, for each of its nodes."""
 PAGE_ROWS: Final = 2500
@@ -55,10 +63,27 @@ def _is_behind(connection: SessionConnection, namespace: Namespace) -> bool:
 
 
 def request_nodes(connection: SessionConnection, namespace: Namespace, paths: Sequence[str]) -> list[Reply[Any]]:
-    """Send the few requests that read some nodes. Each answer maps its paths to results for :func:`node_of`."""
+    """Send the requests that read some nodes, in order. Each answer maps its paths to results for :func:`node_of`."""
     fitting = namespace.buffer_bytes // (max(map(len, paths), default=0) + READ_OVERHEAD_BYTES)
     count = max(min(fitting, READ_NODES_MAX), 1)
-    return [connection.read(MultiRead(paths[first : first + count])) for first in range(0, len(paths), count)]
+    replies: list[Reply[Any]] = []
+    for share_requests, group in itertools.groupby(paths, lambda path: bool(READ_TOGETHER.search(path))):
+        part = list(group)
+        if share_requests:
+            replies += [connection.read(MultiRead(part[at : at + count])) for at in range(0, len(part), count)]
+        else:
+            replies += [carry(_read_node(connection, path), no_pause) for path in part]
+    return replies
+
+
+def _read_node(connection: SessionConnection, path: str) -> Flow[dict[str, Any]]:
+    """Read one node, and return the answer in the form of :class:`MultiRead`."""
+    try:
+        return {path: (yield connection.read(GetData(path, None)))}
+    except NoNodeError:
+        return {path: NoNodeError()}
+    except AccessDenied:
+        return {path: NoAuthError()}
 
 
 def node_of(result: tuple[bytes, Any] | Exception) -> tuple[bytes, Any] | None:

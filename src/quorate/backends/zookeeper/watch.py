@@ -2,7 +2,7 @@
 
 An ordinary watch fires once, and that of a directory does not say which child is new. So each change costs a request,
 and each new key a listing. That is too slow for the thousands of claims of an app. A directory of an app therefore gets
-one *persistent* watch, which names each changed child, and these children are read together.
+one *persistent* watch, which names each changed child, and changed claims are read together.
 
 Other directories keep ordinary watches. A persistent one would also report all changes of other programs below it, and
 newer servers do not report the nodes that the user may not read, which a recipe must not overlook.
