@@ -11,7 +11,7 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
 from app.tasks.test_queues import Shop
 from backends.servers import CONSUL
-from backends.setups import PATIENCE, POSTGRES
+from backends.setups import PATIENCE, POSTGRES, ask
 from quorate.api.core import Core
 from quorate.app.admin.incoming import dump_incoming
 from quorate.app.placement.table import HAS_INCOMING
@@ -162,6 +162,22 @@ async def test_owner_checks_many_rows_at_once(plain_url):
             await client.delete(name)
         rows = [("mail", name.removeprefix(folder_of("mail"))) for name in names]
         assert await has_enqueued_rows(client, rows) == [name not in deleted for name in names]
+
+
+@in_event_loop
+async def test_row_that_consul_hides_from_a_token_does_not_count_as_gone(deployments):
+    deployment = deployments.new(CONSUL, "prefix-user")
+    cluster, prefix = deployment.cluster, deployment.prefix
+    rules = f'key_prefix "{prefix}/" {{ policy = "read" }}\nkey_prefix "{prefix}/incoming/" {{ policy = "deny" }}'
+    policy = ask(cluster, "/v1/acl/policy", {"Name": f"{prefix}-no-rows", "Rules": rules})
+    token = ask(cluster, "/v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})["SecretID"]
+    async with (
+        quorate.aio.connect(deployment.url, timeout=PATIENCE) as writer,
+        quorate.aio.connect(f"consul://:{token}@{cluster.members[0].address}/{prefix}", timeout=PATIENCE) as reader,
+    ):
+        [name] = await store(writer, LANES["one lane"], 1)
+        with pytest.raises(quorate.AccessDenied, match="may not read"):
+            await has_enqueued_rows(reader, [("mail", name.removeprefix(folder_of("mail")))])
 
 
 @in_event_loop

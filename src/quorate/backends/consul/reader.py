@@ -22,7 +22,7 @@ from quorate.backends.reply import carry, no_pause
 from quorate.backends.service import MANY_KEYS, Found, KeyRow, Listing
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
-from quorate.errors import ConfigError, Rejected
+from quorate.errors import AccessDenied, ConfigError, Rejected
 
 __all__ = ["KeyReader", "not_consul"]
 
@@ -153,7 +153,12 @@ class KeyReader:
             reads = [{"KV": {"Verb": "get", "Key": name}} for name in names]
             answer: Answer = yield self._agents.ask("PUT", "/v1/txn" + "?consistent" * fresh, reads)
             if answer.status == 200:
-                return [result["KV"] for result in answer.body["Results"] or ()], answer.size
+                items = [result["KV"] for result in answer.body["Results"] or ()]
+                if hidden := set(names).difference(item["Key"] for item in items):  # they exist, and must not seem gone
+                    raise AccessDenied(
+                        f"the token of the URL may not read {min(hidden)!r} in Consul; check its policies"
+                    )
+                return items, answer.size
             errors = answer.body["Errors"]
             deleted = {error["OpIndex"] for error in errors if "doesn't exist" in error["What"]}
             if not deleted:
