@@ -170,29 +170,10 @@ def test_zookeeper_serves_and_restarts_after_the_end_of_the_largest_session(name
             assert [row.key for row in client.range()] == [b"after"]
 
 
-@pytest.mark.parametrize(
-    ("count", "option"), [(20, "jute_maxbuffer=40000"), pytest.param(460, "", marks=pytest.mark.slow)]
-)
-@in_event_loop
-async def test_new_tasks_get_few_slots_if_the_default_would_not_fit(shared_cluster, count, option):
-    url, app, first = new_url(shared_cluster(ZOOKEEPER), option), q.App("large"), 10**18
-    earlier = q.App("large")
-    declare_tasks(earlier, [first])
-    async with earlier.run(url, ttl=30):
-        pass
-    tasks = declare_tasks(app, range(first, first + count))
-    async with app.run(url, ttl=30) as worker:
-        table = worker.watcher.table
-        assert [table.declarations[f"task_{number}"].slots for number in tasks] == [64] + [8] * (count - 1)
-        await until(lambda: len(worker.host.owned), sum(stored.slots for stored in table.declarations.values()))
-        for number in (first, first + count - 1):
-            assert await tasks[number].at(timeout=PATIENCE).execute(1) == number + 1
-
-
 @in_event_loop
 async def test_app_that_is_too_large_is_refused_before_it_declares_anything(shared_cluster):
     url, app = new_url(shared_cluster(ZOOKEEPER)), q.App("large")
-    declare_tasks(app, range(10**21, 10**21 + 460), slots=64)
+    declare_tasks(app, range(10**21, 10**21 + 460))
     with pytest.raises(ConfigError, match=r"too many slots.*slots=8.*jute_maxbuffer="):
         await app.run(url).__aenter__()
     async with app.connect(url) as caller:

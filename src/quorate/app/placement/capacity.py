@@ -18,7 +18,7 @@ from quorate.app.placement.watcher import TableWatcher
 from quorate.backends.ownership import SessionBound
 from quorate.errors import ConfigError
 
-__all__ = ["SessionCapacity", "measure_session_share"]
+__all__ = ["SessionCapacity"]
 
 SPARE_KEYS: Final = 8
 """Room for the worker's own rows, and for the slots of components that it adds later."""
@@ -33,17 +33,21 @@ class SessionCapacity:
     def __init__(
         self, client: Client, watcher: TableWatcher, worker: Worker, declarations: Mapping[str, Declaration]
     ) -> None:
-        self._bound: Final = _bound_of(client)
+        service, prefix = getattr(client._core.backend, "service", None), client._core.prefix
+        self._bound: Final[SessionBound | None] = getattr(service, "session_bound", None)
         self._watcher = watcher
         self._sizes: dict[str, int] = {}  # the size of all claims of each component that the worker may host
         self._room = 0
         if self._bound is None:
             return
-        prefix, place = client._core.prefix, worker.name or worker.node
-        self._room = self._bound.limit - SPARE_KEYS * self._bound.size_of(prefix + (WORKERS + place).encode())
+        size_of, place = self._bound.size_of, worker.name or worker.node
+        self._room = self._bound.limit - SPARE_KEYS * size_of(prefix + (WORKERS + place).encode())
         for name, declaration in declarations.items():
             if watcher.table.may_host(worker, worker.offers[name]):
-                self._sizes[name] = _size_of_claims(self._bound, prefix, name, declaration, place)
+                slots = {place: 1} if declaration.kind.startswith("daemon") else _count_by_length(declaration.slots)
+                self._sizes[name] = sum(
+                    count * size_of(prefix + claim_key(name, slot).encode()) for slot, count in slots.items()
+                )
 
     def check_new_components(self) -> None:
         """Raise ConfigError if this worker would make the app too large.
@@ -81,22 +85,6 @@ class SessionCapacity:
             "have run before, also stop the app and run `quorate app migrate APP --slots NAME=8`. Or "
             f"{self._bound.how_to_raise}"
         )
-
-
-def measure_session_share(client: Client, declarations: Mapping[str, Declaration]) -> float:
-    """Return the share of a session that all claims of these components take, or 0 if the service has no bound."""
-    if (bound := _bound_of(client)) is None:
-        return 0.0
-    return sum(_size_of_claims(bound, client._core.prefix, *item, "") for item in declarations.items()) / bound.limit
-
-
-def _bound_of(client: Client) -> SessionBound | None:
-    return getattr(getattr(client._core.backend, "service", None), "session_bound", None)
-
-
-def _size_of_claims(bound: SessionBound, prefix: bytes, name: str, declaration: Declaration, place: str) -> int:
-    slots = {place: 1} if declaration.kind.startswith("daemon") else _count_by_length(declaration.slots)
-    return sum(count * bound.size_of(prefix + claim_key(name, slot).encode()) for slot, count in slots.items())
 
 
 def _count_by_length(slots: int) -> dict[int, int]:

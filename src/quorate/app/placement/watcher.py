@@ -35,7 +35,7 @@ class TableWatcher:
         self.table: Final = Table()
         self.outdated_by = ""
         """Why the table cannot be read again, as after a restore of the cluster. Empty while the table is current."""
-        self.client: Final = client
+        self._client = client
         self._waiting: dict[asyncio.Future[None], None] = {}
         self._listeners: list[Callable[[], None]] = []
         self._task: asyncio.Task[None] | None = None
@@ -43,12 +43,12 @@ class TableWatcher:
     @property
     def replacement_seconds(self) -> float:
         """The longest time until a dead worker with the default lease loses its slots, plus a margin."""
-        return 35.0 if self.client.capabilities.service == "consul" else 10.0  # Consul needs three leases of 10 s
+        return 35.0 if self._client.capabilities.service == "consul" else 10.0  # Consul needs three leases of 10 s
 
     @property
     def paused_until(self) -> float:
         """The end of the pause after PostgreSQL's latest failover, as a time of ``time.monotonic()``."""
-        service = postgres_of(self.client)
+        service = postgres_of(self._client)
         return 0.0 if service is None else service.withheld_until
 
     async def start(self) -> None:
@@ -79,12 +79,12 @@ class TableWatcher:
 
     async def _fetch_rows(self) -> tuple[Sequence[KeyValue | KeyRow], int]:
         """Return all rows of the table, and their revision."""
-        core = self.client._core
+        core = self._client._core
         if (read_and_follow := getattr(core.backend, "read_and_follow", None)) is not None:
             start, skip = core.prefix + LIVE.encode(), len(core.prefix)
-            if state := await self.client._runner.run(read_and_follow(start, prefix_end(start), core.seconds(None))):
+            if state := await self._client._runner.run(read_and_follow(start, prefix_end(start), core.seconds(None))):
                 return [row._replace(key=row.key[skip:]) for row in state.rows], state.revision
-        rows = await self.client.range(prefix=LIVE)
+        rows = await self._client.range(prefix=LIVE)
         return rows, rows.revision
 
     async def _read(self) -> None:
@@ -100,7 +100,7 @@ class TableWatcher:
         self._wake()
 
     def _apply(self, events: Iterable[WatchEvent]) -> None:
-        table, skip, put = self.table, len(self.client._core.prefix), EventKind.PUT
+        table, skip, put = self.table, len(self._client._core.prefix), EventKind.PUT
         for event in events:
             key, revision = event.name[skip:], event.revision
             try:
@@ -117,10 +117,10 @@ class TableWatcher:
     async def _watch(self) -> None:
         while True:
             # Every process sees two events for each slot that moves. Client.watch() would copy and await each one.
-            history = WatchedHistory(self.client._core, LIVE, True, self.table.revision)
+            history = WatchedHistory(self._client._core, LIVE, True, self.table.revision)
             try:
                 while True:
-                    await self.client._runner.run(history.fetch(POLL_SECONDS))
+                    await self._client._runner.run(history.fetch(POLL_SECONDS))
                     self._apply(history.events)
                     history.events.clear()
                     await asyncio.sleep(0)  # let other tasks run: fetch() does not yield if the next page is ready
