@@ -232,7 +232,7 @@ RELAY_BUGS = (
     _plant(
         "owner-does-not-check-row",
         "A late copy of a start runs a task again after its run was erased.",
-        Edit(ROW_STARTS, " and await self._sources.has_row(self.method.component, self.row)", ""),
+        Edit(ROW_STARTS, " and await self._check_row()", ""),
     ),
     _plant(
         "erasure-does-not-wait-for-row",

@@ -306,6 +306,25 @@ async def test_later_row_waits_for_the_answer_to_a_start(open_till):
             assert (await run.status()).status == "canceled"
 
 
+@in_event_loop
+async def test_worker_stops_without_waiting_for_the_check_of_a_row(open_till, monkeypatch, caplog):
+    """The relay answers that check, and may have stopped just before it."""
+    checks = []
+
+    async def get_no_answer(*arguments):
+        checks.append(arguments)
+        await asyncio.Future()
+
+    async with open_till() as till, till.run(workers=1) as rig:
+        monkeypatch.setattr(rig.workers[0].host.inbox.sources, "_read", get_no_answer)
+        await till.send((till.double.at("a").start, 1))
+        await until(lambda: bool(checks))
+        await rig.workers.pop().__aexit__()
+        assert "was interrupted" not in caplog.text
+        await rig.start_worker()
+        assert await till.double.at("a").result(missing="wait") == 2
+
+
 @pytest.mark.parametrize("has_crashed", [False, True])
 @in_event_loop
 async def test_runs_from_a_dropped_database_are_erased_unless_their_rows_may_remain(open_till, has_crashed):

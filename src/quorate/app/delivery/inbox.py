@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from typing import Final, NamedTuple, final
 
 import msgspec
 
 from quorate.app.core._core import MESSAGE_SECONDS, BaseIncomingMessage, Changes, Line, TooLarge
 from quorate.app.core.records.messages import Receipt
+from quorate.app.core.records.slots import SlotId
 from quorate.app.core.records.wire import Call, SendAnswer
 from quorate.app.delivery.poison import PoisonDetector, Trial, TrialNote, worker_lost
 from quorate.app.delivery.receipts import is_in_outbox, sweep_of
@@ -20,6 +21,7 @@ from quorate.app.delivery.step_calls import StepCall
 from quorate.app.model.methods import Method
 from quorate.app.placement.table import Table
 from quorate.app.runtime.incoming import Incoming
+from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address
 from quorate.app.state.view import StateView
@@ -209,9 +211,17 @@ class Inbox:
         self.sources = sources
         self._table = table
 
-    def receive_row(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> RowStart:
-        """Return the invocation of a start that a relay has read in a row."""
-        return RowStart(call, method, line, send, arrived_at, self.sources)
+    def receive_row(
+        self,
+        call: Call,
+        method: Method,
+        line: Line,
+        send: SendAnswer,
+        arrived_at: float,
+        owned: Mapping[SlotId, OwnedSlot],
+    ) -> RowStart:
+        """Return the invocation of a start that a relay has read in a row. ``owned`` has the worker's slots."""
+        return RowStart(call, method, line, send, arrived_at, self.sources, owned)
 
     def receive_step(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> StepCall:
         """Return the invocation of a call from a run."""

@@ -14,6 +14,7 @@ row, as it does after any error. Retries, crashes of workers and setting aside a
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -26,10 +27,12 @@ from quorate.app.core.batches import in_batches, read_each
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.core.records.messages import pair_name
+from quorate.app.core.records.slots import SlotId
 from quorate.app.core.records.wire import Call, SendAnswer
 from quorate.app.model.component import Component
 from quorate.app.model.methods import Method
 from quorate.app.runtime.incoming import Incoming
+from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.key import Storage
 from quorate.app.state.store import Address
 from quorate.app.state.view import StateView
@@ -51,6 +54,8 @@ STARTED: Final = msgspec.Raw(msgspec.msgpack.encode(None))
 DECLINED: Final = msgspec.Raw(msgspec.msgpack.encode(False))
 """The two answers to a :class:`RowStart`."""
 CHECKED_ROWS_MAX: Final = 512
+CLOSING_POLL_SECONDS: Final = 0.1
+"""While a start waits for the relay of an outbox, it checks this often whether its slot is closing."""
 
 
 class SourceRow(NamedTuple):
@@ -92,7 +97,7 @@ class RowSources:
         for batcher in list(self._batchers.values()):
             await batcher.close()
 
-    def has_row(self, workflow: str, row: bytes) -> Awaitable[bool]:
+    def has_row(self, workflow: str, row: bytes) -> asyncio.Future[bool]:
         """Return whether a row exists. The read begins after this call, and serves other calls too."""
         source, _, id = row.partition(b"/")
         if source not in self._batchers:
@@ -136,16 +141,17 @@ def _relay_of(source: bytes) -> str:
 class RowStart(Incoming):
     """One copy of the start that a row asks for. Middleware and observers see it as a message."""
 
-    __slots__ = ("_sources", "row")
+    __slots__ = ("_owned", "_sources", "row")
 
     def __init__(
-        self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float, sources: RowSources
-    ) -> None:
+        self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float, sources: RowSources,
+        owned: Mapping[SlotId, OwnedSlot],
+    ) -> None:  # fmt: skip
         self._accept(call, method, line, send, arrived_at)
         assert call.extra is not None, "it marks the call as the start of a row"
         self.kind, self.timeout, self.limit = "message", 0.0, MESSAGE_SECONDS
         self.row = call.extra.digest
-        self._sources = sources
+        self._sources, self._owned = sources, owned
 
     async def _find_earlier(self, state: StateView) -> msgspec.Raw | None:
         key = state.key
@@ -154,7 +160,23 @@ class RowStart(Incoming):
                 return STARTED if _decode_record(key.committed.value[0]).row == self.row else DECLINED
             except msgspec.DecodeError:  # the key belongs to a component that once had this workflow's name
                 return DECLINED
-        return None if not key.queue and await self._sources.has_row(self.method.component, self.row) else DECLINED
+        return None if not key.queue and await self._check_row() else DECLINED
+
+    def _check_row(self) -> Awaitable[bool]:
+        check = self._sources.has_row(self.method.component, self.row)
+        if not self.row.startswith(ENQUEUE_SOURCE):
+            self._decline_if_closing(check)
+        return check
+
+    def _decline_if_closing(self, check: asyncio.Future[bool]) -> None:
+        """Keep a check from holding up a shutdown. Its answer comes from the relay, which may be stopping too."""
+        if check.done():
+            return
+        owned = self._owned.get((self.method.component, self.call.slot))
+        if owned is None or owned.closing:
+            check.set_result(False)
+        else:
+            check.get_loop().call_later(CLOSING_POLL_SECONDS, self._decline_if_closing, check)
 
     def _run_middleware(self, component: Component[Any], state: StateView) -> Any:
         expires = time.monotonic() + self.method.retention

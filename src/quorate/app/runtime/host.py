@@ -14,7 +14,7 @@ import functools
 import logging
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol, final
 
 from quorate.app.calling.caller import Caller
@@ -83,7 +83,15 @@ class StoredWorkReceiver(Protocol):
     poison: Any
     sources: Any
 
-    def receive_row(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> Incoming: ...
+    def receive_row(
+        self,
+        call: Call,
+        method: Method,
+        line: Line,
+        send: SendAnswer,
+        arrived_at: float,
+        owned: Mapping[SlotId, OwnedSlot],
+    ) -> Incoming: ...
     def receive_step(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> Incoming: ...
 
 
@@ -172,7 +180,7 @@ class Host(BaseHost):
         if not call.id:
             return Cast(call, method, line, self.cast_not_run, arrived_at)
         if call.extra is not None and call.extra.message == ROW:
-            return self.inbox.receive_row(call, method, self._message_line(method), answer, arrived_at)
+            return self.inbox.receive_row(call, method, self._message_line(method), answer, arrived_at, self.owned)
         if call.idempotency_key is None or call.extra is None or call.extra.message != STEP:
             return (Stream if method.is_stream else Incoming)(call, method, line, answer, arrived_at)
         return self.inbox.receive_step(call, method, self._message_line(method), answer, arrived_at)
