@@ -239,7 +239,7 @@ class Databases:
 
 
 class OutboxRelay(Relay):
-    """Turns the outbox rows of one database into messages, and deletes its leftover rows in ``quorate_marks``."""
+    """Turns the outbox rows of one database into runs and messages, and deletes leftovers in ``quorate_marks``."""
 
     databases: Databases
 

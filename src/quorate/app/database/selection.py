@@ -29,7 +29,7 @@ OVERHEAD_BYTES: Final = 128
 
 @final
 class RowSelection:
-    """Selects the rows that the relay turns into messages in its next commit.
+    """Selects the rows of the relay's next round. Their messages would fit into one commit.
 
     With a sync driver, the selection runs in a thread.
 

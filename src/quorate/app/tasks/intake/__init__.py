@@ -7,5 +7,6 @@
     lookups.py     counts them, and checks whether one exists
     listing.py     keeps their names on Consul, which has no pages
     relay.py       the singleton that starts their runs;  turns.py reads them in a fair order
+    pending.py     lets a request wait until its id has a run
     headroom.py    refuses starts before the store is too full for the backlog to drain
 """
