@@ -283,6 +283,18 @@ async def test_start_needs_a_message_only_beside_other_rows_for_its_run(open_til
 
 
 @in_event_loop
+async def test_relay_that_may_have_a_successor_sends_no_start(open_till, monkeypatch):
+    """The successor may have made a message of an earlier row for that run."""
+    async with open_till() as till, till.run() as rig:
+        with monkeypatch.context() as patch:
+            patch.setattr(rig.running.databases, "has_session", lambda: False)
+            run = await till.send((till.double.start, 1))
+            await rig.settle()
+            assert await till.count() == 1
+        assert await run.result() == 2
+
+
+@in_event_loop
 async def test_later_row_waits_for_the_answer_to_a_start(open_till):
     async with open_till() as till:
         may_start, methods = asyncio.Event(), []

@@ -39,7 +39,7 @@ from quorate.app.state.store import Address
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.attempts.transaction import StepMark
 from quorate.app.workflows.journal.send_time import with_send_time
-from quorate.errors import ConfigError, Unreachable
+from quorate.errors import ConfigError, Moved, Unreachable
 
 __all__ = ["START_METHODS", "Databases", "define_relay", "is_callable_from_outbox"]
 
@@ -111,6 +111,7 @@ class Databases:
         self.pools: Final = pools
         self.relays: Final[dict[str, OutboxRelay]] = {}
         self.outbox: Final = outbox
+        self.has_session = host.is_alive
         self._definitions = definitions
         self._storage = host.storage
         self._table = table
@@ -341,6 +342,8 @@ class OutboxRelay(Relay):
                 "a deleted row of quorate_outbox is still there: remove the table's policies and triggers"
             )
         self._undeleted = []
+        if not databases.has_session():  # a start needs no commit, and could overtake the message of a successor
+            raise Moved("another worker may relay these rows now")
         await self._relay(
             [self._decode(row, messages[row[:2]]) for row in selection.rows.values() if row[:2] in messages]
         )
