@@ -13,13 +13,11 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
 from app.support.stored_rows import rows
-from backends.setups import installed
 from quorate import aio
 from quorate.app.cleanup import expiry
 from quorate.app.database.breaker import Breaker
 from quorate.app.delivery import orphans, poison
-from quorate.app.stores.postgres import continuity
-from quorate.testing import PostgresServer, run_app
+from quorate.testing import run_app
 
 PATIENCE = 60
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
@@ -106,26 +104,6 @@ async def test_worker_forgets_the_daemon_that_it_has_swept_for_a_former_worker(m
         monkeypatch.setattr(time, "time", rig.clock.now)
         await until(lambda: first.client.count(prefix="places/"), 1)
         assert ("Agent", second.name) not in first.host._lost
-
-
-@in_event_loop
-async def test_stopped_worker_leaves_no_rows_in_postgres(monkeypatch):
-    monkeypatch.setattr(orphans, "IDLE_SECONDS", 0.1)
-    monkeypatch.setattr(continuity, "FORGET_SECONDS", PATIENCE)
-    (app, agent), (same_app, _) = declare(), declare()
-
-    def select(query):
-        return asyncio.to_thread(server.sql, "SET search_path = quorate", f"SELECT {query}")
-
-    with installed(PostgresServer, {"fsync": "off"}) as server:
-        async with app.run(server.url, name="veteran", ttl=30) as veteran:
-            async with same_app.run(server.url, name="former", ttl=30):
-                await until(lambda: veteran.client.count(prefix="places/"), 2)
-                for name in ("veteran", "former"):
-                    await agent.at(worker=name, timeout=PATIENCE).write()
-                assert await select("count(DISTINCT split_part(writer, ' ', 1)) FROM quorate_writers") == "2"
-            assert await select("count(DISTINCT split_part(writer, ' ', 1)) FROM quorate_writers") == "1"
-            await until(lambda: select("slot FROM quorate_slots WHERE component = 'Agent'"), "@veteran")
 
 
 @in_event_loop

@@ -159,6 +159,20 @@ async def test_former_relay_cannot_delete_a_row():
         assert await client.get(name)
 
 
+@in_event_loop
+async def test_relay_commits_nothing_once_it_is_deactivated():
+    shop = Shop()
+    async with run_app(shop.app) as rig:
+        await shop.work.aenqueue("a")
+        await rig.settle()
+        former = rig.running.incoming.relays[relay.RELAY]
+        former._activation._needs_hook = False  # as after a crash of the instance
+        former._poll_task.cancel()
+        await former._activation.end("idle")
+        with pytest.raises(Moved):
+            await former._finish_sending()
+
+
 @pytest.mark.parametrize(("end", "expected"), [("kill", ["waiting"]), ("stop", [])])
 @in_event_loop
 async def test_waiting_rows_are_suspects_only_after_a_crash(end, expected, messages):

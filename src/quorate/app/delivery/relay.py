@@ -330,7 +330,7 @@ class Relay(Component[None]):
             await storage.formats.require("the outbox of a database")
         while key.latest.is_erasing:  # finish erasing old state, or that would delete the new "failed" entries too
             await key.unbundle()
-        if self._relays.get(self._name) is not self or not key.is_loaded or key.latest.value != expected:
+        if self._activation.state.refusal is not None or not key.is_loaded or key.latest.value != expected:
             raise Moved("another instance of the relay may have taken these rows")
         state = RelayState([*self._undeleted, *row_ids], is_sending)
         changes = Changes(schema=1, value=(value := (msgspec.Raw(state.encode()),)))
