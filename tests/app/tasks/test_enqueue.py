@@ -29,8 +29,9 @@ from quorate.api.core import Core
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.status import read_health
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.tasks.intake import enqueuing, headroom, relay, turns
+from quorate.app.tasks.intake import enqueuing, headroom, relay, shared_writes, turns
 from quorate.app.tasks.intake.rows import INCOMING, IncomingRow
+from quorate.client.flow import Pause
 from quorate.testing import run_app
 
 
@@ -405,6 +406,30 @@ async def test_unknown_outcome_has_the_id_with_which_to_repeat_it(failure, monke
             shop.work.at(error.id).enqueue("second")
         await rig.settle()
     assert shop.begun == ["first", "second"][: 2 if failure is RequestTimeout else 1]
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+@in_event_loop
+async def test_concurrent_calls_share_a_transaction_and_each_gets_its_own_outcome(is_answered, monkeypatch):
+    shop, sizes, transact = Shop(), [], Core.transact
+
+    def note(core, conditions, puts, *others):
+        sizes.append(len(puts))
+        yield Pause(0.0)  # an embedded node may answer before the next call begins
+        result = yield from transact(core, conditions, puts, *others)
+        if not is_answered:
+            raise RequestTimeout("no answer")
+        return result
+
+    async with quorate.aio.local() as client, shop.app.connect(client):
+        await shop.work.aenqueue("first")
+        monkeypatch.setattr(Core, "transact", note)
+        calls = [asyncio.ensure_future(shop.work.at(id).aenqueue(id)) for id in names(40)]
+        await asyncio.sleep(0)
+        calls.pop().cancel()
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        assert [outcome if is_answered else outcome.id for outcome in outcomes] == names(39)
+        assert (sizes, await count_rows(client), shared_writes._by_client) == ([1, 32, 7], 41, {})
 
 
 @in_event_loop

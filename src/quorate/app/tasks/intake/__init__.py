@@ -2,7 +2,7 @@
 
 ::
 
-    enqueuing.py   enqueue() in its caller
+    enqueuing.py   enqueue() in its caller;  shared_writes.py lets concurrent calls share a transaction
     rows.py        the rows that it stores
     lookups.py     counts them, and checks whether one exists
     listing.py     keeps their names on Consul, which has no pages

@@ -26,6 +26,7 @@ from quorate.app.model.context import Runtime, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.functions import resolve, wait
 from quorate.app.tasks.intake.rows import VERSION, IncomingRow, Rows, lane_for, store_rows
+from quorate.app.tasks.intake.shared_writes import store_shared
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.client.embedded import EmbeddedBackend
@@ -106,7 +107,7 @@ class Enqueuer:
         if (other := self.substitute or _workers.get((self.app, os.getpid()))) is not None:
             await other.astore(rows, timeout)
         elif (client := self._find_client()) is not None and client._runner._loop is loop:
-            await store_with_client(client, rows, timeout)
+            await store_shared(client, rows, timeout)
         else:
             await _runner_of(loop).run(store_rows(self._connect() if client is None else client._core, rows, timeout))
 

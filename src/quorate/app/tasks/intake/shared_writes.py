@@ -1,0 +1,82 @@
+"""Lets concurrent calls of ``aenqueue`` share a transaction, which costs much more than a further row.
+
+Only the calls of one pass of the event loop share one, and only while another write is under way. So no call waits for
+an earlier write, and a lone call is not delayed at all.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable
+from typing import Final, TypeAlias, final
+
+from quorate.aio import Client
+from quorate.app.core.batches import in_batches
+from quorate.app.tasks.intake.rows import Rows, store_rows, task_of
+
+__all__ = ["store_shared"]
+
+ROWS_MAX: Final = 32
+ROW_BYTES_MAX: Final = 1024
+"""Such rows fit into one transaction of any service, so all of them are stored or none."""
+
+_Group: TypeAlias = list[tuple[tuple[bytes, bytes], asyncio.Future[None]]]
+
+_by_client: Final[dict[Client, _SharedWrites]] = {}
+"""The clients that have a call under way."""
+
+
+async def store_shared(client: Client, rows: Rows, timeout: float | None) -> None:
+    """Do the same as :func:`store_rows` with a client in an app's namespace that belongs to the running event loop."""
+    writes = _by_client.get(client) or _by_client.setdefault(client, _SharedWrites(client))
+    writes.calls += 1
+    try:
+        await writes.store(rows, timeout)
+    finally:
+        writes.calls -= 1
+        if not writes.calls:
+            del _by_client[client]
+
+
+@final
+class _SharedWrites:
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._row_bytes_max = min(ROW_BYTES_MAX, client.capabilities.value_max // 4 // ROWS_MAX)
+        self._rows_max = min(ROWS_MAX, client.capabilities.transaction_operations - 1)
+        self.calls = 0
+        self._groups: dict[tuple[str, float | None], _Group] = {}
+        """The rows of this pass of the event loop, by task and timeout."""
+        self._writes: set[asyncio.Task[None]] = set()
+
+    def store(self, rows: Rows, timeout: float | None) -> Awaitable[None]:
+        if self.calls == 1 or len(rows) != 1 or len(rows[0][1]) > self._row_bytes_max:
+            return self._client._runner.run(store_rows(self._client._core, rows, timeout))
+        loop = asyncio.get_running_loop()
+        if not self._groups:
+            loop.call_soon(self._start_writes)
+        stored: asyncio.Future[None] = loop.create_future()
+        self._groups.setdefault((task_of(rows[0][0]), timeout), []).append((rows[0], stored))
+        return stored
+
+    def _start_writes(self) -> None:
+        groups, self._groups = self._groups, {}
+        for (_, timeout), group in groups.items():
+            for part in in_batches(group, self._rows_max):
+                self._writes.add(write := asyncio.ensure_future(self._write(part, timeout)))
+                write.add_done_callback(self._writes.discard)
+
+    async def _write(self, group: _Group, timeout: float | None) -> None:
+        try:
+            await self._client._runner.run(store_rows(self._client._core, [row for row, _ in group], timeout))
+            for _, stored in group:
+                if not stored.done():
+                    stored.set_result(None)
+        except Exception as error:
+            for _, stored in group:
+                if not stored.done():
+                    stored.set_exception(copy.copy(error))  # each caller adds its id
+        finally:  # the event loop may be shutting down
+            for _, stored in group:
+                stored.cancel()
