@@ -57,6 +57,7 @@ def tap_store(monkeypatch, store):
 
 @in_event_loop
 async def test_relayed_tasks_share_their_statements_and_add_no_commit_to_their_runs(request, monkeypatch):
+    monkeypatch.setattr("quorate.app.delivery.start_sender.ANSWER_SECONDS", PATIENCE)
     app, done = q.App("shop"), []
     shop = app.database("shop")
 
@@ -88,11 +89,7 @@ async def test_relayed_tasks_share_their_statements_and_add_no_commit_to_their_r
     assert [name for name in statements if not name.startswith(("SELECT", "settings"))] == [
         *["INSERT quorate_outbox"] * TASKS, "DELETE quorate_outbox"
     ]  # fmt: skip
-    extra = counts - direct
-    # One commit stores all messages. Their deletions share commits too, but how many depends on the timing.
-    assert 2 <= extra.pop("commit outbox:shop") <= 1 + TASKS
-    rows = "put message", "delete message", "put received", "put sweep", "get received", "get message"
-    assert extra == dict.fromkeys(rows, TASKS)
+    assert counts - direct == {"commit outbox:shop": 2}, "one lists all rows for their deletion, and one is its stop"
 
 
 @pytest.mark.parametrize("name", ["asyncpg on postgres", "async psycopg on pgbouncer"])
