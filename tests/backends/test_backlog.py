@@ -254,6 +254,25 @@ async def test_relay_watches_only_while_there_are_few_rows(deployments, service)
         await until(lambda: shop.begun, ["first", "second"])
 
 
+@pytest.mark.parametrize("service", ["postgres", "etcd-3.5", ZOOKEEPER, CONSUL])
+@in_event_loop
+async def test_watch_of_the_relay_keeps_only_the_arguments_of_a_few_tasks(deployments, service, monkeypatch):
+    monkeypatch.setattr("quorate.app.tasks.intake.relay.WATCHED_BYTES_MAX", 10_000)
+    shop = Shop()
+    async with shop.app.run(deployments.new(service, "plain").url, ttl=30) as worker:
+        for count in range(1, 9):
+            await shop.work.at(timeout=PATIENCE).aenqueue("x" * 5000)
+            await until(lambda: len(shop.begun), count)
+        mirrors = worker.client._core.backend._watches._mirrors
+
+        def find_live():
+            watches = list(mirrors.items())
+            return [mirror for one, (mirror, _) in watches if one.start.endswith(INCOMING) and not mirror.has_ended]
+
+        await until(lambda: bool(find_live()))
+        assert len(find_live()[0]._events) <= 4
+
+
 @in_event_loop
 async def test_relay_deletes_a_page_although_consul_commits_only_a_part_within_a_timeout(deployments, monkeypatch):
     shop, transact, queued = Shop(), Core.transact, []

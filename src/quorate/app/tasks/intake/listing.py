@@ -158,7 +158,7 @@ async def peek_rows(client: Client, folder: bytes) -> tuple[bool, int]:
 
 
 def unwatch_rows(client: Client) -> None:
-    """Stop following the rows on ZooKeeper or Consul. A client would go on with that for minutes after a watch."""
-    if client.capabilities.watch == "latest":
+    """Stop following the rows. Except on nodes, a client would go on with that for minutes after a watch."""
+    if client.capabilities.service != "quorate":
         start = client._core.prefix + INCOMING
         cast("ServiceBackend", client._core.backend).unwatch(start, prefix_end(start))

@@ -55,6 +55,9 @@ WAIT_SECONDS: Final = 0.05
 """The pause if all rows wait for something that is usually brief, such as the delivery of earlier starts."""
 BLOCKED_SECONDS: Final = 0.5
 """The pause if all rows wait for a worker that can take them."""
+WATCHED_BYTES_MAX: Final = 64 << 10
+EVENT_BYTES: Final = 1024
+"""The relay ends its watch once that has kept so many bytes. Each row needs about ``EVENT_BYTES`` besides its value."""
 
 _create_revision: Final = operator.attrgetter("create_revision")
 _decode_row: Final = msgspec.msgpack.Decoder(IncomingRow).decode
@@ -118,6 +121,7 @@ class IncomingRelay(Relay):
         self._rest_ends_at = 0.0
         self._found_obstacles: dict[str, str] = {}
         self._watch: asyncio.Task[None] | None = None
+        self._watched_bytes = 0
         self._start(RELAY, self.incoming.relays, self.incoming.outbox, "the enqueued tasks")
 
     def _stop(self) -> None:
@@ -127,7 +131,7 @@ class IncomingRelay(Relay):
     def _end_watch(self) -> None:
         if self._watch is not None:
             self._watch.cancel()
-            self._watch = None
+            self._watch, self._watched_bytes = None, 0
             unwatch_rows(self._client)
 
     async def _relay_one_round(self) -> Round:
@@ -139,9 +143,12 @@ class IncomingRelay(Relay):
             self._resting, self._rest_ends_at = set(), began + REST_SECONDS
         self._found_obstacles = {}
         turn = await self._turns.read_next({cast(bytes, row.id) for row in self._starts.open.values()})
-        # On ZooKeeper and Consul, a watch reads all rows of its prefix, and Consul sends them again at each change.
-        may_watch = turn.is_empty or not turn.has_many_rows or self._client.capabilities.watch == "every"
-        if not may_watch:
+        # Except on nodes, a watch keeps a copy of all rows of its prefix, and of their last changes.
+        is_copied = self._client.capabilities.service != "quorate"
+        may_watch = turn.is_empty or not (turn.has_many_rows and is_copied)
+        if is_copied and self._watch is not None:
+            self._watched_bytes += sum([len(row.value) + EVENT_BYTES for row in turn.rows])
+        if not may_watch or self._watched_bytes > WATCHED_BYTES_MAX:
             self._end_watch()
         rows = self._choose_rows(turn.rows)
         served = {row.message.component for row in rows}
