@@ -1,6 +1,6 @@
 """Tasks with `min_retention` in a store that holds a twentieth of them: is the last tenth as fast as the second?
 
-One node keeps its log in memory. Two workers and the callers share a process, and nothing waits for the erasure.
+One node keeps its log in memory. Two workers and the callers share a process, and the callers never pause.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from app.support.fault_rig import PATIENCE, row_keys, until
 from node.secret_files import quorate_secret
 from quorate.app.history import early, oldest
 from quorate.app.stores.reserve import read_usage
-from quorate.app.tasks.intake import headroom
+from quorate.app.tasks.intake import brake, headroom
 from quorate.app.values.json import timestamp
 from quorate.store.views import Limit
 from quorate.testing import run_app
@@ -157,6 +157,30 @@ async def test_history_that_may_be_erased_counts_as_room_for_outcomes(monkeypatc
         await start_tasks(6)
         with pytest.raises(quorate.CallFailed, match="tasks that wait need"):
             await start_tasks(12)
+
+
+@in_event_loop
+async def test_starts_wait_for_an_erasure_that_is_late(monkeypatch):
+    monkeypatch.setattr(brake, "WAIT_SECONDS", PATIENCE)
+    mill, is_braking = Mill(min_retention=0), asyncio.Event()
+    count_fitting, erase_batch = brake.StartBrake._count_fitting, early.EarlyErasure._erase_batch
+
+    async def note_braking(self):
+        (is_braking.set if (count := await count_fitting(self)) < 0 else is_braking.clear)()
+        return count
+
+    async def erase_late(*arguments):
+        await is_braking.wait()
+        return await erase_batch(*arguments)
+
+    monkeypatch.setattr(brake.StartBrake, "_count_fitting", note_braking)
+    monkeypatch.setattr(early.EarlyErasure, "_erase_batch", erase_late)
+    async with quorate.aio.local() as client, mill.app.run(client, ttl=PATIENCE):
+        await mill.ids()  # waits for the rows that the app itself needs
+        await client.set_limits(keys=(await read_usage(client))[Limit.KEYS].used + 600)
+        for _ in range(100):
+            await asyncio.gather(*(mill.grind.at(timeout=PATIENCE).execute("corn") for _ in range(4)))
+        assert 0 < len(await mill.ids(status="completed")) < 200
 
 
 @pytest.mark.parametrize("limit", ["keys", "store_bytes", "client_bytes"])

@@ -26,6 +26,7 @@ from quorate.app.tasks.dispatch.messages import Nudge, Offers, QueueRequest, Tas
 from quorate.app.tasks.dispatch.messenger import Messenger
 from quorate.app.tasks.dispatch.reader import QUEUED_RUNS, RUNNING_RUNS, BacklogReader
 from quorate.app.tasks.dispatch.roster import Roster, explain_wait, find_pause, may_execute
+from quorate.app.tasks.intake.brake import StartBrake
 from quorate.app.tasks.intake.headroom import Headroom
 from quorate.app.workflows.attempts.admission import StartWaiter
 from quorate.app.workflows.attempts.engine import Engine
@@ -57,7 +58,10 @@ class WorkerQueues:
         self._engine, self._table = engine, engine.table
         self._reader = BacklogReader(store)
         self._headroom: Headroom | None = None
+        self._brake: StartBrake | None = None
         if isinstance(store, ClusterStore):
+            if any(task.min_retention is not None for task in tasks):
+                self._brake = StartBrake(engine.tasks, engine.table, store.read_usage, count_erasable)
             self._headroom = Headroom(engine.environment, store.read_usage, self._count_open_tasks, count_erasable)
         self._processes: Processes | None = None
         self._admission = Admission({task.name: self._set_up_bounds(task, threads) for task in tasks}, self._on_room)
@@ -189,10 +193,14 @@ class WorkerQueues:
 
     def is_room_in_doubt(self) -> bool:
         """See :class:`PermitSource`."""
+        if self._brake is not None:
+            return True
         return self._headroom is not None and time.monotonic() >= self._headroom.ample_until
 
     async def check_room(self, *, is_relayed: bool) -> bool:
         """See :class:`PermitSource`."""
+        if self._brake is not None:
+            await self._brake.wait()
         return self._headroom is not None and await self._headroom.check(is_relayed=is_relayed)
 
     async def _count_open_tasks(self) -> int:

@@ -8,5 +8,6 @@
     listing.py     keeps their names on Consul, which has no pages
     relay.py       the singleton that starts their runs;  turns.py reads them in a fair order
     pending.py     lets a request wait until its id has a run
+    brake.py       lets starts wait for the early erasure of min_retention
     headroom.py    refuses starts before the store is too full for the backlog to drain
 """
