@@ -60,6 +60,7 @@ FIGURES = {
     "enqueue": ["-m bench enqueue"],
     "task-life": ["-m bench task-life"],
     "task-burst": ["-m bench task-life --only burst --bursts 1000 1000000"],
+    "history": ["-m bench history --capacity 700"],
     "sizing": ["-m bench sizing"],
     "hosting": ["-m bench hosting --only events"],
     "tunnel": ["-m bench hosting --only tunnel --idle-workers 0"],
