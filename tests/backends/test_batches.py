@@ -22,13 +22,13 @@ def together(monkeypatch):
     sessions, start = [], ServiceSession._start
     monkeypatch.setattr(ServiceSession, "_start", lambda session: sessions.append(session) or start(session))
 
-    async def run(requests):
+    async def run(requests, writes=None):
         session, sizes, execute = sessions[-1], [], Executor.execute_batch
         await until(lambda: bool(session._idle.take()))
         with monkeypatch.context() as patch:
             patch.setattr(Executor, "execute_batch", lambda *given: sizes.append(len(given[1])) or execute(*given))
             outcomes = asyncio.gather(*requests, return_exceptions=True)
-            await until(lambda: len(session._requests), len(requests))
+            await until(lambda: len(session._requests), writes or len(requests))
             session._idle.put(True)
             session._start()
             return await outcomes, sizes
@@ -100,5 +100,5 @@ async def test_concurrent_enqueues_share_one_commit(deployments, together):
     async with app.connect(deployments.new("postgres", "plain").url):
         await work.at(timeout=PATIENCE).aenqueue(0)
         requests = [work.at(timeout=PATIENCE).aenqueue(number) for number in range(COUNT)]
-        ids, sizes = await together(requests)
-    assert ({type(id) for id in ids}, sizes) == ({str}, [COUNT])
+        ids, sizes = await together(requests, writes=2)  # the first call writes at once, and the others together
+    assert ({type(id) for id in ids}, len(set(ids)), sizes) == ({str}, COUNT, [2])
