@@ -1,7 +1,9 @@
 """What a run costs in requests, tasks, commits, rows and memory, from its start to its erasure."""
 
 import asyncio
+import itertools
 import sys
+import time
 import tracemalloc
 
 import msgspec
@@ -250,7 +252,10 @@ async def test_execute_works_with_a_worker_that_lacks_it(world):
 
 @pytest.mark.own_store
 @in_event_loop
-async def test_ended_run_of_three_small_steps_keeps_three_rows_and_600_bytes():
+async def test_ended_run_of_three_small_steps_keeps_three_rows_and_600_bytes(monkeypatch):
+    # The rows hold the steps' durations, so with the real clock they would be longer on a slow machine.
+    readings = itertools.count()
+    monkeypatch.setattr(time, "time", lambda: 1_800_000_123.456789 + next(readings) / 2**16)
     app = q.App("runs")
 
     @app.workflow
