@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import configparser
+import re
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 import yaml
 
 from cli.running import Command, fetch
+from quorate import __version__
 
 DEPLOY = Path(__file__).parents[2] / "examples" / "deploy"
 
@@ -18,6 +20,11 @@ def documents() -> dict[str, Any]:
     return {
         document["kind"]: document["spec"] for document in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
     }
+
+
+def test_all_files_name_the_image_of_this_version() -> None:
+    text = "".join(path.read_text() for path in (DEPLOY / "Dockerfile", *DEPLOY.glob("*.yaml")))
+    assert set(re.findall(r"example\.org/quorate:(\S+)", text)) == {__version__}
 
 
 def test_kubernetes_starts_all_pods_together_and_publishes_their_addresses() -> None:
