@@ -25,6 +25,7 @@ from pathlib import Path
 from typing import Any
 
 from common.commands import main as start
+from common.output import machine
 from peers.durable.common import PATIENCE, python, until, when_ready
 from peers.durable.limited import PLACES, SLOTS, Ask, Count, Counter, Hold, Queued, Speak, app, jobs, model, single
 from quorate.app.limits.records import join_run_name
@@ -258,9 +259,7 @@ def main() -> None:
     run = asyncio.run
     with contextlib.suppress(ImportError):
         run = importlib.import_module("uvloop").run
-    print(
-        f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n\n| | measured | over | ratio |\n|---|---:|---:|---:|"
-    )
+    print(f"{machine()}\n\n| | measured | over | ratio |\n|---|---:|---:|---:|")
     for name in options.only:
         run(parts[name](options))
 

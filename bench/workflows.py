@@ -9,6 +9,7 @@ Each round starts all systems anew, one after the other. A ratio is the median o
 
 The waiting runs and the features need PostgreSQL and asyncpg, and the features also OpenTelemetry's SDK.
 The part `production` measures runs as they are deployed, and `cost` the processor time of a plain run.
+The part `bottleneck` shows whether the processor or the disk limits Quorate and Restate on this machine.
 """
 
 from __future__ import annotations
@@ -27,8 +28,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from common.commands import main as start
+from common.output import machine
 from common.pythons import comparable_python
-from peers.durable import production
+from peers.durable import bottleneck, production
 from peers.durable.common import Run, System, until
 from peers.private_network import isolate_network
 
@@ -129,7 +131,18 @@ def print_results(rounds: list[list[Result]]) -> None:
 
 
 def main() -> None:
-    parts = ["peers", "sustained", "waiting", "long", "large", "commits", "production", "features", "cost"]
+    parts = [
+        "peers",
+        "sustained",
+        "waiting",
+        "long",
+        "large",
+        "commits",
+        "production",
+        "features",
+        "cost",
+        "bottleneck",
+    ]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--restate", metavar="PROGRAM", help="the absolute path of restate-server, or its name on PATH")
     parser.add_argument("--temporal", metavar="PROGRAM", help="the same for temporal")
@@ -160,12 +173,12 @@ def main() -> None:
     peers = {name: program for name in ("restate", "dbos", "temporal") if (program := getattr(options, name))}
     if peers:
         isolate_network(as_root=False)  # PostgreSQL refuses a user who is mapped to root
-    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n", flush=True)
+    print(f"{machine()}\n", flush=True)
     if "peers" in options.only:
         systems = ({"quorate": ""} | peers).items()
         print_results([[run(measure(*system, options)) for system in systems] for _ in range(options.rounds)])
+    erasing = {"quorate": ""} | {name: program for name, program in peers.items() if name == "restate"}
     if "sustained" in options.only:
-        erasing = {"quorate": ""} | {name: program for name, program in peers.items() if name == "restate"}
         run(importlib.import_module("peers.durable.lasting").print_sustained(erasing, options.minutes, rate_of))
     if "waiting" in options.only:
         run(importlib.import_module("peers.durable.scale").print_waiting_runs(options.waiting))
@@ -187,6 +200,8 @@ def main() -> None:
         run(features.print_features(3 * options.rounds, options.feature, options.stores))
     if "cost" in options.only:
         importlib.import_module("peers.durable.cost").print_cost(3 * options.rounds, options.before)
+    if "bottleneck" in options.only:
+        run(bottleneck.print_bottleneck(erasing, load, 4 * options.seconds))
 
 
 if __name__ == "__main__":

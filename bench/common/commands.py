@@ -70,6 +70,7 @@ SUBJECTS = {
     "Tools": {
         "figures": ("common.figures:main", "all figures of the manual and the README, in about three hours"),
         "builds": ("common.builds:main", "the micro-benchmarks with several builds in turns"),
+        "machine": ("common.output:print_machine", "the processor, the disk's sync time, Python's build and speed"),
         "unit": ("common.unit:main", "processor time of a command, as a multiple of a fixed Python loop"),
     },
 }

@@ -19,6 +19,7 @@ BACKENDS = "etcd-3.5 zookeeper-3.8 consul-1.8"
 USUAL_APP = "-m bench size --sizes usual --servers 3 --only-deployment --allow-failed-starts"
 
 FIGURES = {
+    "core": ["-m pytest -q bench/test_core.py --benchmark-columns=median,iqr"],
     "peers": ["bench/peers/run.py"],
     "peers-delayed": [
         "-m bench peers --round-trip 1 --peers quorate-embedded quorate etcd consul redis --out bench/results"
@@ -51,7 +52,9 @@ FIGURES = {
     "settling": ["-m bench settling"],
     "stored-state": ["bench/peers/components.py --rounds 5"],
     "indexes": ["-m bench indexes cluster", "-m bench indexes postgres"],
-    "workflows": ["bench/workflows.py --only peers sustained waiting long large commits features"],
+    "workflows": ["bench/workflows.py --only peers waiting long large commits features"],
+    "sustained": ["-m bench workflows --only sustained"],
+    "bottleneck": ["-m bench workflows --only bottleneck"],
     "deployed": ["-m bench workflows --only production"],
     "run-cost": ["-m bench workflows --only cost"],
     "limits": ["bench/limits.py"],
@@ -85,7 +88,7 @@ FIGURES = {
 """The arguments of Python for each file in bench/results. The files that the manual quotes name their scripts."""
 OPTIONS = {
     "before": {"call-cost", "run-cost", "task-life", "hosting"},
-    "restate": {"stored-state", "workflows", "deployed", "http"},
+    "restate": {"stored-state", "workflows", "sustained", "bottleneck", "deployed", "http"},
     "temporal": {"workflows"},
     "dbos": {"workflows", "deployed", "limits", "tasks"},
     "celery": {"tasks", "size", "hosting"},
@@ -96,6 +99,14 @@ OPTIONS = {
 }
 """The results to whose commands each option is passed on."""
 WRITE_THEIR_FILE = {"peers", "peers-delayed", "gil", "growth", "ring-peers"}
+HAVE_PAIRED_RATIOS = {
+    *("call-cost", "cluster", "components", "deployed", "enqueue", "extensions"),
+    *("run-cost", "stored-state", "tasks", "workflows"),
+}
+PAIRED_RATIOS = (
+    "Where the candidates take turns, a ratio is computed within each round, and the table shows the median. It can\n"
+    "differ from the quotient of the figures beside it, because the machine's speed changes between rounds.\n"
+)
 
 TABLE = re.compile(r"(?:^\|.*\n)+", re.M)
 COPY = re.compile(r"^(<!-- table (\d+) of bench/results/(\S+)(?: without (.*))? -->\n)(?:\|.*\n)*", re.M)
@@ -105,6 +116,13 @@ README_TIMES = {
 }
 """The rows of the README's table that compare Quorate with etcd, and their columns in peers.md."""
 TIME = re.compile(r"\d[\d,.]* (?:µs|ms|s)\b")
+CORE_TABLE = re.compile(r"(?<=figures` writes this table -->\n)(?:\|.*\n)*")
+CORE_COLUMNS = ("Quorate", "uhashring", "plain Python")
+NANOSECONDS = {"ns": 1, "us": 1e3, "ms": 1e6}
+
+
+def run_python(*arguments: str) -> str:
+    return subprocess.check_output([sys.executable, *arguments], cwd=TREE, text=True).strip()
 
 
 def measure(name: str, options: argparse.Namespace) -> None:
@@ -117,10 +135,13 @@ def measure(name: str, options: argparse.Namespace) -> None:
         for option, names in OPTIONS.items():
             if name in names and (value := getattr(options, option)):
                 extra += [f"--{option}"] if value is True else [f"--{option}", value]
-        command = [sys.executable, *shlex.split(arguments), *extra]
-        output = subprocess.run(command, cwd=TREE, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+        output = run_python(*shlex.split(arguments), *extra)
         body = f"```text\n{output}\n```" if not TABLE.search(f"{output}\n") else output
+        if "disk sync" not in output:  # the benchmark does not describe the machine itself
+            body = f"{run_python('-m', 'bench', 'machine')}\n\n{body}"
         sections.append(f"## `python {arguments}`\n\n{body}\n")
+    if name in HAVE_PAIRED_RATIOS:
+        sections.append(PAIRED_RATIOS)
     if name not in WRITE_THEIR_FILE:
         (RESULTS / f"{name}.md").write_text("\n".join(sections), encoding="utf-8")
 
@@ -162,9 +183,22 @@ def time_in_peers(system: str, column: str) -> str:
     return "not measured"
 
 
+def core_table(output: str) -> str:
+    """Return the medians in the output of pytest-benchmark as a table, with a row for each group."""
+    lines = [f"| processor time to | {' | '.join(CORE_COLUMNS)} |", "|---|" + "---:|" * len(CORE_COLUMNS)]
+    groups = re.findall(r"benchmark '(.*?)'.*?\(time in (\w+)\)(.*?)\n\n", output, re.S)
+    for operation, unit, rows in reversed(groups):  # the lookup comes first
+        medians = {
+            library: f"{float(median.replace(',', '')) * NANOSECONDS[unit]:,.0f} ns"
+            for library, median in re.findall(r"\[(.*)\] +([\d,.]+)", rows)
+        }
+        lines.append(f"| {operation} | {' | '.join(medians.get(library, '–') for library in CORE_COLUMNS)} |")
+    return "\n".join(lines) + "\n"
+
+
 def with_current_figures(readme: str) -> str:
-    """Replace the three figures of the README. The rate of workflows is the one that lasts, with erasure."""
-    _, _, *systems = map(cells, tables("workflows.md")[2].splitlines())
+    """Replace the figures of the README. The rate of workflows is the one that lasts, with erasure."""
+    _, _, *systems = map(cells, tables("sustained.md")[0].splitlines())
     rates = {system.partition(" ")[0]: lasting for system, _, lasting, *_ in systems}
     ours, theirs = rates["Quorate"], rates.get("Restate", "not measured")
     rows = {"workflows a second, with three steps each": f"{ours} | Restate: {theirs}"}
@@ -172,7 +206,7 @@ def with_current_figures(readme: str) -> str:
         rows[label] = f"{time_in_peers('Quorate, over sockets', column)} | etcd: {time_in_peers('etcd', column)}"
     for label, figures in rows.items():
         readme = re.sub(rf"^\| {label} \|.*", f"| {label} | {figures} |", readme, flags=re.M)
-    return readme
+    return CORE_TABLE.sub(core_table((RESULTS / "core.md").read_text(encoding="utf-8")), readme)
 
 
 PAGES = {

@@ -76,7 +76,7 @@ async def in_tasks(cluster: LedCluster, options: argparse.Namespace) -> dict[str
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
-    where = machine()
+    where = machine(options.dir or ".")
     with tempfile.TemporaryDirectory(prefix="bench-clients-", dir=options.dir or ".") as folder, ExitStack() as stack:
         floor = Floor(folder)
         cluster = LedCluster(stack, folder, embedded=options.embedded)

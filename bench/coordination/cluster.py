@@ -52,7 +52,7 @@ def puts(propose: Propose, window: int, count: int, size: int) -> dict[str, floa
 def measure(
     engine: Any, propose: Propose, read: Callable[[], Any], floor: Floor, options: argparse.Namespace
 ) -> dict[str, Any]:
-    where = machine()
+    where = machine(options.dir or ".")
     puts(propose, 64, 2000, 90)
     encoded = [commands.put(f"key-{number}", bytes(90)) for number in range(1000)]
     rows = []

@@ -457,7 +457,7 @@ def main() -> None:
     if options.clients:
         serve_clients(options.clients)
         return
-    result: dict[str, Any] = {"machine": machine(), "busy": options.busy, "rows": {}}
+    result: dict[str, Any] = {"machine": machine(options.dir or "."), "busy": options.busy, "rows": {}}
     if options.out is not None:
         options.out.mkdir(parents=True, exist_ok=True)
         stored = options.out / "growth.json"

@@ -299,7 +299,11 @@ def hold_gil(system: System, seconds: float) -> dict[str, Any]:
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
-    results: dict[str, Any] = {"machine": machine(), "seconds": options.seconds, "rounds": options.rounds}
+    results: dict[str, Any] = {
+        "machine": machine(options.dir or "."),
+        "seconds": options.seconds,
+        "rounds": options.rounds,
+    }
     setups = [(NOWHERE, 0), *((place, threads) for threads in options.threads for place in (IN_LEADER, ELSEWHERE))]
     with (
         tempfile.TemporaryDirectory(prefix="bench-gil-", dir=options.dir or ".") as folder,

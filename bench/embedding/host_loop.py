@@ -189,6 +189,6 @@ def main() -> None:
     elif options.generate:
         generate(*options.generate)
     else:
-        where = machine()
+        where = machine(options.dir or ".")
         rows = measure(options.rounds, options.seconds, options.dir)
         print(json.dumps({"machine": where, "rows": rows}) if options.json else f"{where}\n\n{render(rows)}")

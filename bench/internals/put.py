@@ -100,7 +100,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=5.0, help="length of each of the two measurements")
     parser.add_argument("--dir", help="directory on the disk to measure")
     options = parser.parse_args()
-    print(f"{machine()}\n")
+    print(f"{machine(options.dir)}\n")
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(dir=options.dir))
         addresses = free_addresses()

@@ -134,7 +134,7 @@ def main() -> None:
     parser.add_argument("--path", type=Path, default=Path(), help="a directory on the disk to measure")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
-    print(machine())
+    print(machine(options.path))
     measure_append(options.path, options.rounds, True)
     measure_append(options.path, max(2, options.rounds // 2), False)
     measure_replay(options.path)

@@ -65,7 +65,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             times = sorted(put for run in runs for put in run)
             rows[name] = {"p50_us": median(times), "p99_us": times[len(times) * 99 // 100]}
         return {
-            "machine": machine(),
+            "machine": machine(options.dir),
             "bytes": file.stat().st_size,
             "seconds": median(sum(during) / 1e6 for _, during in rounds),
             "elections": client.status()["term"] - term,

@@ -115,7 +115,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
                     receive(greedy)
                     results[load].append(single_puts(honest, options.count))
     return {
-        "machine": machine(),
+        "machine": machine(options.dir or "."),
         "commands_us": time_commands(),
         "rows": {
             load: {name: median(run[name] for run in runs) for name in ("rate", "p50_us", "p99_us")}

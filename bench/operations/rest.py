@@ -57,7 +57,7 @@ def restart(cluster: ServedCluster, leader: str) -> float:
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
-    results: dict[str, Any] = {"machine": machine(), "seconds": options.seconds, "rows": {}}
+    results: dict[str, Any] = {"machine": machine(options.dir or "."), "seconds": options.seconds, "rows": {}}
     with tempfile.TemporaryDirectory(prefix="bench-rest-", dir=options.dir or ".") as folder, ExitStack() as stack:
         cluster = ServedCluster(stack, folder)
         with cluster.connect() as client:

@@ -86,7 +86,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
             for title, pair in rows.items():
                 results.setdefault(title, []).append(pair)
     return {
-        "machine": machine(),
+        "machine": machine(options.dir or "."),
         "rows": {
             title: {
                 "plain": median(pair[0] for pair in pairs),

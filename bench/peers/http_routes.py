@@ -27,6 +27,7 @@ from fastapi import Body, FastAPI, Header, Request
 from pydantic import BaseModel
 
 import quorate.app as q
+from common.output import machine
 from common.processes import BENCH
 from peers.http_client import Http, when_ready
 from peers.private_network import isolate_network
@@ -136,7 +137,7 @@ def main() -> None:
     if options.restate:
         isolate_network()  # Restate looks for updates even without telemetry
     helpers = [name for name in ("uvloop", "httptools") if importlib.util.find_spec(name)]
-    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, uvicorn with {' and '.join(helpers) or 'h11'}\n")
+    print(f"{machine()}, uvicorn with {' and '.join(helpers) or 'h11'}\n")
     run = importlib.import_module("uvloop").run if "uvloop" in helpers else asyncio.run
     rounds = run(measure(options))
     print("| stored calls a second, and their ratios | median | range |\n|---|---:|---:|")

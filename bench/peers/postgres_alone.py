@@ -28,6 +28,7 @@ from typing import Any
 import asyncpg
 
 import quorate.app as q
+from common.output import machine
 from common.processes import database_seconds
 from peers.durable.common import PATIENCE, free_port, process, python, until, when_ready
 from quorate import aio
@@ -341,7 +342,7 @@ def main() -> None:
     parser.add_argument("--statements", action="store_true", help="split the costs by statement")
     options = parser.parse_args()
     profiling = {"shared_preload_libraries": "pg_stat_statements", "pg_stat_statements.track": "all"}
-    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
+    print(f"{machine()}\n")
     if options.only != ["costs"]:
         print("| | PostgreSQL alone | compared with | ratio |\n|---|---:|---:|---:|", flush=True)
     for name in options.only:

@@ -15,8 +15,6 @@ from __future__ import annotations
 import argparse
 import gc
 import json
-import os
-import platform
 import statistics
 import sys
 import time
@@ -25,6 +23,8 @@ from dataclasses import dataclass, field
 from importlib import metadata
 from pathlib import Path
 from typing import Any
+
+from common.output import machine
 
 RESULTS = Path(__file__).parents[1] / "results"
 KEYS = 20_000
@@ -269,23 +269,7 @@ def format_time(nanoseconds: float) -> str:
     return f"{nanoseconds / 1e9:.1f} s"
 
 
-def machine() -> dict[str, str]:
-    model = platform.processor() or platform.machine()
-    try:
-        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-        model = next((line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")), model)
-    except OSError:
-        pass
-    return {
-        "cpu": f"{model}, {os.cpu_count()} cores",
-        "system": f"{platform.system()} {platform.machine()}",
-        "python": f"{platform.python_implementation()} {platform.python_version()}",
-        "build": "release" if not os.environ.get("QUORATE_BUILD") else os.environ["QUORATE_BUILD"],
-        "load": f"{os.getloadavg()[0]:.1f} at the start",
-    }
-
-
-def markdown(libraries: list[Contender], sizes: list[int], about: dict[str, str], command: str) -> str:
+def markdown(libraries: list[Contender], sizes: list[int], about: str, command: str) -> str:
     rows = [
         *((f"lookup {size}", f"look-up, {size:,} nodes") for size in sizes),
         ("batch 100", "look-up in a batch, 100 nodes, a key"),
@@ -312,8 +296,8 @@ def markdown(libraries: list[Contender], sizes: list[int], about: dict[str, str]
         lines.append(f"| {title} | " + " | ".join(cells) + " |")
     lines += [
         "",
-        f"`{command}` on {about['cpu']}, {about['system']}, {about['python']}, {about['build']} build, load"
-        f" {about['load']}. Keys of 16 characters; medians of interleaved rounds; in brackets, how many times Quorate's"
+        f"`{command}` on {about} at the start."
+        " Keys of 16 characters; medians of interleaved rounds; in brackets, how many times Quorate's"
         " time. Vnodes and partitions are each library's default. A dash: the library has no such call, or would take"
         " too long.",
     ]

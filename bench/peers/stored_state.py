@@ -12,7 +12,6 @@ import argparse
 import asyncio
 import contextlib
 import importlib
-import os
 import statistics
 import subprocess
 import sys
@@ -23,6 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import quorate.app as q
+from common.output import machine
 from common.processes import BENCH
 from peers.private_network import isolate_network
 from quorate.testing import ProcessCluster
@@ -142,14 +142,15 @@ def main() -> None:
     options = parser.parse_args()
     if options.restate:
         isolate_network()  # Restate looks for updates even without telemetry
-    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
+    print(f"{machine()}\n")
     run = asyncio.run
     with contextlib.suppress(ImportError):
         run = importlib.import_module("uvloop").run
     rounds = run(measure(options))
-    print("| calls a second, and their ratios | median | range |\n|---|---:|---:|")
+    print("| calls a second | median | range |\n|---|---:|---:|")
     for name in rounds[0]:
         print_row(name, [rates[name] for rates in rounds], ",.0f")
+    print("\n| ratio within each round | median | range |\n|---|---:|---:|")
     for name, other in RATIOS:
         if other in rounds[0]:
             print_row(f"{name} / {other}", [rates[name] / rates[other] for rates in rounds], ".2f")

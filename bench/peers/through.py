@@ -24,6 +24,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import quorate
+from common.output import machine
 from common.services import running_service
 
 VALUE = b"x" * 100
@@ -308,7 +309,7 @@ def main() -> None:
     parser.add_argument("--members", type=int, default=3)
     options = parser.parse_args()
     print(f"Medians of {options.rounds} rounds with {options.members} members.")
-    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
+    print(machine())
     for name in options.names:
         compare(name, options.rounds, options.members)
     print(f"\nLoad at the end: {os.getloadavg()[0]:.1f}")

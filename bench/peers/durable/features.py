@@ -20,6 +20,7 @@ from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ParentBased
 from prometheus_client import CollectorRegistry
 
 import quorate.app as q
+from common.output import table
 from peers.durable.common import PATIENCE
 from quorate.testing import PostgresServer, ProcessCluster
 
@@ -132,8 +133,7 @@ async def print_features(rounds: int, word: str, stores: Sequence[str]) -> None:
     if "postgres" in stores:
         with PostgresServer() as database:
             columns["PostgreSQL alone"] = await measure(database.url, names, rounds)
-    print("| the same run with |", *(f"{store}: µs | over the plain run |" for store in columns))
-    print("|---|" + "---:|---:|" * len(columns))
-    for name in names:
-        print(f"| {name} |", *("{:,.0f} | {:.2f} |".format(*column[name]) for column in columns.values()))
-    print(flush=True)
+    # Medians of times come from different rounds, so their quotients would contradict the ratios.
+    rows = [[PLAIN, *(f"{column[PLAIN][0]:,.0f} µs" for column in columns.values())]]
+    rows += [[name, *(f"{column[name][1]:.2f}×" for column in columns.values())] for name in names if name != PLAIN]
+    print(table(["processor time", *columns], rows), end="\n\n", flush=True)

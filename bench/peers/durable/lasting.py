@@ -32,7 +32,7 @@ async def measure_rounds(
     with tempfile.TemporaryDirectory() as folder, mock.patch.dict(os.environ, {RETENTION: retention}):
         async with importlib.import_module(f"peers.durable.{name}").serve(program, Path(folder)) as system:
             run = next(iter(system.styles.values()))
-            await load(run, 0.1)  # opens connections
+            await load(run, RETENTION_SECONDS + 1 if retention else 0.1)  # opens connections, and lets erasing begin
             for _ in range(rounds):
                 rates.append(await load(run, SECONDS))
                 keys += [await system.count_keys()] if system.count_keys else []
@@ -46,7 +46,7 @@ async def print_sustained(
 
     The second is the mean of a measurement before the first and one after it, because the machine's speed drifts.
     """
-    head = f"| 3 steps, 64 callers, runs a second | nothing is erased | {minutes:g} minutes with a retention of "
+    head = f"| 3 steps, 64 callers, runs a second | nothing is erased | {60 * minutes:g} s with a retention of "
     print(
         f"{head}{RETENTION_SECONDS} s | ratio | most keys in the first half, in the second |\n|---|---:|---:|---:|---:|"
     )

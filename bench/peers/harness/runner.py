@@ -205,7 +205,7 @@ def measure(peers: Sequence[Peer], rows: Sequence[Row], options: argparse.Namesp
     result: dict[str, Any] = {
         "command": command_line(options),
         "commit": current_commit(),
-        "machine": machine(),
+        "machine": machine(options.dir),
         "peers": {
             peer.name: {
                 "title": peer.title,
