@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
+from quorate._switches import check_switch
 from quorate.api import limits
 from quorate.api.op import Operation, delete_range
 from quorate.client.backend import Backend, ClientSession, Member
@@ -264,6 +265,8 @@ class Core:
         reserve: bool = False,
     ) -> Flow[Committed]:
         """Commit a transaction."""
+        if reserve:
+            check_switch("reserve", reserve)
         prefix = self.prefix
         result = yield from self.transact(
             [condition.encoded(prefix) for condition in parts._when],
@@ -406,6 +409,7 @@ class Core:
         self, what: str, name: str, address: str = "", timeout: float = 10.0, *, promote: bool = False, new: str = ""
     ) -> None:
         """Change the membership."""
+        check_switch("promote", promote)
         _name_of_member(name)
         if what in ("add", "address", "replace"):
             parse_address(address)

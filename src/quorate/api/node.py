@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal, final
 
+from quorate._switches import check_switch
 from quorate._system import expand_home
 from quorate.api.client import Client
 from quorate.api.core import Core
@@ -76,6 +77,8 @@ class Node:
         config: RaftConfig | None = None,
         shared: bool = False,
     ) -> None:
+        check_switch("insecure", insecure, ConfigError)
+        check_switch("shared", shared, ConfigError)
         if data_dir is not None and os.fspath(data_dir).startswith("~"):
             data_dir = expand_home(data_dir)
         if shared and data_dir is not None and os.fspath(data_dir).strip():

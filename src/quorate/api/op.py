@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, final
 
+from quorate._switches import check_switch
 from quorate.client.keys import Key, Value, key_of, range_of, value_of
 from quorate.errors import InvalidArgument, LimitExceeded
 from quorate.store import KeyValue, commands
@@ -133,6 +134,8 @@ def put(key: Key, value: Value, *, owned: bool = False) -> Operation[int]:
 
     With ``owned=True`` the key belongs to the session that writes it, and is deleted with it.
     """
+    if owned:
+        check_switch("owned", owned)
     content = value_of(value)
     key_of(key)
 
@@ -188,6 +191,8 @@ def delete_range(start: Key = "", end: Key = "", *, prefix: Key | None = None, l
 
 def increment(key: Key, by: int = 1, *, owned: bool = False) -> Operation[int]:
     """Add to a key that holds a 64-bit decimal integer. A missing key counts as 0. The result is the sum."""
+    if owned:
+        check_switch("owned", owned)
     key_of(key)
     if isinstance(by, bool) or not isinstance(by, int) or not -_INT64 <= by < _INT64:
         raise InvalidArgument(f"invalid increment {by!r}: expected a 64-bit integer")
@@ -209,6 +214,8 @@ def increment(key: Key, by: int = 1, *, owned: bool = False) -> Operation[int]:
 
 def compare_and_set(key: Key, value: Value, mod_revision: int, *, owned: bool = False) -> Operation[Swap]:
     """Set a key if it has this ``mod_revision``, or does not exist (0). The result is a :class:`Swap`."""
+    if owned:
+        check_switch("owned", owned)
     content = value_of(value)
     key_of(key)
     expected = _number(mod_revision, "mod_revision")

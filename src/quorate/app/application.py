@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, TypeVar, final, overload
 
+from quorate._switches import check_switch
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.django_tests import inherited_url, note_environment, refuse_real_url
@@ -118,6 +119,7 @@ class App:
     """
 
     def __init__(self, name: str, *, encrypt: bool | None = None, version: str = "") -> None:
+        check_switch("encrypt", encrypt, ConfigError)
         if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9_.-]{1,64}", name):
             raise ConfigError(f"invalid app name {name!r}: use 1 to 64 letters, digits, '-', '_' and '.'")
         if not isinstance(version, str) or len(version) > 100 or not is_printable(version):
@@ -212,6 +214,7 @@ class App:
 
         Raises InvalidArgument for an invalid duration, and ConfigError for another mistake or a name that is taken.
         """
+        check_switch("pipeline", pipeline, ConfigError)
         if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
             raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
 
@@ -343,6 +346,7 @@ class App:
         """
         # These two have no default in the signature, because `where=()` and `process=False` override those of a queue.
         where, process = options.pop("where", None), options.pop("process", None)
+        check_switch("process", process, ConfigError)
         if unknown := options.keys() - _STEP_OPTIONS - _WORKFLOW_OPTIONS:
             known = sorted([*TaskOptions.__annotations__, "transaction", "isolation"])
             raise ConfigError(f"@app.task has no option {min(unknown)}=: use one of {', '.join(known)}")
@@ -391,6 +395,8 @@ class App:
         if unknown := defaults.keys() - TaskDefaults.__annotations__.keys():
             known = ", ".join(["concurrency", "behind", *sorted(TaskDefaults.__annotations__)])
             raise ConfigError(f"app.queue() has no option {min(unknown)}=: use one of {known}")
+        for option in ("process", "keep_late"):
+            check_switch(option, defaults.get(option), ConfigError)
         queue = TaskQueue(self.name, name, lambda: self.running)
         queue = self.queues.get(queue.name, queue)
         queue._declare(concurrency, behind, defaults)
@@ -412,6 +418,7 @@ class App:
 
         Raises InvalidArgument.
         """
+        check_switch("reverse", reverse)
         return find_runs(
             workflow_of(workflow), status=status, group=group, reverse=reverse, limit=limit, cursor=cursor, stage=stage
         )
@@ -442,7 +449,7 @@ class App:
 
         Raises ConfigError if the name is invalid or taken.
         """
-        database = Database(self._declarer, name, self.definitions)
+        database = Database(self._declarer, name, self.definitions, self._enqueuer)
         if name in self.databases:
             raise ConfigError(f"the app {self.name} has a database {name} already: use that one, or another name")
         self._define(database.definition)
@@ -735,6 +742,7 @@ class App:
         Raises ConfigError or InvalidArgument for an invalid option. Entering the block raises CallFailed if a lifespan
         fails.
         """
+        check_switch("dedicated", dedicated, ConfigError)
         Member(name or "worker", weight, zone)  # raises if the other workers could not plan with these values
         node, labels = node or socket.gethostname(), check_labels(labels)
         if dedicated and not labels:

@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Any, Final, Literal, final
 
 from quorate._forks import after_fork
+from quorate._switches import check_switch
 from quorate.config import RaftConfig
 from quorate.engine._engine import ClientSession, PendingReply, RequestQueue, check_interpreter
 from quorate.engine.addresses import Address, listen_on, parse_address, unprotected
@@ -437,6 +438,7 @@ class NativeNode:
         See :class:`~quorate.node.membership.Manager` for this method and the next ones. Each can be called on any
         member, and again after an error.
         """
+        check_switch("promote", promote)
         return self._manager().add(name, address, id=id, promote=promote, timeout=_seconds(timeout))
 
     def promote_member(self, member: int | str, *, timeout: float = 60.0) -> MemberStatus:
@@ -449,6 +451,7 @@ class NativeNode:
 
     def remove_member(self, member: int | str, *, force: bool = False, timeout: float = 10.0) -> None:
         """Remove a member by id or name, whether it runs or not."""
+        check_switch("force", force)
         self._manager().remove(member, force=force, timeout=_seconds(timeout))
 
     def replace_member(

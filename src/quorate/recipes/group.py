@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Final, Protocol, final
 
 from quorate._old_names import keep_thread_classes
+from quorate._switches import check_switch
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow, seconds
 from quorate.client.keys import Key, Value, value_of
@@ -242,6 +243,7 @@ class AsyncGroup:
 
         Raises Rejected, with the current member, if the name is taken.
         """
+        check_switch("rejoin", rejoin)
         registration = MemberRegistration(
             self._name, ring_member(member, weight, zone), value_of(data), lease_of(lease), bool(rejoin), self._runner,
             on_lost, None if session is None else session._client_session,

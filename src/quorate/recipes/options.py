@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from quorate._switches import check_switch
 from quorate.client.flow import seconds
 from quorate.client.keys import Key, name_of
 from quorate.errors import InvalidArgument
@@ -61,6 +62,10 @@ def permit_options(
     background_release: bool = False,
 ) -> PermitOptions:
     """Return checked options. Raises InvalidArgument."""
+    if reentrant:
+        check_switch("reentrant", reentrant)
+    if background_release:
+        check_switch("background_release", background_release)
     return PermitOptions(
         context,
         kind,

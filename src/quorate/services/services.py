@@ -7,6 +7,7 @@ from types import ModuleType
 from typing import Any, Final, Literal, final
 
 from quorate._old_names import keep_thread_classes
+from quorate._switches import check_switch
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.engine.imports import lazy_import
@@ -225,6 +226,7 @@ class AsyncServices(_Services):
         ``tag`` selects the instances with that tag. Instances that fail their checks or are draining are left out
         unless ``include_unavailable`` is true.
         """
+        check_switch("include_unavailable", include_unavailable)
         return await self._runner.run(self._find(name, tag, include_unavailable, timeout))
 
     @opening

@@ -3,6 +3,7 @@
 - :func:`run_app`: your app in the test's process, with fakes and a clock to advance. It needs msgspec.
 - :func:`run_app_sync`: the same for tests that are not ``async``.
 - :func:`run_inline`: tasks run inside ``enqueue``, without a worker.
+- :func:`capture`: tasks are checked and listed, but do not run.
 - :func:`explore`: a test of your workflows, repeated with each fault at each step. It needs msgspec.
 - :class:`ProcessCluster`: real nodes, one process each, to kill, pause and start again.
 - :class:`SimCluster`: the Raft core in simulated time, driven by one seed, with your state machine.
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from quorate.testing.apps import AppRig as AppRig
     from quorate.testing.apps import ManualClock as ManualClock
     from quorate.testing.apps import run_app as run_app
+    from quorate.testing.capturing import CapturedTask as CapturedTask
+    from quorate.testing.capturing import capture as capture
     from quorate.testing.exploration import Exploration as Exploration
     from quorate.testing.exploration import explore as explore
     from quorate.testing.findings import ExplorationFailed as ExplorationFailed
@@ -85,12 +88,14 @@ _MODULES = (
 )
 _NEED_MSGSPEC = {
     "AppRig": "apps",
+    "CapturedTask": "capturing",
     "Exploration": "exploration",
     "ExplorationFailed": "findings",
     "Finding": "findings",
     "ManualClock": "apps",
     "StateStoreSuite": "stores",
     "SyncRig": "sync_apps",
+    "capture": "capturing",
     "explore": "exploration",
     "replay": "workflows",
     "run_app": "apps",

@@ -19,6 +19,7 @@ from datetime import datetime
 from typing import Any, Final, TypeAlias, final
 
 from quorate import aio
+from quorate._switches import check_switch
 from quorate.app import App, Component, Running, TaskHandle, WorkflowHandle
 from quorate.app.calling.reference import Reference
 from quorate.app.core.durations import Duration, to_seconds
@@ -406,6 +407,8 @@ async def run_app(
 
     Raises InvalidArgument for an invalid option.
     """
+    check_switch("lifespan", lifespan)
+    check_switch("replay", replay)
     if url is not None and not (isinstance(url, str) and is_postgres(url.strip())):
         raise InvalidArgument("invalid url: expected postgresql://…, or none for a node in this process")
     if start is not None and (not isinstance(start, datetime) or start.tzinfo is None):

@@ -13,6 +13,7 @@ import sys
 import traceback
 from typing import Final
 
+from quorate._switches import check_switch
 from quorate.client.urls import COMMAND_VARIABLE, VARIABLE, parse_url
 from quorate.errors import ConfigError
 
@@ -79,7 +80,13 @@ def _is_importing() -> bool:
 
 def is_refused(url: str) -> bool:
     """Return whether a URL from :func:`inherited_url` must not be used now."""
-    return url in _real_urls and is_django_test() and not getattr(sys.modules["django.conf"].settings, _OPT_OUT, False)
+    return url in _real_urls and is_django_test() and not _allows_real_urls()
+
+
+def _allows_real_urls() -> bool:
+    setting = getattr(sys.modules["django.conf"].settings, _OPT_OUT, False)
+    check_switch(_OPT_OUT, setting, ConfigError)
+    return bool(setting)
 
 
 def refuse_real_url(url: str) -> None:

@@ -23,6 +23,7 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.functions import now
 from quorate.app.model.resources import Resources
+from quorate.app.tasks.intake.enqueuing import Enqueuer
 from quorate.app.tasks.task import Task, TaskHandle
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
@@ -48,7 +49,7 @@ _CALLER_OF_SENT_RUNS: Final = DetachedCaller(missing="wait")
 class Database:
     """Your own SQL database, which :meth:`App.database` declares. Workers provide it as the resource ``name``."""
 
-    def __init__(self, app: Declarer, name: str, definitions: Mapping[str, Definition]) -> None:
+    def __init__(self, app: Declarer, name: str, definitions: Mapping[str, Definition], enqueuer: Enqueuer) -> None:
         if not (isinstance(name, str) and re.fullmatch(r"[A-Za-z0-9_-]{1,64}", name)):
             shown = "URL" if "://" in str(name) else repr(name)  # a URL may contain a password
             raise ConfigError(f"invalid name of a database {shown}: use 1 to 64 letters, digits, '-' and '_'")
@@ -59,6 +60,7 @@ class Database:
         self._app = app
         self._owner = rows.app_column_value(app.name, name)  # the value of the column `app` in the inserted rows
         self._definitions = definitions
+        self._enqueuer = enqueuer
         # The code that checks and encodes a message expects the state of a sending component. There is no such
         # component here, so build an empty state for the relay, with no store behind it.
         slot = SimpleNamespace(storage=SimpleNamespace(store=None, window=None, clock=Clock()))
@@ -88,6 +90,8 @@ class Database:
         arguments are too large, ConfigError if the table is missing, and the other errors of the driver.
         """
         sql, message = self._prepare(connection, True, method, arguments, named)
+        if (captured := self._capture(message)) is not None:
+            return captured
         with tables.explaining_missing_tables(self.name):
             await sql.run(rows.insert(self._owner, message))
         return self._handle_if_start(message, method)
@@ -107,6 +111,8 @@ class Database:
         Raises the same errors.
         """
         sql, message = self._prepare(connection, False, method, arguments, named)
+        if (captured := self._capture(message)) is not None:
+            return captured
         with tables.explaining_missing_tables(self.name):
             sql.run_sync(rows.insert(self._owner, message))
         return self._handle_if_start(message, method)
@@ -139,6 +145,15 @@ class Database:
         if definition.is_workflow and message.method == "start_with":
             data = _with_send_time(sent_at, data)
         return sql_connection, msgspec.structs.replace(message, arguments=data, sent_at=sent_at, headers=headers)
+
+    def _capture(self, message: StoredMessage) -> WorkflowHandle[Any, Any] | None:
+        """Inside ``capture()``, record a message that starts a task, and return its handle. Otherwise return None."""
+        if (recorder := self._enqueuer.recorder) is None or message.method not in START_METHODS:
+            return None
+        program = getattr(self._definitions[message.component].cls, "__quorate_program__", None)
+        if program is None or program.queued is None:
+            return None
+        return recorder.record(message.component, message.key.decode(), message.method, message.arguments)
 
     def _handle_if_start(self, message: StoredMessage, method: Any) -> WorkflowHandle[Any, Any] | None:
         definition = self._definitions[message.component]

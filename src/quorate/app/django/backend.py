@@ -211,6 +211,8 @@ class TaskApp:
         if not (isinstance(id, str) and (match := _ID_PATTERN.fullmatch(id)) and match[1] in self.queues):
             return None
         workflow = self.queues[match[1]]
+        if (recorder := self.app._enqueuer.recorder) and (input := recorder.find_input(workflow.__quorate__.name, id)):
+            return TaskState(id, input)
         script = first_message(
             app_column_value(self.app.name, self.database.name), workflow.__quorate__.name, id.encode()
         )

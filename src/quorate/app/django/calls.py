@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import json
 import sys
@@ -15,7 +16,7 @@ from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
 import quorate.app as q
-from quorate.app.django.results import TaskState
+from quorate.app.django.results import Enqueued, TaskState
 from quorate.app.django.task_api import base, normalize_json, signals, task_backends
 from quorate.app.model.methods import Method
 from quorate.app.model.threads import current_place
@@ -56,6 +57,17 @@ class TaskCaller(NamedTuple):
                 "return a reference to it"
             )
         return encoded
+
+    def describe(self, enqueued: Enqueued) -> tuple[Any, str, dict[str, Any]]:
+        """Return the task of an input, its path, and its arguments by the names of their parameters."""
+        task, (args, kwargs) = self.find_task(enqueued.task), json.loads(enqueued.arguments)
+        try:
+            function = functools.partial(task.func, None) if task.takes_context else task.func
+            bound = inspect.signature(function).bind(*args, **kwargs)
+        except (NameError, TypeError):  # Django checks neither annotations nor arguments, and a decorator may add some
+            return task, enqueued.task, {"args": tuple(args), "kwargs": kwargs}
+        bound.apply_defaults()
+        return task, enqueued.task, bound.arguments
 
     def send_success(self, state: TaskState, value: str) -> None:
         """Send ``task_finished`` for a task that has returned this JSON."""

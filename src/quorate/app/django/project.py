@@ -84,7 +84,10 @@ def check_project(**kwargs: Any) -> list[Any]:
     except (ConfigError, ImportError) as error:
         return [checks.Error(str(error), id="quorate.E003")]
     threads = [backend._task_app.count_threads(backend._task_app.queues) for backend in backends]
-    return _check_pools(threads + [THREADS] * (project_app is not None)) + [
+    warnings = _check_pools(threads + [THREADS] * (project_app is not None))
+    if project_app is not None:
+        warnings += [checks.Warning(text, obj="QUORATE_APP", id="quorate.W005") for text in _type_problems(project_app)]
+    return warnings + [
         checks.Warning(
             'a transaction that reads and then writes fails with "database is locked" while a worker writes',
             hint='Set "OPTIONS": {"transaction_mode": "IMMEDIATE"}.', obj=f'DATABASES["{alias}"]', id="quorate.W001",
@@ -93,6 +96,20 @@ def check_project(**kwargs: Any) -> list[Any]:
         if str(connections[alias].settings_dict["OPTIONS"].get("transaction_mode")).upper()
         not in ("IMMEDIATE", "EXCLUSIVE")
     ]  # fmt: skip
+
+
+def _type_problems(app: App) -> list[str]:
+    """Describe the annotations of an app that no value can pass. As errors, they would also block ``migrate``."""
+    problems, functions = [], [subscription.method._types for subscription in app.subscriptions]
+    for definition in list(app.definitions.values()):  # an annotation may import a module that declares more
+        try:
+            if program := getattr(definition.cls, "__quorate_program__", None):
+                functions += program.function_types()
+            elif not definition.is_internal:
+                functions += [method._types for method in definition.methods.values()]
+        except ConfigError as error:  # noqa: PERF203
+            problems.append(str(error))
+    return problems + [problem for types in functions for problem in types.find_problems()]
 
 
 def _check_pools(threads: list[int]) -> list[Any]:

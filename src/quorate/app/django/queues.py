@@ -84,8 +84,8 @@ def define_queue(
         attempts = q.Output(AttemptRecord)
         perform: Any = step(function)
         __quorate_queued__ = QueuedStep(
-            queue, "perform", getattr(perform, POLICY), options.process, child if options.process else None,
-            lambda first: msgspec.msgpack.encode(_record_of(first)),
+            queue, "perform", getattr(perform, POLICY), options.process, caller.describe,
+            child if options.process else None, lambda first: msgspec.msgpack.encode(_record_of(first)),
         )  # fmt: skip
 
         async def run(self, enqueued: Enqueued) -> str:

@@ -194,7 +194,7 @@ def _operations_of(definition: Definition, member: object) -> Iterator[Operation
     program = _program_of(definition)
     if program is None:
         for name, method in definition.methods.items():
-            if method.function is member and not name.startswith("_"):
+            if method.declared_function is member and not name.startswith("_"):
                 result = get_type_hints(method.function).get("return", Any)
                 result = (get_args(result) or (Any,))[0] if method.is_stream else result
                 action: Any = method.kind

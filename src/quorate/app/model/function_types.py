@@ -14,11 +14,20 @@ from typing import Any, Final, ParamSpecArgs, ParamSpecKwargs, final, get_args, 
 
 from quorate.app.values.annotations import NO_DEFAULT, Field, ambiguities
 from quorate.app.values.codec import Codec
+from quorate.app.values.defaults import admit_default, refused_defaults
 from quorate.errors import ConfigError
 
-__all__ = ["FunctionTypes"]
+__all__ = ["FunctionTypes", "parameters_of"]
 
 _log = logging.getLogger("quorate.app")
+
+
+class _MissingAttribute(ConfigError, AttributeError):
+    """An annotation uses an attribute that does not exist. Programs may catch this by either base class."""
+
+
+class _MissingName(ConfigError, NameError):
+    """An annotation uses a name that does not exist."""
 
 
 @final
@@ -41,30 +50,46 @@ class FunctionTypes:
         self.keywords: Final = [parameter.name for parameter in sent if parameter.kind is parameter.KEYWORD_ONLY]
         try:
             hints = _type_hints(function, [*(parameter.name for parameter in sent), "return"])
-        except (NameError, TypeError) as error:
+        except (AttributeError, NameError, TypeError) as error:
             raise self.unusable(error) from error
-        self.parameters: Final = [
-            _to_field(one, position, hints.get(one.name, Any)) for position, one in enumerate(sent)
-        ]
+        written = [_to_field(one, position, hints.get(one.name, Any)) for position, one in enumerate(sent)]
+        self.parameters = written
         result = hints.get("return", Any)
         self.result: Final[Any] = (get_args(result) or (Any,))[0] if is_stream else result
         try:
+            self.parameters = [admit_default(parameter, codec) for parameter in written]
             self.adapted: Final = tuple(codec.adapt(parameter.annotation) for parameter in self.parameters)
             """The type of each parameter, as msgspec decodes it."""
             self.arguments_decoder: Final = codec.tuple_decoder(self.adapted)
             self.result_decoder: Final = codec.decoder(self.result)
-        except (NameError, TypeError) as error:
-            if isinstance(error, TypeError) and (problems := self._problems()):
+        except (AttributeError, NameError, TypeError) as error:
+            if isinstance(error, TypeError) and (problems := self.find_problems()):
                 raise ConfigError("; ".join(problems)) from None
             raise self.unusable(error) from error
+        self.unsent_defaults: Final = {
+            own.name: own.default
+            for own, admitted in zip(written, self.parameters, strict=True)
+            if own.default is not admitted.default
+        }
+        """The defaults for which callers send None; see ``values/defaults.py``."""
         self._has_passed_check = False
+        self._early_problems: list[str] = []
+
+    def restore_defaults(self, arguments: dict[str, Any]) -> None:
+        """Replace each None in ``arguments`` that stands for a default."""
+        for name, default in self.unsent_defaults.items():
+            if arguments.get(name) is None:
+                arguments[name] = default
 
     def unusable(self, error: Exception) -> ConfigError:
         """Return the error for an annotation whose analysis has raised ``error``."""
-        return ConfigError(
-            f"{self.shown} cannot be called from other processes: {error}. Use types that msgspec can encode, and "
-            "define them at the top level of a module"
-        )
+        return _unusable(self.shown, error)
+
+    def check_declaration(self) -> None:
+        """Warn about the problems that show while the function's module is still being imported."""
+        self._early_problems = self.find_problems(is_early=True)
+        for problem in self._early_problems:
+            _log.warning("%s", problem)
 
     def check(self) -> None:
         """Warn about each parameter or result that cannot be encoded, or is ambiguous. Declare all codecs first.
@@ -73,9 +98,10 @@ class FunctionTypes:
         """
         if self._has_passed_check:  # tests start many workers
             return
-        problems = self._problems()
+        problems = self.find_problems()
         for problem in problems:
-            _log.warning("%s", problem)
+            if problem not in self._early_problems:
+                _log.warning("%s", problem)
         has_passed = not problems
         for part, annotation in self._annotations():
             for union in dict.fromkeys(ambiguities(annotation)):
@@ -91,14 +117,39 @@ class FunctionTypes:
         parameters = [(f"the parameter {parameter.name!r}", parameter.annotation) for parameter in self.parameters]
         return [*parameters, ("the result", self.result)]
 
-    def _problems(self) -> list[str]:
+    def find_problems(self, *, is_early: bool = False) -> list[str]:
+        """Describe each type or default that cannot be encoded. With ``is_early``, skip the incomplete types."""
         problems = []
-        for part, annotation in self._annotations():
+        for (part, annotation), parameter in zip(self._annotations(), [*self.parameters, None], strict=True):
             try:
+                if is_early and not self._codec.is_complete(annotation):
+                    continue
                 self._codec.check(annotation)
-            except (NameError, TypeError, RuntimeError) as error:  # noqa: PERF203
-                problems.append(f"{self.shown}, {part}: {error}")
+                texts = list(refused_defaults(parameter, self._codec, is_early=is_early)) if parameter else []
+            except (AttributeError, NameError, TypeError, RuntimeError) as error:
+                texts = [str(error)]
+            problems += [f"{self.shown}, {part}: {text}" for text in dict.fromkeys(texts)]
         return problems
+
+
+def parameters_of(shown: str, function: Callable[..., Any]) -> list[inspect.Parameter]:
+    """Return the parameters of a function. Raises ConfigError, because Python 3.14 evaluates its annotations here."""
+    try:
+        return list(inspect.signature(function).parameters.values())
+    except (AttributeError, NameError) as error:
+        raise _unusable(shown, error) from error
+
+
+def _unusable(shown: str, error: Exception) -> ConfigError:
+    problem = f"{shown} cannot be called from other processes"
+    if isinstance(error, AttributeError):
+        return _MissingAttribute(
+            f"{problem}, because an annotation cannot be resolved: {error}. If the cause is a circular import, move "
+            "the class to a module that does not import this one, or pass an id instead of the object"
+        )
+    return (_MissingName if isinstance(error, NameError) else ConfigError)(
+        f"{problem}: {error}. Use types that msgspec can encode, and define them at the top level of a module"
+    )
 
 
 def _to_field(parameter: inspect.Parameter, position: int, hint: Any) -> Field:

@@ -9,6 +9,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar, final
 
 import msgspec
 
+from quorate._switches import check_switch
 from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
 from quorate.app.model.listing import Listing
@@ -95,6 +96,7 @@ class BoundIndex(Generic[K, V]):
         Raises InvalidArgument. The iteration raises IndexNotReady while the index is not complete, and InvalidArgument
         for a condition whose type or position does not fit the rows that meet the earlier ones.
         """
+        check_switch("reverse", reverse)
         check_limit(limit)
         definition, query = self._query(first_parts, since, before, bool(reverse))
         return Matches(definition, self._index.type, query if cursor is None else query.resume(cursor), limit)

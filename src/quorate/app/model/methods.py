@@ -28,10 +28,11 @@ from typing import (
 
 import msgspec
 
+from quorate._switches import check_switch
 from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod, digest_of_scalars
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.call_id import CallId
-from quorate.app.model.function_types import FunctionTypes
+from quorate.app.model.function_types import FunctionTypes, parameters_of
 from quorate.app.model.functions import call_function
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts
@@ -144,6 +145,7 @@ def call(
     Raises ConfigError if the method yields, or has ``retry`` without ``idempotent`` or with ``on=``. Raises
     InvalidArgument for an invalid duration.
     """
+    check_switch("idempotent", idempotent, ConfigError)
     if retry is not None and not isinstance(retry, Retry):
         raise ConfigError(f"invalid retry={retry!r}: write retry=q.Retry(attempts=10)")
     if retry is not None and not idempotent:
@@ -227,10 +229,23 @@ def get_method_options(function: object) -> MethodOptions | None:
 
 def types_of(shown: str, function: Callable[..., Any], codec: Codec, sent: int | None = None) -> FunctionTypes:
     """Return the types of a marked function, with its first ``sent`` parameters or all. Raises ConfigError."""
-    options, parameters = get_method_options(function), list(inspect.signature(function).parameters.values())
+    options, parameters = get_method_options(function), parameters_of(shown, function)
     parameters = parameters[1:] if parameters and parameters[0].name == "self" else parameters
     is_stream = options is not None and options.kind == "stream"
     return FunctionTypes(shown, function, parameters[:sent], codec, is_stream=is_stream)
+
+
+def _restoring_defaults(function: Callable[..., Any], types: FunctionTypes) -> Callable[..., Any]:
+    """Return a wrapper of a function that puts back the defaults for which callers send None."""
+    signature = inspect.signature(function)
+
+    @functools.wraps(function)
+    def run(*arguments: Any, **named: Any) -> Any:
+        bound = signature.bind(*arguments, **named)
+        types.restore_defaults(bound.arguments)
+        return function(*bound.args, **bound.kwargs)
+
+    return run
 
 
 class _GeneratedFields(msgspec.Struct):
@@ -274,10 +289,11 @@ class Method(BaseMethod):
         self.is_cast = self.kind == "cast"
         self.is_stream = self.kind == "stream"
         self.is_exactly_once = self.kind == "call" and self.idempotent
-        self.function = function
         self.path = f"{component}.{name}"
         self.shown = f"{self.path}()"
         types = self._types = types or types_of(self.shown, function, codec, sent)
+        self.declared_function: Final = function
+        self.function = _restoring_defaults(function, types) if types.unsent_defaults else function
         self.parameters: Final = types.parameters
         self.keywords = types.keywords
         self._names = [parameter.name for parameter in self.parameters]
@@ -325,7 +341,7 @@ class Method(BaseMethod):
         """Return a variant of this method that masks secrets and drops excluded fields in results, for display."""
         if not needs_concealing(self.result_type):
             return self
-        method = Method(self.component, self.name, self.function, self.codec, types=self._types)
+        method = Method(self.component, self.name, self.declared_function, self.codec, types=self._types)
         method._decode_result = lambda data: self._decode_result(conceal(data, self.result_type))
         return method
 
@@ -513,8 +529,17 @@ class Method(BaseMethod):
     def check_arguments(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
         """Return all arguments by name. Raises InvalidArgument or LimitExceeded if a receiver would refuse them."""
         values = self._bind(arguments, named)
+        if unsent := self._types.unsent_defaults:
+            pairs = zip(self._names, values, strict=True)
+            values = tuple(None if name in unsent and is_equal(value, unsent[name]) else value for name, value in pairs)
         self.decode_arguments(self.encode_arguments(values, {}))
         return dict(zip(self._names, values, strict=True))
+
+    def restore_defaults(self, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Return decoded arguments as the declared function receives them; see ``values/defaults.py``."""
+        by_name = dict(zip(self._names, arguments, strict=True))
+        self._types.restore_defaults(by_name)
+        return tuple(by_name.values())
 
     def receive_arguments(self, data: bytes, signature: bytes) -> tuple[Any, ...]:
         """Decode the arguments of a call or a message. Raises Unsupported if this version would drop a part of them."""

@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from quorate._switches import check_switch
 from quorate.app.core._core import Changes
 from quorate.app.core.records.head import Head
 from quorate.app.model.definition import Definition
@@ -138,12 +139,14 @@ class StoredMap(StateMap[T]):
     def items(
         self, prefix: str = "", *, after: str | None = None, reverse: bool = False, limit: int | None = None
     ) -> Listing[tuple[str, T]]:
+        check_switch("reverse", reverse)
         stored = self._read(prefix, after, reverse, limit)
         return Listing((key, self._decode(key, data)) async for key, data in stored)
 
     def keys(
         self, prefix: str = "", *, after: str | None = None, reverse: bool = False, limit: int | None = None
     ) -> Listing[str]:
+        check_switch("reverse", reverse)
         return Listing(key async for key, _ in self._read(prefix, after, reverse, limit))
 
     async def _read(

@@ -35,13 +35,13 @@ from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.variables import DirectCall, direct_call
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import Context, current
-from quorate.app.model.function_types import FunctionTypes
+from quorate.app.model.function_types import FunctionTypes, parameters_of
 from quorate.app.model.functions import resolve
 from quorate.app.model.methods import Method, call, without_parameters
 from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
 from quorate.app.tasks.children.pool import GRACE_SECONDS, run_in_process
-from quorate.app.tasks.intake.enqueuing import Enqueuer, Enqueuing
+from quorate.app.tasks.intake.enqueuing import Enqueuer, Enqueuing, Recorder
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.variadic import VariadicParameters, is_variadic
 from quorate.app.values.annotations import NO_DEFAULT, Field
@@ -111,7 +111,7 @@ class Task(Generic[P, R]):
         name = function.__name__ if name is None else str(name)
         if not re.fullmatch(r"[\w-]{1,100}", name):
             raise ConfigError(f"a task has the invalid name {name!r}: use 1 to 100 letters, digits, '-' and '_'")
-        parameters = list(inspect.signature(function).parameters.values())
+        parameters = parameters_of(f"{name}.start()", function)
         self.function: Final = function
         self.queue: Final = queue
         """The :class:`TaskQueue` of the task."""
@@ -191,14 +191,22 @@ class Task(Generic[P, R]):
         member.__name__, member.__annotations__ = name, {"return": self._types.result}
         members = {"run": run, "perform": step_decorator(member), "__quorate_task__": self, "__doc__": function.__doc__}
         members["__quorate_queued__"] = QueuedStep(
-            self.queue, name, getattr(members["perform"], POLICY), self._is_async, self if self._in_process else None
-        )
+            self.queue, name, getattr(members["perform"], POLICY), self._is_async,
+            lambda input: (self, name, self._arguments_in(input)), self if self._in_process else None,
+        )  # fmt: skip
         base = types.GenericAlias(Workflow, (input_type, self._types.result))
         return types.new_class(name, (base,), exec_body=lambda body: body.update(members, __module__=__name__))
 
+    def _arguments_in(self, input: Any) -> dict[str, Any]:
+        """Return the value of each parameter in a decoded input."""
+        arguments = msgspec.structs.asdict(input)
+        if self._types.unsent_defaults:
+            self._types.restore_defaults(arguments)
+        return arguments
+
     def _call_function(self, input: bytes, connection: tuple[Any, ...], resources: dict[str, Any]) -> Any:
         """Call the function with an encoded input."""
-        named = msgspec.structs.asdict(self._decode_input(input))
+        named = self._arguments_in(self._decode_input(input))
         if self._variadic is not None:
             arguments, named = self._variadic.unpack(named)
             return self.function(*connection, *arguments, **named, **resources)
@@ -206,7 +214,7 @@ class Task(Generic[P, R]):
 
     def __call__(self, /, *arguments: Any, **named: Any) -> Any:
         """Call the function."""
-        if self._enqueuer.substitute is None:  # outside of run_inline()
+        if self._enqueuer.substitute is None:  # outside of run_inline() and capture()
             return self.function(*arguments, **named)
         return call_directly(None, self.function, *arguments, **named)
 
@@ -283,7 +291,7 @@ class Task(Generic[P, R]):
 
     @hides_locals
     def enqueue_many(self, items: Iterable[Sequence[Any]], /) -> int:
-        """Store a run for each tuple of arguments in ``items``, in batches and in order, and return their number.
+        """Store a run for each tuple or database row in ``items``, in batches and in order, and return their number.
 
         Raises the errors of :meth:`enqueue`. An error's ``stored`` says how many of the first are certainly stored.
         """
@@ -432,12 +440,20 @@ class TaskHandle(Generic[P, R]):
         Raises the errors of :meth:`Task.start`, and InvalidArgument if the run was started with other arguments.
         """
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
+        if self._task._enqueuer.substitute is not None and (recorder := self._find_recorder()):
+            return recorder.start(run, input, start_options(**self._options))
         return _start_and_return(run.start(input, **self._options), run)
 
     def execute(self, /, *arguments: P.args, **named: P.kwargs) -> Coroutine[Any, Any, R]:
         """Call :meth:`start` with ``arguments`` and ``named``, and then :meth:`result`. Raises the errors of both."""
         run = self._get_or_create_run(input := self._task.input(*arguments, **named))
+        if self._task._enqueuer.substitute is not None and self._find_recorder():
+            raise ConfigError(f"cannot execute {run!r}, because capture() only lists tasks: test this with run_app()")
         return _await_with_worker_advice(run.execute(input, **self._options))
+
+    def _find_recorder(self) -> Recorder | None:
+        """Return the recorder of ``capture()``, except in ``run()``, whose journal must have each start."""
+        return None if isinstance(current.get(), RunContext) else self._task._enqueuer.recorder
 
     @hides_locals
     def enqueue(self, /, *arguments: P.args, **named: P.kwargs) -> str:

@@ -65,8 +65,9 @@ class VariadicParameters:
         except TypeError as error:
             names = ", ".join(map(str, self._signature.parameters.values()))
             raise InvalidArgument(f"{self._task}.start(): {error}; the parameters are: {names}") from None
-        bound.apply_defaults()
-        return dict(bound.arguments)
+        # Method adds the defaults of the other parameters.
+        empty: dict[str | None, Any] = {self._args_name: (), self._kwargs_name: {}}
+        return {name: value for name, value in empty.items() if name} | bound.arguments
 
     def unpack(self, values: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Undo :meth:`pack` for the values of all parameters. This changes ``values``."""

@@ -83,6 +83,7 @@ class Codec:
         """
         self._cached_decoder = functools.lru_cache(maxsize=1024)(self.decoder)
         self._cached_check = functools.lru_cache(maxsize=1024)(self._check)
+        self._cached_custom_classes = functools.lru_cache(maxsize=1024)(self._custom_classes)
 
     def register(self, cls: type, encode: Callable[[Any], Any], decode: Callable[[Any], Any]) -> None:
         """Add the converter of a class and its subclasses. Raises ConfigError."""
@@ -106,14 +107,27 @@ class Codec:
         except TypeError:  # perhaps only Annotated with unhashable metadata
             self._check(annotation)
 
+    def is_complete(self, annotation: Any) -> bool:
+        """Return whether a type can be checked already. A pydantic model may refer to a class that is defined later."""
+        try:
+            classes = self._cached_custom_classes(annotation)
+        except TypeError:  # Annotated with unhashable metadata
+            return False
+        return all(
+            not isinstance(cls, _PydanticStandIn) and getattr(cls, "__pydantic_complete__", True) for cls in classes
+        )
+
+    def _custom_classes(self, annotation: Any) -> list[Any]:
+        return list(custom_classes(self.adapt(annotation)))
+
     def _check(self, annotation: Any) -> None:
-        for cls in custom_classes(self.adapt(annotation)):
+        for cls in self._custom_classes(annotation):
             if self._converter(cls) is not None or cls in _DICT_SUBCLASSES or models.is_bare_secret(cls):
                 continue
             if not (isinstance(cls, _PydanticStandIn) or models.is_pydantic(cls)):
                 raise TypeError(
                     f"{cls.__name__} cannot be encoded: use a dataclass, a msgspec.Struct or a pydantic 2 model, or "
-                    f"declare app.codec({cls.__name__}, encode=..., decode=...)"
+                    f"declare app.codec({cls.__name__}, encode=..., decode=...) before the functions that use it"
                 )
             for opaque in models.opaque_parts(cls.annotation if isinstance(cls, _PydanticStandIn) else cls):
                 raise TypeError(

@@ -127,6 +127,7 @@ def define_workflow(
     program.start_types = (
         program.task._types if program.task else types_of(f"{program.name}.start()", start, app.extensions.codec)
     )
+    program.start_types.check_declaration()
     app.extensions.hidden.update((definition.name, method) for method in _INTERNAL_METHODS)
     cls.__quorate__ = definition
     return definition

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Literal, TypeVar, final, overload
 
+from quorate._switches import check_switch
 from quorate.app.model.context import current
 from quorate.app.workflows.replay.cancellation import shield_from_anyio
 from quorate.app.workflows.replay.loop import RunTask, is_cancellation
@@ -44,6 +45,7 @@ async def map(
     Raises InvalidArgument for a ``window`` that is not a whole number of at least 1. If ``items`` is empty, ``window``
     may be 0.
     """
+    check_switch("return_exceptions", return_exceptions)
     results: list[Any] = list(items)
     # Allow window=0 if there are no items, so that window=len(items) always works.
     if type(window) is not int or window < min(len(results), 1):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, final
 
+from quorate._switches import check_switch
 from quorate.client.flow import seconds
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import QuorateError
@@ -148,6 +149,7 @@ class Group:
 
         Raises Rejected, with the current member, if the name is taken.
         """
+        check_switch("rejoin", rejoin)
         registration = MemberRegistration(
             self._name, ring_member(member, weight, zone), value_of(data), lease_of(lease), bool(rejoin), self._runner,
             on_lost, None if session is None else session._client_session,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, final
 
+from quorate._switches import check_switch
 from quorate.client.keys import Key
 from quorate.mapping._sync.live import Updates
 from quorate.mapping.spawner import ThreadSpawner
@@ -73,6 +74,7 @@ class Services(_Services):
         ``tag`` selects the instances with that tag. Instances that fail their checks or are draining are left out
         unless ``include_unavailable`` is true.
         """
+        check_switch("include_unavailable", include_unavailable)
         return self._runner.run(self._find(name, tag, include_unavailable, timeout))
 
     def watch(self, name: str | None = None, *, timeout: float | None = None) -> Updates[tuple[Instance, ...]]:

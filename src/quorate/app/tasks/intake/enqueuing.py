@@ -5,11 +5,12 @@ A write is a flow, so it runs in the calling thread or event loop. It needs neit
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import contextlib
 import itertools
 import os
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol, final
 
 import msgspec
@@ -27,6 +28,7 @@ from quorate.app.model.definition import Definition
 from quorate.app.model.functions import resolve, wait
 from quorate.app.tasks.intake.rows import VERSION, IncomingRow, Rows, lane_for, store_rows
 from quorate.app.tasks.intake.shared_writes import store_shared
+from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.client.embedded import EmbeddedBackend
@@ -34,7 +36,7 @@ from quorate.client.urls import VARIABLE
 from quorate.errors import ConfigError, Indeterminate, InvalidArgument, LimitExceeded, QuorateError
 from quorate.recipes.context import TaskRunner, ThreadRunner
 
-__all__ = ["Destination", "Enqueuer", "Enqueuing", "enqueue_through", "store_with_client", "url_finders"]
+__all__ = ["Destination", "Enqueuer", "Enqueuing", "Recorder", "enqueue_through", "store_with_client", "url_finders"]
 
 BATCH_ROWS: Final = 1016
 BATCH_BYTES: Final = 1 << 20
@@ -56,6 +58,22 @@ class Destination(Protocol):
 
     def store(self, rows: Rows, timeout: float | None) -> None: ...
     async def astore(self, rows: Rows, timeout: float | None) -> None: ...
+
+
+class Recorder(abc.ABC):
+    """The destination of ``quorate.testing.capture()``. It also takes the tasks that are started in other ways."""
+
+    @abc.abstractmethod
+    async def start(self, run: WorkflowHandle[Any, Any], input: Any, options: StartOptions) -> WorkflowHandle[Any, Any]:
+        """Take the place of :meth:`TaskHandle.start`."""
+
+    @abc.abstractmethod
+    def record(self, task: str, id: str, method: str, arguments: bytes) -> WorkflowHandle[Any, Any]:
+        """Take the message that would start a task, and return a handle that refuses all requests."""
+
+    @abc.abstractmethod
+    def find_input(self, task: str, id: str) -> Any:
+        """Return the input of a recorded task, or None."""
 
 
 class RunningApp(Protocol):
@@ -89,9 +107,14 @@ class Enqueuer:
         self.numbers: Final = itertools.count()
         """Keeps the order of the rows that this process writes within one tick of its clock."""
         self.substitute: Destination | None = None
-        """Takes the rows in a test that runs its tasks inline."""
+        """Takes the rows in a test that captures its tasks, or runs them inline."""
         self._connections = connections
         self._namespace = f".quorate/app/{app}/"
+
+    @property
+    def recorder(self) -> Recorder | None:
+        """The substitute, if it is that of ``capture()``."""
+        return self.substitute if self.substitute is not None and isinstance(self.substitute, Recorder) else None
 
     def store(self, rows: Rows, timeout: float | None) -> None:
         """See :class:`Destination`."""
@@ -134,8 +157,8 @@ class Enqueuer:
         if not (url := configured.strip()):
             raise ConfigError(
                 f"cannot enqueue a task of the app {self.app} without a URL: set {VARIABLE} to that of the cluster or "
-                "the database, or connect with app.connect_sync(url). In a test, use quorate.testing.run_app_sync(app) "
-                "or run_inline(app)"
+                "the database, or connect with app.connect_sync(url). In a test, use "
+                "quorate.testing.run_app_sync(app), capture(app) or run_inline(app)"
             )
         if url not in _clients and _clients.setdefault(url, client := connect(url)) is not client:
             client.close()  # another thread was faster
@@ -276,7 +299,7 @@ class Enqueuing:
 
     def _add_item(self, item: Sequence[Any]) -> bool:
         """Add the row for a tuple of arguments, and return whether the batch is full."""
-        if not isinstance(item, (tuple, list)):
+        if not isinstance(item, (tuple, list)) and not _is_row(item):
             raise InvalidArgument(
                 f"{self._task}.enqueue_many(): an item is of type {type(item).__name__}: expected a tuple of "
                 "arguments, as in `((order,) for order in orders)`"
@@ -307,6 +330,13 @@ class Enqueuing:
                 else:
                     error.__notes__ = [*getattr(error, "__notes__", ()), f"enqueue_many: {note}"]  # type: ignore[attr-defined]
             raise
+
+
+def _is_row(item: object) -> bool:
+    """Return whether an item has values by position. The rows of some drivers are not registered as a Sequence."""
+    cls = type(item)
+    is_text = hasattr(cls, "splitlines") or cls is memoryview  # this includes bytes and lazy translations
+    return hasattr(cls, "__len__") and hasattr(cls, "__getitem__") and not (is_text or isinstance(item, Mapping))
 
 
 async def _as_async(items: Iterable[Sequence[Any]]) -> AsyncIterator[Sequence[Any]]:

@@ -30,6 +30,7 @@ from quorate.app.core._core import run_value_max
 from quorate.app.delivery.relay import OVERHEAD_BYTES_MAX
 from quorate.app.limits.records import PRIORITY_MAX
 from quorate.app.placement.table import COMPONENTS, HAS_INCOMING, QUEUES_FORMAT, SECRET, WORKERS, Table
+from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
 from quorate.errors import LimitExceeded, QuorateError, Unsupported
@@ -46,10 +47,12 @@ __all__ = [
     "lane_of",
     "level_of",
     "rank_of",
+    "row_bytes_max",
     "section_of",
     "store_rows",
     "task_of",
     "time_of",
+    "too_long",
 ]
 
 INCOMING: Final = b"incoming/"
@@ -145,18 +148,28 @@ def store_rows(core: Core, rows: Rows, timeout: float | None) -> Flow[None]:
         raise
 
 
+def row_bytes_max(service: Capabilities) -> int:
+    """Return the size of the largest row from which a run can be made."""
+    return run_value_max(service) - OVERHEAD_BYTES_MAX
+
+
+def too_long(task: str, size: int, size_max: int) -> LimitExceeded:
+    """Return the error for a row that exceeds :func:`row_bytes_max`."""
+    return LimitExceeded(
+        f"{task}.enqueue(): arguments of {size:,} bytes are too long: at most {size_max:,} bytes fit; store the data "
+        "elsewhere and pass a reference to it"
+    )
+
+
 def _transactions(core: Core, rows: Rows) -> Iterator[list[bytes]]:
     """Yield the encoded puts of each transaction. Raises LimitExceeded for a row from which no run could be made."""
     service = core.backend.capabilities
-    value_max = run_value_max(service) - OVERHEAD_BYTES_MAX
+    value_max = row_bytes_max(service)
     puts: list[bytes] = []
     size = 0
     for name, value in rows:
         if len(value) > value_max:
-            raise LimitExceeded(
-                f"{task_of(name)}.enqueue(): arguments of {len(value):,} bytes are too long: at most {value_max:,} "
-                "bytes fit; store the data elsewhere and pass a reference to it"
-            )
+            raise too_long(task_of(name), len(value), value_max)
         if puts and (len(puts) == service.transaction_operations - 1 or size + len(value) > service.value_max // 4):
             yield puts
             puts, size = [], 0

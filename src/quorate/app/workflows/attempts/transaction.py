@@ -158,7 +158,8 @@ class StepTransaction:
 
     def decode_arguments(self) -> tuple[Any, ...]:
         """Return new copies of the step's arguments, with the keyword-only ones last."""
-        return tuple(self._attempt.step.method.decode_arguments(self._attempt.step.arguments))
+        step = self._attempt.step
+        return tuple(step.method.restore_defaults(step.method.decode_arguments(step.arguments)))
 
     async def find_result(self) -> bytes | None:
         """Return the step's committed result, or None; see :meth:`Marks.find_result`."""

@@ -101,6 +101,8 @@ class QueuedStep(NamedTuple):
     name: str
     policy: StepPolicy
     is_async: bool
+    describe: Callable[[Any], tuple[Any, str, dict[str, Any]]]
+    """Takes the input of a run, and returns the declared task, its name, and its arguments by name."""
     child: Any = None
     """With ``process=True``, the object that a child process imports and calls; see ``tasks/children/child.py``."""
     encode_first: Callable[[FirstAttempt], bytes] | None = None
@@ -205,16 +207,19 @@ class Program:
                 method.encode_result = keeping_flags(method.encode_result)
         return method
 
+    def function_types(self) -> list[FunctionTypes]:
+        """Return the types of ``start()``, and of each step that the user has written. Raises ConfigError."""
+        return [self.start_types, *(self.method(policy)._types for policy in self._policies if not self.task)]
+
     def check_types(self) -> None:
         """Raise ConfigError, or warn, if the input, or a step's arguments or result, cannot be encoded.
 
         Also warn of each method that overrides a step but lacks ``@step``.
         """
-        self.start_types.check()
+        for types in self.function_types():
+            types.check()
         if self.task:
             return
-        for policy in self._policies:
-            self.method(policy).check_types()
         for name, member in self._members.items():
             base = next((base for base in self.cls.__mro__ if hasattr(vars(base).get(name), POLICY)), None)
             if base is not None and not hasattr(member, POLICY):

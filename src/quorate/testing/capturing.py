@@ -1,0 +1,139 @@
+"""``capture``: tasks are checked and listed, but neither stored nor run."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import threading
+from collections.abc import Iterator
+from typing import Any, NoReturn, final
+
+from quorate.app import App  # first, because it says what to install if msgspec is missing
+
+# isort: split
+import msgspec
+
+from quorate.app.calling.reference import Reference
+from quorate.app.tasks.intake.enqueuing import Recorder
+from quorate.app.tasks.intake.rows import IncomingRow, Rows, row_bytes_max, task_of, too_long
+from quorate.app.values.shapes import has_default
+from quorate.app.workflows.handle import WorkflowHandle
+from quorate.app.workflows.journal.records import StartOptions
+from quorate.client.capabilities import QUORATE
+from quorate.errors import ConfigError, InvalidArgument
+from quorate.mapping import models
+
+__all__ = ["CapturedTask", "capture"]
+
+
+@dataclasses.dataclass(frozen=True)
+class CapturedTask:
+    """A task that :func:`capture` has accepted."""
+
+    task: Any = dataclasses.field(repr=False)
+    """The :class:`~quorate.app.Task`, or Django's task."""
+    name: str
+    """The name of the task, or the module path of Django's task."""
+    id: str
+    """The id of the run."""
+    arguments: dict[str, Any]
+    """The value of each parameter, as a worker would decode it. Defaults are included."""
+    options: dict[str, Any]
+    """Those of ``group``, ``priority``, ``after`` and ``deadline`` that are set. Durations are in seconds."""
+    queue: str
+    """The name of the queue."""
+
+
+@contextlib.contextmanager
+def capture(app: App) -> Iterator[list[CapturedTask]]:
+    """List the tasks of an ``app`` that any thread enqueues, starts or sends through a database. None of them runs.
+
+    >>> import quorate.app as q
+    >>> app = q.App("greetings")
+    >>> @app.task
+    ... def greet(name: str) -> None:
+    ...     print(f"Hello, {name}")
+    >>> with capture(app) as tasks:
+    ...     id = greet.at("first", after=60).enqueue("Anna")
+    >>> tasks
+    [CapturedTask(name='greet', id='first', arguments={'name': 'Anna'}, options={'after': 60.0}, queue='default')]
+
+    This needs no cluster. The arguments are checked, encoded and decoded as for a worker, and an id is listed only
+    once. Waiting for a result raises ConfigError. Raises InvalidArgument if ``app`` is not an app.
+    """
+    if not isinstance(app, App):
+        raise InvalidArgument(f"cannot capture the tasks of {app!r}: pass a q.App, or the `app` of Django's backend")
+    enqueuer, recorder = app._enqueuer, _ListRecorder(app)
+    outer, enqueuer.substitute = enqueuer.substitute, recorder
+    try:
+        yield recorder.tasks
+    finally:
+        enqueuer.substitute = outer
+
+
+@final
+class _ListRecorder(Recorder):
+    """Appends each task with a new id to ``tasks``."""
+
+    def __init__(self, app: App) -> None:
+        self.tasks: list[CapturedTask] = []
+        self._app = app
+        self._inputs: dict[tuple[str, str], Any] = {}
+        self._lock = threading.Lock()
+        self._process = os.getpid()
+
+    def store(self, rows: Rows, timeout: float | None) -> None:
+        for key, value in rows:
+            _check_size(task_of(key), value)
+        for key, value in rows:
+            row = msgspec.msgpack.decode(value, type=IncomingRow)
+            self.record(task_of(key), row.id, "start_with", row.arguments)
+
+    async def astore(self, rows: Rows, timeout: float | None) -> None:
+        self.store(rows, timeout)
+
+    async def start(self, run: WorkflowHandle[Any, Any], input: Any, options: StartOptions) -> WorkflowHandle[Any, Any]:
+        name, method = run.definition.name, run.definition.methods["start_with"]
+        _check_size(name, data := method.encode_message((input, options), {}))
+        handle = self.record(name, run.id, "start_with", data)
+        inputs = self._inputs[name, run.id], method.decode_arguments(data)[0]
+        if len({method.codec.digest(one, models.is_generated, has_default) for one in inputs}) > 1:
+            raise InvalidArgument(f"{run!r} was started with other arguments: use another id")
+        return handle
+
+    def record(self, task: str, id: str, method: str, arguments: bytes) -> WorkflowHandle[Any, Any]:
+        if os.getpid() != self._process:
+            raise ConfigError(f"capture() cannot list the task {task} of a forked process: call capture() in that one")
+        definition = self._app.definitions[task]
+        handle: WorkflowHandle[Any, Any] = WorkflowHandle(definition, _RefusingCaller(), id.encode(), 0, 0.0, None)
+        input, *options = definition.methods[method].decode_arguments(arguments)
+        step = handle._program.task_step
+        declared, name, values = step.describe(input)
+        captured = CapturedTask(declared, name, id, values, _to_dict(*options) if options else {}, step.queue.name)
+        with self._lock:
+            if (task, id) not in self._inputs:
+                self._inputs[task, id] = input
+                self.tasks.append(captured)
+        return handle
+
+    def find_input(self, task: str, id: str) -> Any:
+        return self._inputs.get((task, id))
+
+
+@final
+class _RefusingCaller:
+    """The caller in the handle of a captured task."""
+
+    def call(self, reference: Reference, *request: object) -> NoReturn:
+        raise ConfigError(f"{reference!r} has no run, because capture() only lists tasks: test this with run_app()")
+
+
+def _check_size(task: str, data: bytes) -> None:
+    if len(data) > (bytes_max := row_bytes_max(QUORATE)):
+        raise too_long(task, len(data), bytes_max)
+
+
+def _to_dict(options: StartOptions) -> dict[str, Any]:
+    given = {name: value for name in ("group", "priority", "after") if (value := getattr(options, name))}
+    return given if options.deadline is None else given | {"deadline": options.deadline}

@@ -1,0 +1,177 @@
+"""A parameter takes its own default, and an annotation that no value can pass is reported early."""
+
+import dataclasses
+import datetime
+import subprocess
+import sys
+from collections.abc import Callable, Iterable
+from fractions import Fraction
+from pathlib import Path
+from typing import Any, Literal
+from uuid import UUID
+
+import pydantic
+import pytest
+
+import quorate.app as q
+from app.support.event_loop import in_event_loop
+from quorate import ConfigError, InvalidArgument
+from quorate.testing import capture, run_app
+
+MISSING = object()
+
+
+class User(pydantic.BaseModel):
+    name: str = None
+
+
+@dataclasses.dataclass
+class Post:
+    tags: list[str] = None
+
+
+def function_with(annotation, *default):
+    def work(value):
+        return repr(value)
+
+    work.__annotations__, work.__defaults__ = {"value": annotation}, default
+    return work
+
+
+@pytest.mark.parametrize(
+    ("annotation", "default"),
+    [
+        (list[str], None), ("list[str]", None), (int, None), (User, None), (User | int, None), (Fraction, None),
+        (int, 0.5), (int, ""), (str, 0), (str, False), (bool, 0), (Literal["a"], ""), (Literal["a"], 0),
+        (int | None, ""), (dict[str, int], ()), (list[int], [None]), (UUID, ""), (str, Path("a")), (int, MISSING),
+        (int, ...), (User, MISSING),
+    ],
+)  # fmt: skip
+def test_task_takes_its_default_and_still_refuses_other_values(annotation, default, caplog):
+    app = q.App("shop")
+    app.codec(Fraction, encode=str, decode=Fraction)
+    task = app.task(function_with(annotation, default))
+    with capture(app) as tasks:
+        task.enqueue()
+        task.enqueue(default)
+        with pytest.raises(InvalidArgument, match="value"):
+            task.enqueue({"name": []})
+    assert [repr(one.arguments["value"]) for one in tasks] == [repr(default)] * 2
+    assert not caplog.text + "".join(task._types.find_problems())
+
+
+@pytest.mark.parametrize("default", [None, 0.5, MISSING])
+@in_event_loop
+async def test_workers_pass_the_default_to_each_kind_of_function(default):
+    app, seen = q.App("shop"), {}
+    schedules = app.schedules()
+
+    @app.task
+    async def plain(way: str, value: int = default) -> None:
+        seen[way] = value
+
+    @app.task
+    def variadic(value: int = default, *rest: int, **named: int) -> None:
+        seen["variadic"] = value
+
+    @app.sharded(slots=1)
+    class Cart(q.Component[str]):
+        @q.call(idempotent=True)
+        async def add(self, way: str, value: int = default) -> None:
+            seen[way] = value
+            if way == "call":
+                await self.send(Cart.at("other").add, "message")
+
+        @q.read
+        def look(self, *, value: int = default) -> None:
+            seen["read"] = value
+
+        @q.stream
+        async def follow(self, value: int = default):
+            seen["stream"] = value
+            yield 1
+
+    @app.workflow(slots=1)
+    class Flow(q.Workflow[None, None]):
+        @q.step
+        async def note(self, value: int = default) -> None:
+            seen["step"] = value
+
+        async def run(self, input):
+            await self.note()
+            await plain.execute("child")
+
+    async with run_app(app) as rig:
+        await plain.at(await plain.aenqueue("enqueue")).result()
+        await variadic.execute()
+        await Cart.at("anna").add("call")
+        await Cart.at("anna").look()
+        assert [item async for item in Cart.at("anna").follow()] == [1]
+        await Flow.at("one").execute(None)
+        await schedules.set("hourly", q.Every(3600), plain, "schedule")
+        await rig.clock.advance(3601)
+        await rig.settle()
+    ways = "enqueue", "variadic", "call", "message", "read", "stream", "step", "child", "schedule"
+    assert seen == dict.fromkeys(ways, default)
+
+
+@pytest.mark.parametrize("default", [None, "", MISSING])
+def test_stored_input_gets_the_default_of_a_new_parameter(default):
+    task = q.App("shop").task(function_with(int, default))
+    encode = task._codec.encode
+    assert task._call_function(encode(task._decode_input(encode([]))), (), {}) == repr(default)
+
+
+@pytest.mark.parametrize(
+    "parameter",
+    [
+        (Path,), (list[Path],), (Path, None), (type[int],), (Callable[[], int],),
+        (Any, MISSING), (int | None, MISSING),
+    ],
+)  # fmt: skip
+def test_declaration_warns_of_a_parameter_that_cannot_be_sent(parameter, caplog):
+    q.App("shop").task(function_with(*parameter))
+    assert caplog.text.count("work.start(), the parameter 'value': ") == 1
+
+
+def test_declaration_is_silent_about_usable_and_incomplete_types(caplog):
+    early = pydantic.create_model("Early", inner=("Late", ...))
+    for annotation in (early, list[early], early | User, "User", Any, object, Iterable[int]):
+        q.App("shop").task(function_with(annotation, None))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("parameter", "problem"), [((list[Post],), "Post.tags refuses its default"), ((Any, Path()), "cannot be sent")]
+)
+def test_worker_warns_of_other_defaults_that_cannot_be_sent(parameter, problem, caplog):
+    q.App("shop").task(function_with(*parameter))._types.check()
+    assert problem in caplog.text
+
+
+def test_field_of_a_model_takes_its_default():
+    app = q.App("shop")
+    with capture(app) as tasks:
+        app.task(function_with(User)).enqueue(User())
+    assert tasks[0].arguments == {"value": User()}
+
+
+@dataclasses.dataclass
+class Broken:
+    day: "datetime.Day"
+
+
+@pytest.mark.parametrize("annotation", ["datetime.Day", Broken])
+def test_missing_attribute_in_an_annotation_is_both_errors(annotation):
+    with pytest.raises(ConfigError, match=r"work\.start.*'Day'.*circular import") as raised:
+        q.App("shop").task(function_with(annotation))
+    assert isinstance(raised.value, AttributeError)
+
+
+def test_circular_import_is_explained(tmp_path):
+    quote = "" if sys.version_info >= (3, 14) else '"'
+    (tmp_path / "models.py").write_text("import mails\nclass User: ...", encoding="utf-8")
+    task = f"import models, quorate.app as q\n@q.App('shop').task\ndef greet(user: {quote}models.User{quote}): ..."
+    (tmp_path / "mails.py").write_text(task, encoding="utf-8")
+    result = subprocess.run([sys.executable, "-c", "import models"], cwd=tmp_path, capture_output=True, text=True)
+    assert "greet.start() cannot be called from other processes, because an annotation" in result.stderr
