@@ -27,7 +27,7 @@ class _MissingAttribute(ConfigError, AttributeError):
 
 
 class _MissingName(ConfigError, NameError):
-    """An annotation uses a name that does not exist."""
+    """The same for a name that is missing when Python 3.14 reads a signature."""
 
 
 @final
@@ -136,7 +136,9 @@ def parameters_of(shown: str, function: Callable[..., Any]) -> list[inspect.Para
     """Return the parameters of a function. Raises ConfigError, because Python 3.14 evaluates its annotations here."""
     try:
         return list(inspect.signature(function).parameters.values())
-    except (AttributeError, NameError) as error:
+    except NameError as error:
+        raise _MissingName(*_unusable(shown, error).args) from error
+    except AttributeError as error:
         raise _unusable(shown, error) from error
 
 
@@ -147,7 +149,7 @@ def _unusable(shown: str, error: Exception) -> ConfigError:
             f"{problem}, because an annotation cannot be resolved: {error}. If the cause is a circular import, move "
             "the class to a module that does not import this one, or pass an id instead of the object"
         )
-    return (_MissingName if isinstance(error, NameError) else ConfigError)(
+    return ConfigError(
         f"{problem}: {error}. Use types that msgspec can encode, and define them at the top level of a module"
     )
 
