@@ -2,6 +2,7 @@
 
 import dataclasses
 import datetime
+import sqlite3
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
@@ -12,6 +13,7 @@ from uuid import UUID
 
 import pydantic
 import pytest
+import sqlalchemy
 
 import quorate.app as q
 from app.support.event_loop import in_event_loop
@@ -175,3 +177,26 @@ def test_circular_import_is_explained(tmp_path):
     (tmp_path / "mails.py").write_text(task, encoding="utf-8")
     result = subprocess.run([sys.executable, "-c", "import models"], cwd=tmp_path, capture_output=True, text=True)
     assert "greet.start() cannot be called from other processes, because an annotation" in result.stderr
+
+
+@in_event_loop
+async def test_step_gets_its_default_again_after_a_conflict(tmp_path):
+    app, seen = q.App("shop"), []
+    shop, engine = app.database("shop"), sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    shop.create_tables_sync(engine)
+
+    @app.workflow(slots=1)
+    class Flow(q.Workflow[None, None]):
+        @q.step(transaction=shop, retry=q.Retry(attempts=1))
+        def book(self, connection, cents: int = MISSING) -> None:
+            seen.append(cents)
+            if len(seen) == 1:
+                raise sqlite3.OperationalError("database is locked")
+
+        async def run(self, input):
+            await self.book()
+
+    async with run_app(app, provide={"shop": engine}):
+        await Flow.at("one").execute(None)
+    engine.dispose()
+    assert seen == [MISSING, MISSING]
