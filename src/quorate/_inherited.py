@@ -53,7 +53,7 @@ def is_main_thread() -> bool:
 
 @contextlib.contextmanager
 def restoring_signals(numbers: Iterable[int]) -> Iterator[None]:
-    """Undo it if the block has unblocked these signals or has set their handlers."""
+    """After the block, restore the handlers of these signals, and block again those that were blocked before."""
     handlers = {number: signal.getsignal(number) for number in numbers}
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
@@ -69,7 +69,7 @@ def restoring_signals(numbers: Iterable[int]) -> Iterator[None]:
 
 
 def block_sigpipe() -> None:
-    """Let such a write raise an error in this thread, which belongs to Quorate."""
+    """In one of Quorate's own threads, make a write to a dead peer raise an error instead of SIGPIPE."""
     if signal.getsignal(signal.SIGPIPE) is signal.SIG_DFL:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])
 
@@ -85,7 +85,7 @@ _users: Final = _SigpipeUsers()
 
 @contextlib.contextmanager
 def surviving_sigpipe() -> Iterator[None]:
-    """Let such a write raise an error in this thread of the host, until the last of these blocks ends."""
+    """In a host's thread, make a write to a dead peer raise an error. The last open block restores SIGPIPE."""
     if signal.getsignal(signal.SIGPIPE) is signal.SIG_DFL:
         try:
             signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # unlike a mask, `subprocess` resets this for programs

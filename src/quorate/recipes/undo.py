@@ -46,7 +46,10 @@ def undo(
 
 
 def keeping_exit_code(error: BaseException | None) -> AbstractContextManager[None]:
-    """For the end of a block: let a fork leave it with ``sys.exit()``, although it cannot end what its parent holds."""
+    """Return a context for an ``__exit__`` method, which ignores NodeFailed if the block has raised SystemExit.
+
+    A fork cannot release what its parent holds, and that error must not replace the fork's exit code.
+    """
     return suppress(NodeFailed) if isinstance(error, SystemExit) else nullcontext()
 
 

@@ -107,7 +107,7 @@ class Admin:
         return row is not None and row.value == self._secret
 
     async def store_name(self) -> str:
-        """Return the app's store for messages. The database of this client is named by the URL that was given."""
+        """Return the store's name as operators see it. If it is this client's database, use the client's address."""
         record = await StoreRecord.read(self.client)
         if self._store_name is None or self._store_name[0] != record:
             service = postgres_of(self.client)

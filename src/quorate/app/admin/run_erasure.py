@@ -40,7 +40,7 @@ async def erase_runs(admin: Admin, selection: Selection, on_outcome: Callable[[O
 async def _send(admin: Admin, request: EraseRuns) -> list[Outcome]:
     workflow, table = request.address.component, admin.table
     try:
-        # In these cases, each request would wait for its timeout.
+        # Fail at once if no worker can own the slot. Otherwise each request would wait for its timeout.
         if not table.workers:
             raise Unreachable("the last worker has stopped: start one, and repeat this")
         if table.is_undeclared(workflow):

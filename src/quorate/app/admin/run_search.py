@@ -113,7 +113,7 @@ def find_spans(reader: AppRuns, workflow: str, filter: RunFilter) -> list[Span]:
     index, group = (BY_GROUP, encode_part(filter.group)) if has_group else (BY_STATUS, b"")
     if len(filter.statuses) == len(STATUSES) and not has_times:
         return [Span(workflow, index, group, group + b"\xff")]
-    # The index has the start of a run, which may be any time after its enqueue if a relay has brought it.
+    # The filter is about enqueue times, but the index has start times. A relay may start a run much later.
     start = b"" if filter.since is None else encode_part(filter.since.timestamp() - ROUNDING_SECONDS)
     end = b"\xff" if filter.before is None or reader.relays else encode_part(filter.before.timestamp())
     statuses = ("queued", "running") if filter.stage == "waiting" and reader.is_idle(workflow) else filter.statuses

@@ -30,7 +30,7 @@ REQUEST_SECONDS: Final = 30.0
 REPLY_SECONDS: Final = 1.0
 """The least time allowed for a reply, on top of the wait."""
 INVOCATION_SHARE: Final = 0.8
-"""The part of its remaining time that a method or step may wait, so that it can still handle the error."""
+"""A method or step waits for at most this share of its remaining time, so that it can still handle NoSuchRun."""
 RETRY_SECONDS: Final = (0.05, 2.0)
 
 

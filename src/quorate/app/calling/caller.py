@@ -215,7 +215,7 @@ class Caller(BaseCaller):
         Such a call has no timeout. So rows that remain raise Unreachable, and the calling run tries again later.
         """
         reference, began = outgoing.reference, time.monotonic()
-        is_from_run = not outgoing.first_deadline  # the handle of a run waits for its other callers
+        is_from_run = not outgoing.first_deadline  # for other callers, workflows/handle.py does the waiting
         if not is_from_run or ARRIVAL not in reference.definition.methods:
             return False
         try:

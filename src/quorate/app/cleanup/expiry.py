@@ -101,9 +101,9 @@ class ExpiryScan:
         self._schedule(definition, self._first_pause())
 
     def _first_pause(self) -> float:
-        """Return the time until the first round without ``expire=``.
+        """Return the seconds until the first scan of a component that has no ``expire=``.
 
-        If no worker lives for ``FIRST_SECONDS``, those that run at midnight, in UTC, make the day's round.
+        It is due by midnight UTC, so there is a daily scan even if no worker lives for ``FIRST_SECONDS``.
         """
         until_midnight = math.inf if self._clock.is_manual else -self._clock.now() % COMPACT_SECONDS
         return min(FIRST_SECONDS, max(until_midnight, FIRST_EXPIRY_SECONDS))

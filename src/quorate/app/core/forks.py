@@ -35,7 +35,7 @@ class HasDescriptor(Protocol):
 
 
 def keep_from_forks(kept: HasDescriptor) -> None:
-    """Make forks let go of a socket. A copy would hide that it was closed, or make a dead worker seem frozen."""
+    """Close this socket in every fork. A fork's copy would keep it open, and make a dead worker seem frozen."""
     _kept_sockets.add(kept)
 
 

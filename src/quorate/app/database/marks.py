@@ -104,7 +104,7 @@ def _noting_end(transaction: StepTransaction) -> Iterator[None]:
 
 
 def _is_deliberate(error: BaseException) -> bool:
-    """Return whether an error says by itself what becomes of the current step."""
+    """Return whether the step has raised an error on purpose: GiveUp, RetryAfter or an ``@app.error``."""
     context: Any = current.get()
     return isinstance(error, (GiveUp, RetryAfter)) or context.runtime.extensions.exceptions.is_declared(error)
 
@@ -326,7 +326,7 @@ class DatabaseMarks:
 
         A failed statement or a lost connection makes this check fail too. The transaction then just rolls back.
         """
-        if sqlstate(error) in (NO_SAVEPOINT, NO_TRANSACTION):  # a session of SQLAlchemy has missed its savepoint
+        if sqlstate(error) in (NO_SAVEPOINT, NO_TRANSACTION):  # an SQLAlchemy session finds its savepoint gone
             transaction.was_ended_by_code = True
         elif sqlstate(error) in CONFLICTS:
             return  # the database may have rolled back by itself

@@ -290,7 +290,7 @@ class OutboxRelay(Relay):
 
     @read
     async def has_rows(self, rows: list[RowId]) -> list[bool]:
-        """Return whether each row is in the table. Owners ask here, and so need no connection. Added in Quorate 0.7."""
+        """Return whether each row exists, for run owners, which may lack this database. Added in Quorate 0.7."""
         try:
             stored = await self.databases.run(self._name, self._table.find(rows))
         except Exception as error:  # each driver has its own exception classes
@@ -342,7 +342,7 @@ class OutboxRelay(Relay):
                 "a deleted row of quorate_outbox is still there: remove the table's policies and triggers"
             )
         self._undeleted = []
-        if not databases.has_session():  # a start needs no commit, and could overtake the message of a successor
+        if not databases.has_session():  # no commit fences a start, which could overtake the next relay's message
             raise Moved("another worker may relay these rows now")
         await self._relay(
             [self._decode(row, messages[row[:2]]) for row in selection.rows.values() if row[:2] in messages]

@@ -26,7 +26,7 @@ _OUTBOX_ROW: Final = re.compile(rb"(-?[0-9a-f]{1,16})\.(-?[0-9a-f]{1,16})")
 
 @final
 class SourceReader:
-    """The reads of one worker's ``RowSources``. This worker need not declare the databases."""
+    """Looks rows up for ``RowSources``. It asks the relay of an outbox, so the worker need not have that database."""
 
     def __init__(self, app: Declarer, client: Client, table: Table, caller: Caller, storage: Storage) -> None:
         self._app, self._client, self._table, self._caller, self._storage = app, client, table, caller, storage

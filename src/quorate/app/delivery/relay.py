@@ -1,7 +1,7 @@
 """The base of the singletons that let rows outside of the app's store take effect, exactly once.
 
 Such a *relay* has one source of rows: the outbox table of a database, or the tasks that were enqueued. It works in
-*rounds*. Each round deletes the rows that the previous one has settled, and reads the next rows. Each takes one way:
+*rounds*. Each round deletes the rows that the previous one has settled, and reads the next rows:
 
 * A start goes straight to the owner of its run; see ``row_starts.py``. Its row is settled when the run is durable.
 * Any other row becomes an ordinary message, and so does a start that has not succeeded at once. The message is stored
@@ -65,7 +65,7 @@ ROUND_SECONDS: Final = 0.1
 """How long a round waits for the answers to its starts. A later round settles the others."""
 OPEN_STARTS_MAX: Final = 512
 OPEN_BYTES_MAX: Final = 4 << 20
-"""A workflow gets no further starts while so many have no answer, or while their arguments have so many bytes."""
+"""Limits on the unanswered starts of one workflow: their number, and the total size of their arguments."""
 SUSPECT_ROWS: Final = 512
 """After a crash, this many waiting rows become messages. One of their starts may have killed the relay's worker, and
 only a message leaves the notes by which ``poison.py`` finds that out."""
@@ -130,7 +130,7 @@ class RelayState(msgspec.Struct, frozen=True):
     settled: list[bytes | tuple[int, int]] = []
     """The ids of rows that have to be deleted before any row is read."""
     is_sending: bool = False
-    """Whether further rows may have runs already. A relay clears this when it stops in order."""
+    """Whether rows that are not in ``settled`` may have started runs. A relay clears this in a clean shutdown."""
 
     @staticmethod
     def of(head: Head) -> RelayState:
@@ -293,7 +293,7 @@ class Relay(Component[None]):
             await self._store_messages(failed)
 
     async def _settle_started(self, row_ids: list[Any]) -> None:
-        """Have rows deleted whose runs are durable. The commit keeps a former relay from deleting them."""
+        """Mark rows for deletion whose runs are durable. A former relay fails at this commit, and so deletes none."""
         await self._commit(row_ids, [], is_sending=True)
 
     async def _finish_sending(self) -> None:

@@ -8,7 +8,7 @@ From format 7 on, a relay stores no message for such a start. The run is its own
 
 So a copy of the start, however late, finds either the run or no row. This needs no transaction across stores.
 
-The owner declines all that is unusual, such as an id that is taken. The relay then makes an ordinary message of the
+The owner declines every unusual case, such as an id that is taken. The relay then makes an ordinary message of the
 row, as it does after any error. Retries, crashes of workers and setting aside are therefore left to ``outbox.py``.
 """
 
@@ -139,7 +139,7 @@ def _relay_of(source: bytes) -> str:
 
 @final
 class RowStart(Incoming):
-    """One copy of the start that a row asks for. Middleware and observers see it as a message."""
+    """A relay's request to start the run of a row. It may be a duplicate. Middleware and observers see a message."""
 
     __slots__ = ("_owned", "_sources", "row")
 

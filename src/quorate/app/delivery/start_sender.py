@@ -34,7 +34,7 @@ class RelayedRow(NamedTuple):
 
 @final
 class StartSender:
-    """The starts of one relay, from their sending until it takes their answers. ``on_answer`` is called for a batch."""
+    """Sends starts, and keeps their answers until the relay takes them. Calls ``on_answer`` after each batch."""
 
     def __init__(self, outbox: Outbox, tasks: Tasks, on_answer: Callable[[], None]) -> None:
         self.open: Final[dict[tuple[str, bytes], RelayedRow]] = {}

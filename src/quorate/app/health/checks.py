@@ -127,7 +127,7 @@ class ReachabilityProbe:
             try:
                 if not is_needless and await self._peers.probe(neighbor.name, neighbor.route):
                     tunneled = neighbor.name
-                    await self._peers.connect(neighbor.name, neighbor.route)  # which serves the next probes
+                    await self._peers.connect(neighbor.name, neighbor.route)  # later probes reuse this connection
             except Unreachable as error:
                 self._note_failure(own_name, neighbor, error)
             else:

@@ -33,7 +33,7 @@ ANSWER_SECONDS: Final = 1.0
 TOLERANCE_SECONDS: Final = 0.1
 """Clocks that differ by less count as equal."""
 REFERENCES: Final = 3
-"""Workers with tasks all compare with each other. For health, each worker also compares with the oldest ones."""
+"""Each worker compares its clock with this many of the oldest workers. All workers with tasks also compare theirs."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -77,7 +77,7 @@ class ClockComparison:
         return now
 
     def update(self) -> float:
-        """Begin the comparisons that are due. Returns when to repeat that."""
+        """Begin the comparisons that are due. Return the seconds until the next call."""
         if self._clock.is_manual:
             return math.inf
         if self._seen_changes != self._table.worker_changes:

@@ -21,7 +21,7 @@ SAMPLES_MIN: Final = 5
 SAMPLES_MAX: Final = 15
 WARN_SECONDS: Final = 86_400.0
 FULL_SHARE: Final = 0.95
-"""Above this share of a limit, the store needs attention even if it does not grow. A full store cannot."""
+"""Above this share of a limit, the store needs attention even without growth, because a full store cannot grow."""
 EARLY_ERASURE_SHARE: Final = 0.85
 """An app with ``min_retention`` is meant to grow to 80% of a limit, so its growth counts only above this share."""
 

@@ -34,7 +34,7 @@ BATCH_GROWTH: Final = 4
 """The sizes of runs are unknown, so each batch may be only this many times as large as the last one."""
 KEYS_PER_SECOND: Final = 100_000
 BYTES_PER_SECOND: Final = 100 << 20
-"""The size of the store is read again before it can reach a limit at these rates."""
+"""The fastest expected growth of the store. Its size is read again before it could reach a limit at these rates."""
 PAUSE_SECONDS_MIN: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 2.0
 PASS_SECONDS: Final = 60.0
@@ -42,7 +42,7 @@ PASS_SECONDS: Final = 60.0
 SEARCH_REST: Final = 10.0
 """A search that has found too few runs is followed by a pause this many times as long."""
 OWNER_SECONDS: Final = 5.0
-"""How long a batch waits for a slot that moves. Going on at once would erase younger runs in place of its own."""
+"""How long a batch waits for the new owner of a slot. Skipping that slot would erase younger runs first."""
 REQUEST_SECONDS: Final = 10.0
 
 _log = logging.getLogger("quorate.app")
@@ -58,7 +58,7 @@ class EarlyErasure:
         self._store = store
         self._min_retentions = min_retentions
         self._workflows: list[str] = []
-        """The workflows for which this worker chooses."""
+        """The workflows whose runs this worker selects for erasure."""
         self._worker_changes = -1
         self._pass: OldestRuns | None = None
         self._pass_until = 0.0
@@ -67,7 +67,7 @@ class EarlyErasure:
         self._repeats = Repeats()
 
     async def update(self) -> float:
-        """Erase one batch of runs if the store needs room. Returns when to repeat that."""
+        """Erase one batch of runs if the store needs room. Return the seconds until the next call."""
         self._follow_workers()
         if time.monotonic() >= self._pass_until:
             self._pass = None
@@ -86,7 +86,10 @@ class EarlyErasure:
         return _choose_pause(usage)
 
     def _follow_workers(self) -> None:
-        """The newest worker with the option chooses. Each grant has one, because no other can see its bytes."""
+        """Update ``_workflows``. The newest worker that has a workflow's ``min_retention`` selects its runs.
+
+        Each grant needs such a worker of its own, because a client can read only its own use of ``CLIENT_BYTES``.
+        """
         table = self._engine.table
         if self._worker_changes == table.worker_changes:
             return
@@ -122,7 +125,7 @@ class EarlyErasure:
         return 0.0 if erased else PAUSE_SECONDS_MIN
 
     async def _send(self, request: EraseRuns) -> int:
-        """Send a request to the owner of its slot, and return how many runs that has erased."""
+        """Send a request to the owner of its slot, and return the number of erased runs."""
         engine, workflow, deadline = self._engine, request.address.component, time.monotonic() + OWNER_SECONDS
         while time.monotonic() < deadline:
             if (claim := engine.table.claim(workflow, request.address.slot)) is not None:
@@ -140,7 +143,7 @@ class EarlyErasure:
 
 
 def _estimate_excess(usage: Mapping[Limit, StoreUsage]) -> int:
-    """Return how many runs have to go, if the store holds only runs of equal size with the fewest keys."""
+    """Estimate how many runs to erase, assuming that the store holds only equal runs of ``RUN_KEYS`` keys each."""
     share = max(1 - FULL_SHARE * most / used for used, most in usage.values() if used)
     return max(math.ceil(share * usage[Limit.KEYS].used / RUN_KEYS), BATCH_RUNS_MIN)
 

@@ -1,4 +1,4 @@
-"""The owner's side of :class:`EraseRuns`: checks that each run may go before its time, and erases it."""
+"""The owner's side of :class:`EraseRuns`: erases runs before their retention has passed, if that is safe."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from quorate.errors import InvalidArgument, Rejected
 __all__ = ["RunEraser"]
 
 ROUNDING_SECONDS: Final = 2e-6
-"""An operator's list has the times of runs in microseconds."""
+"""The tolerance for the end time in a request, because an operator's list rounds times to microseconds."""
 POLL_SECONDS: Final = 0.02
 NEEDED_SECONDS: Final = 10.0
-"""The longest time for which the erasure of a single run waits until that run is no longer needed."""
+"""How long the erasure of a single run waits for the deletion of its row and the delivery of its outcome."""
 
 _ROW_REMAINS: Final = "the row that has started it is not deleted yet, and would start it again: try again later"
 _UNDELIVERED: Final = "it is still delivering its outcome: try again later"
@@ -73,7 +73,7 @@ class RunEraser:
         return spared
 
     async def wait_until_unneeded(self, owned: OwnedSlot, key: bytes, start_by: float) -> None:
-        """Give a run that has just ended time to pass :meth:`check_unneeded`. Half of the request's time is left."""
+        """Wait until a run passes :meth:`check_unneeded`, for at most half of the request's remaining time."""
         now = time.monotonic()
         deadline = now + min((start_by - now) / 2, NEEDED_SECONDS)
         while time.monotonic() < deadline and not owned.closing:

@@ -51,7 +51,7 @@ async def add_history_sizes(table: Table, store: IndexStore, growth: StoreGrowth
 
 
 async def count_erasable_runs(store: IndexStore, programs: Sequence[Program], now: Callable[[], float]) -> int:
-    """Count the runs that are older than their ``min_retention``. This goes by their starts, as the index does."""
+    """Count the runs that are older than their ``min_retention``. Ages count from starts, as in the index."""
     cutoffs = {program.name: now() - program.min_retention for program in programs if program.min_retention is not None}
 
     async def count(workflow: str) -> int:

@@ -30,7 +30,7 @@ overlapped, the order approaches that of their starts."""
 
 
 class EndedRun(NamedTuple):
-    """A run with the time of its end, which tells it from a later run with its id, and changes with a resume."""
+    """A run and its end time. A different end time shows that the run was resumed, or that its id was reused."""
 
     ended: float
     workflow: str
@@ -75,7 +75,7 @@ def decode_times(match: Match) -> RunTimes | None:
 
 @final
 class OldestRuns:
-    """One pass over the completed and canceled runs that had ended by the time which ``cutoffs`` has for each workflow.
+    """One pass over completed and canceled runs. ``cutoffs`` has the latest end time to include, by workflow.
 
     An incomplete index only hides some runs until a later pass.
     """
@@ -86,7 +86,7 @@ class OldestRuns:
         ranges = [runs_with_status(name, status, cutoff) for name, cutoff in cutoffs.items() for status in EXPENDABLE]
         self._cursors = sorted(_Cursor(-math.inf, rows.component, rows.start, rows.end) for rows in ranges)
         self._runs: list[EndedRun] = []
-        """Like ``_cursors``, a heap."""
+        """The runs that were read but not returned yet. This list and ``_cursors`` are heaps."""
         self._runs_max = LONG_RUNS_MAX + PAGE_RUNS * len(ranges)
 
     async def take(self, count: int) -> list[EndedRun]:

@@ -1,7 +1,8 @@
 """Finds the reminders that would erase ended runs later, so that an earlier erasure can delete them too.
 
-Such a reminder is named after the run's end plus the retention of that day, which is not stored. To list the reminders
-of one key, the cluster store reads its whole slot. So this is done only to learn each former retention.
+Such a reminder is named after the run's end plus the retention at that time, which is not stored. Listing the reminders
+of one key reads its whole slot in the cluster store. So the finder tries the known retentions first, and lists only to
+learn a further one.
 """
 
 from __future__ import annotations

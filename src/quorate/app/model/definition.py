@@ -31,7 +31,7 @@ StateMode: TypeAlias = Literal["memory", "store", "own"]
 """Where a component keeps its state: only in the activation, in the app's store, or in a database of its own."""
 
 WARNINGS_MAX: Final = 256
-"""How many warnings a component remembers. Their texts may name ever new keys and runs."""
+"""How many warnings a component remembers. Their texts may name keys and runs, so there is no natural bound."""
 
 _log = logging.getLogger("quorate.app")
 

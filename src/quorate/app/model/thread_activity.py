@@ -1,6 +1,6 @@
 """Remembers what a worker's threads run, so that the log can name it after a freeze.
 
-No Python code can look while a thread holds the GIL, and that thread's function may return before the first look.
+The watchdog cannot run while another thread holds the GIL. By the time it runs again, that call may have returned.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 To give attempts away is to delete the row of their process, if that has not joined since. The process in turn keeps its
 attempts only if the row still exists when it joins; see ``own_process.py``. So exactly one of the two writes succeeds.
-Every worker that has runs watches, and the first to lose its patience decides.
+Every worker with workflows or tasks watches, and the first one to reach that verdict deletes the row.
 """
 
 from __future__ import annotations

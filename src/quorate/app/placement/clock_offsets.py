@@ -24,12 +24,12 @@ def owner_of(table: Table, component: str, key: bytes) -> str:
 
 @final
 class ClockOffsets:
-    """Offsets in seconds. That of a clock which agrees with this one, or is unknown, is 0."""
+    """Offsets in seconds. The offset is 0 for an unknown clock, and for one that agrees with this worker's."""
 
     def __init__(self) -> None:
         self.by_worker: dict[str, float] = {}
         self.lowest = self.highest = self.median = 0.0
-        """These include this worker. Of two middle clocks, the median is the earlier one."""
+        """These include this worker's own offset of 0. With an even number of clocks, the lower median counts."""
         self.listeners: Final[list[Callable[[], None]]] = []
         """Called after each change."""
 

@@ -1,6 +1,6 @@
 """Keeps a copy of a cluster away from the workers and the database of its original; see ``transport/stamps.py``.
 
-A separate database takes a copy of its cluster for the original, because a restored cluster must be able to go on with
+A separate database cannot refuse a copy of its cluster by id, because a restored cluster must be able to go on with
 it. So the database lists the workers that use it. A starting worker, or a command that changes the database, first
 checks the stamp of one of them. If none answers, the original counts as gone.
 """

@@ -50,7 +50,7 @@ POLL_SECONDS: Final = 1.0
 
 
 def markers_up_to(format: int) -> list[str]:
-    """Return the markers of an app that is finalized for a format. Programs of each release look for their own."""
+    """Return the markers of a format and of all earlier ones, because an older release knows only its own marker."""
     return [MARKERS[finalized] for finalized in FINALIZE if finalized <= format]
 
 

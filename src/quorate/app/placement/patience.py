@@ -25,7 +25,7 @@ __all__ = ["Evidence", "JoinableTime", "Verdict", "decide"]
 
 RETURN_LEASES: Final = 2
 STALL_SECONDS: Final = 1.0
-"""A longer gap between two looks at an absent process shows that the watching worker has stood still itself."""
+"""A longer gap between two checks of an absent process means that the watching worker was itself frozen."""
 
 Verdict: TypeAlias = Literal["rejoining", "unknown", "frozen", "overdue", "give away"]
 
@@ -71,7 +71,7 @@ def decide(process: WorkerProcess, evidence: Evidence, time_limit: float = math.
         return "give away"
     if evidence.joinable_seconds < RETURN_LEASES * process.lease:
         return "rejoining"
-    waited_seconds = min(evidence.absent_seconds, evidence.joinable_seconds)  # an outage counts against nobody
+    waited_seconds = min(evidence.absent_seconds, evidence.joinable_seconds)  # excludes the time of an outage
     if evidence.sign == "silent" or waited_seconds >= process.frozen_seconds:
         return "give away"
     if evidence.sign == "unknown":

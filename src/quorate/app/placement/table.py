@@ -53,7 +53,7 @@ TASKS_FORMAT: Final = 5
 QUEUES_FORMAT: Final = 6
 """The format of Quorate 0.6. It adds the backlog of tasks, and the rules of ``RunRecord.format``."""
 HOSTING_FORMAT: Final = 7
-"""The format of Quorate 0.7. It adds attempts that outlast their worker's session."""
+"""The format of Quorate 0.7. It adds attempts that outlast sessions, starts without messages, and portless workers."""
 NEWEST_FORMAT: Final = HOSTING_FORMAT
 """An app that an earlier release has finalized gets this format only when it is finalized again."""
 RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5", 6: "0.6", 7: "0.7"}
@@ -524,7 +524,7 @@ class Table:
         return None if claims is None else claims.get(slot)
 
     def worker_of(self, process: WorkerProcess) -> Worker | None:
-        """Return the worker that a process is, or None while it has no session."""
+        """Return the worker record of a process, or None while the process has no session."""
         worker = self.workers.get(process.worker)
         return worker if worker is not None and worker.process == process.id else None
 
@@ -558,7 +558,7 @@ class Table:
         return self.finalized_format >= QUEUES_FORMAT
 
     def is_undeclared(self, component: str) -> bool:
-        """Return whether workers run, and none of them has a component that is stored."""
+        """Return whether a stored component is missing from the code of all workers. False while no worker runs."""
         workers = self.workers.values()
         return bool(workers) and component in self.declarations and all(component not in one.offers for one in workers)
 

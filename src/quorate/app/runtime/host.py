@@ -540,7 +540,7 @@ class Host(BaseHost):
             del self.owned[owned.slot_id]
             del self.owned_by_component[owned.slot_id[0]][owned.slot_id[1]]
             self._announce(owned.slot_id)
-            if not owned.is_adopted:  # such slots have ever new names, and serve no calls
+            if not owned.is_adopted:  # adopted slots serve no calls, and their names would pile up here
                 self._lost[owned.slot_id] = (owned.epoch, successor)
             self.environment.problems.disown(owned.slot_id)
             owned.definition.extensions.count("slot_moved" if owned.is_moving else "slot_lost", owned.definition.name)

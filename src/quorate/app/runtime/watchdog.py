@@ -29,7 +29,7 @@ LATE_SECONDS: Final = 0.02
 FRAMES_SHOWN: Final = 12
 CALLS_SHOWN: Final = 8
 BUSY_SHARE: Final = 0.05
-"""A thread has computed during a freeze if it had this share of the time. A busy machine gives it little."""
+"""A thread counts as busy if its processor time is this share of a freeze. The share is low, for loaded machines."""
 _STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__)
 
 _log = logging.getLogger("quorate.app")
@@ -121,7 +121,7 @@ class Watchdog:
         ]
 
     def _report_freeze(self, began_at: float, ended_at: float, loop_processor_seconds: float) -> bool:
-        """Name the plain functions that ran while even this thread could not. Return whether the loop is innocent."""
+        """Log the plain functions that ran during a freeze. Return False if the event loop may have caused it."""
         seconds, calls = ended_at - began_at, self.threads.list_calls_at((began_at + ended_at) / 2)
         busy_seconds = BUSY_SHARE * seconds
         if not calls or loop_processor_seconds > busy_seconds + BEAT_SECONDS:  # it also ran before and after

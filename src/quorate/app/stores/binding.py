@@ -52,7 +52,7 @@ class StoreRecord(msgspec.Struct, frozen=True):
     identity: str = CLUSTER
     """Empty while the state is being replaced."""
     shown: str = "the cluster"
-    """The address that the store had at first. It is for messages, because the store may have moved since."""
+    """The store's original address. It is only displayed, because the store may have moved since."""
     cluster: str = ""
     """The id under which the database knows this cluster."""
     generation: int = 0

@@ -35,7 +35,7 @@ from quorate.app.transport.machines import describe_machine, has_taken_over_node
 __all__ = ["LifeSigns"]
 
 TICK_SECONDS: Final = 0.05
-"""Waits are counted in ticks. A stall of this process uses up only one, so it is not held against the other."""
+"""Waits are counted in ticks. A stall of this process uses up only one, so it cannot make a worker seem silent."""
 TRY_TICKS: Final = 5
 """The wait before a further try to connect. The kernel would repeat a lost packet only after a second."""
 FIRST_TRIES: Final = 2
@@ -54,7 +54,8 @@ KEEPALIVE: Final = {TCP_KEEPIDLE: 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 1, "TCP_
 _HEADER_BYTES: Final = 4
 _READ_BYTES: Final = 4096
 _UNFINISHED_GREETING: Final = (32).to_bytes(_HEADER_BYTES, "little") + b"\r\n\r\n"
-"""A worker waits for the rest. Most other servers reject it, whereas they would seem frozen if they got nothing."""
+"""A probe sends this partial frame. A worker waits for the rest, but most other servers hang up. If the probe sent
+nothing, an unrelated server on the same port would keep the connection open, and look like a frozen worker."""
 
 
 @final

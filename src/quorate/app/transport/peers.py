@@ -201,7 +201,7 @@ class _Attempt:
         def ended(connection: Connection) -> None:
             if not challenge.done():
                 challenge.set_exception(ConnectionError("it closed the connection"))
-                challenge.exception()  # a cancelled handshake does not retrieve it
+                challenge.exception()  # a canceled handshake does not retrieve it
             closed(connection)
 
         self.peer: Final = peer
@@ -271,7 +271,7 @@ class Peers:
         self._secret = secret
         self._id = os.urandom(16)
         self._ids: dict[str, bytes] = {}
-        """Takes the place of ``_id`` for the routes that have returned from the tunnel."""
+        """Replaces ``_id`` for each route that has switched from the tunnel back to its port."""
         self._numbers = itertools.count(1)
         self._deadlines = deadlines
         self._budget = Budget()
@@ -280,7 +280,7 @@ class Peers:
         """The connected peers by the names of their workers, except those in the tunnel, which need a check."""
         self._peers: dict[str, Peer] = {}
         self._replaced: set[Peer] = set()
-        """The peers in the tunnel that only finish their calls."""
+        """Tunneled peers that a direct connection has replaced. Each is closed when its last call ends."""
         self._opening: dict[str, asyncio.Task[Peer]] = {}
         self._connections: dict[Connection, asyncio.Future[None]] = {}
         """All connections that have a socket, each with a future for its end."""
@@ -297,7 +297,7 @@ class Peers:
             peer.tick()
             if peer.is_silent and peer.silent_ticks % PING_TICKS == 0:  # sooner than TCP repeats a lost SYN
                 self.by_worker.pop(peer.name, None)
-                if not peer.is_tunneled:  # a second connection would take the same way, and the tunnel finds its gaps
+                if not peer.is_tunneled:  # the tunnel detects lost packets itself, so reconnecting would not help
                     self._checking.append(self._deadlines.loop.create_task(self._replace_if_stuck(peer)))
         for peer in self._replaced:
             if not peer.is_in_use and peer.channel is not None:
@@ -329,7 +329,7 @@ class Peers:
     async def probe(self, name: str, route: str) -> bool:
         """Check that a worker accepts a new connection, and return whether that needs the tunnel. Raises Unreachable.
 
-        A new connection through the tunnel costs the database several commits, so one that works counts instead.
+        A new connection through the tunnel costs the database several commits, so a working one passes the check.
         """
         if (peer := self._find(name, route)) is not None and peer.is_tunneled and not peer.is_silent:
             return True

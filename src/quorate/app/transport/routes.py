@@ -22,7 +22,7 @@ __all__ = ["Router"]
 
 TICK_SECONDS: Final = 0.05
 HEAD_START_TICKS: Final = 5
-"""A stall of this process uses up only one tick."""
+"""The port's head start. It is counted in ticks, so that a stall of this process does not use it up."""
 FAILING_SECONDS: Final = 10.0
 """For how long a port that has answered must fail before the tunnel is tried. A default lease has ended by then."""
 ROUTES_MAX: Final = 4096
@@ -51,11 +51,11 @@ class Router:
 
     def __init__(self) -> None:
         self._failing_since: dict[str, float] = {}
-        """For each route whose port has answered: since when it has not, or infinity."""
+        """For each route whose port has ever answered: when it began to fail, or infinity while it works."""
         self._tunneling: dict[asyncio.Task[None], str] = {}
 
     def keep_only(self, routes: Collection[str]) -> None:
-        """Stop waiting for the workers that have left. The tunnel itself cannot tell that a process is gone."""
+        """Cancel the attempts to reach all other routes. The tunnel itself cannot tell that a process is gone."""
         for task, route in self._tunneling.items():
             if route not in routes:
                 task.cancel()

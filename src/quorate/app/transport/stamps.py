@@ -34,7 +34,7 @@ NUMBER_BYTES: Final = 8
 BLANK_STAMP: Final = bytes(ID_BYTES + NUMBER_BYTES)
 """A worker joins with this stamp. Later ones then need no more room in a full store or session."""
 REFUSAL_SECONDS: Final = 1.0
-"""How long a failed check counts. It is then repeated, because a failover or a lost session can also remove a stamp."""
+"""How long a failed check is cached. The time is short, because a failover or a lost session also removes a stamp."""
 WORKERS_MAX: Final = 4096
 """How many checked workers a caller remembers."""
 

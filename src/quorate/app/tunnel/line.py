@@ -34,7 +34,7 @@ _log = logging.getLogger("quorate.app")
 class TunnelLine:
     """Connects at its first use, and again after a failure. It calls ``wake`` when rows may have arrived.
 
-    Until it is connected, it uses ``spare``. So a worker stays reachable on a server that has no free connection.
+    Until then, ``spare`` runs statements on an existing connection, so a worker stays reachable on a full server.
     """
 
     def __init__(self, url: DatabaseUrl, process: str, wake: Callable[[], None], spare: Fetch | None = None) -> None:

@@ -93,7 +93,7 @@ class TunnelService:
         return LOOK_SECONDS
 
     async def sweep(self, is_responsible: bool) -> float:
-        """Delete the rows that nobody has read, which one worker of an app does. Return when to repeat that."""
+        """Delete old unread rows, if this worker ``is_responsible``. Return the seconds until the next sweep."""
         if is_responsible and not self._tunnel.obstacle:
             with contextlib.suppress(QuorateError):
                 await self._fetch(SWEEP, SILENT_SECONDS)

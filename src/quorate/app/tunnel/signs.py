@@ -25,7 +25,7 @@ FAILURES_MAX: Final = 10
 """A single report of "silent" may give attempts away, so it takes this many failed looks in a row."""
 _PRECEDENCE: Final[tuple[Sign, ...]] = ("alive", "unknown", "ended", "silent")
 
-# Any role can choose that name, so only those count that could be workers.
+# Any role can set an application_name, so a connection counts only if its role has the rights of a worker.
 _FIND_SIGN: Final = """
 SELECT FROM pg_stat_activity WHERE application_name = $1 AND datname = current_database()
     AND has_table_privilege(usesysid, '{schema}.quorate_kv_rows', 'INSERT')
@@ -33,7 +33,7 @@ SELECT FROM pg_stat_activity WHERE application_name = $1 AND datname = current_d
 
 
 def show_sign(process: str) -> str:
-    """Return the statements with which a connection stands for a process.
+    """Return the statements that make a connection the sign of life of a process.
 
     With these settings, the server drops the connection of a vanished machine within a default lease, not after hours.
     """

@@ -141,7 +141,7 @@ class TunnelStream:
             size = self._socket.send(self._incoming) if self._incoming else 0
         except BlockingIOError:
             size = 0
-        except OSError:  # its user has closed it, but what that has written must still be read
+        except OSError:  # the transport has closed its end: drop these bytes, but still read what it has written
             size = len(self._incoming)
         del self._incoming[:size]
         self._delivered_bytes += size

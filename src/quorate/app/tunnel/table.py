@@ -25,7 +25,7 @@ SIGN: Final = "quorate tunnel "
 UNANSWERED_MS: Final = 4000
 """The server ends such a connection if the other kernel has accepted nothing for this long."""
 BUFFERED_BYTES: Final = 16 << 10
-"""The kernel of a frozen process may have no room for a larger answer, so that limit is off until the next exchange."""
+"""A larger answer may not fit into a frozen process's socket, so it turns ``UNANSWERED_MS`` off for one exchange."""
 
 _TABLE: Final = """
 CREATE UNLOGGED TABLE {schema}.quorate_tunnel (
@@ -100,4 +100,4 @@ DELETE FROM {schema}.quorate_tunnel WHERE ctid = ANY (ARRAY(
     SELECT ctid FROM {schema}.quorate_tunnel WHERE abs(extract(epoch FROM now() - sent_at)) > $1::float8
     FOR UPDATE SKIP LOCKED
 ))"""
-"""Deletes the rows of receivers that are gone, by their age in seconds. The server's clock may have been set back."""
+"""Deletes rows older than $1 seconds, whose receivers are gone. ``abs()`` allows for a clock that was set back."""

@@ -42,7 +42,7 @@ KEEPALIVE_SECONDS: Final = 10.0
 SILENT_SECONDS: Final = 60.0
 """A stream ends after this long without a packet. No kernel reports that the other process was killed."""
 PAUSE_SECONDS: Final = SILENT_SECONDS - 2 * KEEPALIVE_SECONDS
-"""After this process has stood still for so long, the others may have given its streams up."""
+"""After this process was suspended for this long, other processes may have closed its streams."""
 LINGER_SECONDS: Final = 5.0
 """How long the pump outlasts its last stream."""
 RETRY_SECONDS: Final = 0.2
@@ -263,7 +263,7 @@ class Tunnel:
     def _break_streams(self, reason: str) -> None:
         for stream in self._streams.values():
             stream.close()
-            if stream.received_packets:  # so the attempts during an outage leave nothing behind
+            if stream.received_packets:  # otherwise each failed connect during an outage would add a reset
                 self._resets[stream.id] = stream.process
         self._streams.clear()
         self._due.clear()

@@ -32,7 +32,7 @@ MEASURE_BYTES: Final = 256 << 10
 """A client measures the database each time that it has written this much."""
 METRICS_SECONDS: Final = 1.0
 QUOTA_SECONDS: Final = 60.0
-"""The pause before a quota is read again that is unknown, or that an operator may have raised."""
+"""The least time between two reads of the quota. It is read again while it is unknown or nearly reached."""
 QUOTA: Final = re.compile(rb"(?m)^etcd_server_quota_backend_bytes (\S+)")
 REMEDY: Final = (
     "delete keys and run `etcdctl compact`, and start the servers with --auto-compaction-retention or a larger "
@@ -84,7 +84,7 @@ class SpaceGuard:
         self._has_warned, self._unmeasured_bytes = share >= WARNING_SHARE, 0
 
     def _read_quota(self, read: Reply[None]) -> None:
-        """Read the quota from the metrics on the clients' port. Before etcd 3.6, only they report it."""
+        """Read the quota from ``/metrics`` on the client port, because the API reports it only from etcd 3.6 on."""
         try:
             if (member := self._channel.connection) is not None:
                 with contextlib.closing(self._connect(member.address)) as connection:

@@ -83,7 +83,7 @@ class Seconds(click.FloatRange):
         for number, unit in parts:
             if (size := self.UNITS.get(unit.lower())) is None:
                 raise ValueError(f"has the unknown unit {unit!r}")
-            if size >= previous_size:  # 1m2d was meant to be over a month
+            if size >= previous_size:  # in 1m2d, the user probably means a month
                 raise ValueError("does not begin with its largest unit")
             seconds, previous_size = seconds + float(number) * size, size
         number, unit = parts[0]
@@ -97,7 +97,7 @@ class Seconds(click.FloatRange):
 
 
 def single_option(*names: str, **settings: Any) -> Callable[[F], F]:
-    """Return an option that selects what a command changes. By itself, click would ignore all but its last value."""
+    """Return an option that refuses two different values. By itself, click would silently use the last one."""
 
     def take_one(context: click.Context, option: click.Parameter, values: tuple[Any, ...]) -> Any:
         if len(set(values)) > 1:

@@ -16,7 +16,7 @@ Sign: TypeAlias = Literal["unknown", "alive", "silent", "ended"]
 
 
 class WorkerProcess(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One ``app.run()``. Its attempts are its own for as long as this row exists. Durations are in seconds."""
+    """One ``app.run()``. No other worker repeats its attempts while this row exists. Durations are in seconds."""
 
     id: str
     worker: str
@@ -25,11 +25,11 @@ class WorkerProcess(msgspec.Struct, frozen=True, omit_defaults=True):
     frozen_seconds: float
     is_encrypted: bool = False
     machine: str = ""
-    """Equal for processes between which there is no network; see ``transport/life_signs.py``."""
+    """Identifies the machine and the network namespace of the process; see ``transport/machines.py``."""
     revision: int = 0
     """The revision of the row, which the process rewrites whenever it joins."""
 
 
 def process_id(stamp: bytes) -> str:
-    """Return the id of the process that greets with a stamp. It is short, because each executing run stores it."""
+    """Derive the id of a process from any of its stamps. The id is short, because each executing run stores it."""
     return stamp[:6].hex()

@@ -53,7 +53,7 @@ Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed",
 Stage: TypeAlias = Literal["delayed", "waiting", "executing", "retrying"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
 Holder: TypeAlias = tuple[str, int]
-"""Stands for the attempts that a run's owner begins without a token: the id of its process, and a number.
+"""The process id of a run's owner, and a number. A later owner finds the attempts that have no token through it.
 
 The number is new each time the run begins to execute, so attempts that were kept from an earlier time never count.
 """

@@ -57,7 +57,7 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     task: TaskOffer | None = None
     """Set for a task, if the worker's store can keep a backlog."""
     erases_early_for: str | None = None
-    """Set for a workflow with ``min_retention``: the client whose bytes the worker's writes count as, or ""."""
+    """None without ``min_retention``. Otherwise the name of the client whose quota this worker uses, or ""."""
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):

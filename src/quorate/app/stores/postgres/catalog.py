@@ -26,8 +26,8 @@ __all__ = ["Catalog", "Registration"]
 _DURABLY: Final = "FROM {schema}.quorate_begin()"
 
 USER_SECONDS: Final = 2.0
-"""How long a worker waits to be added to the list of users, or removed from it."""
-# The list of users is kept in quorate_writers, whose old rows every release deletes. The name of a row is this prefix
+"""How long a worker waits to be added to the list of this database's workers, or removed from it."""
+# The list of workers is kept in quorate_writers, whose old rows every release deletes. The name of a row is this prefix
 # and the entry in hexadecimal digits. The prefix depends on the server run, so a copy of the database lists nobody.
 _USER: Final = "'user' || encode(sha256(convert_to($1::text || {schema}.quorate_server(), 'UTF8')), 'hex')"
 _WITHOUT_WAITING: Final = "set_config('synchronous_commit', 'off', true)"
@@ -188,7 +188,7 @@ class Catalog:
         )  # fmt: skip
 
     async def mark(self, cluster: str, markers: Sequence[str]) -> None:
-        """Append the markers that it lacks to the kind of each recorded component. A new cluster inherits them."""
+        """Append any missing markers to the kind of each recorded component. A new cluster inherits them."""
         missing = "ARRAY(SELECT marker FROM unnest($3::text[]) marker WHERE strpos(value ->> 'kind', marker) = 0)"
         kind = f"(value ->> 'kind') || array_to_string({missing}, '')"
         marked = f"jsonb_object_agg(key, value || jsonb_build_object('kind', {kind}))"

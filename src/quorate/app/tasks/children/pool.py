@@ -85,7 +85,7 @@ class _Child:
         self.tasks: set[str] = set()
         """The tasks that it has imported."""
         self.helpers: Final[set[ProcessGroup]] = set()
-        """Its former groups whose programs work for it."""
+        """The child's former process groups that have to end with it; see ``GroupChange.serves_child``."""
         self.group: ProcessGroup | None = None
         self._loop = asyncio.get_running_loop()
         with contextlib.ExitStack() as on_error, contextlib.ExitStack() as after_start:
@@ -142,7 +142,7 @@ class _Child:
             return False
 
     def forbid_attempts(self) -> None:
-        """Keep the child from calling a task. It checks this after it has sent its mark."""
+        """Keep the child from calling a task. The child checks this after it has reported that an attempt begins."""
         self._shut_down(socket.SHUT_WR)
 
     def _check_alive(self) -> None:
@@ -281,7 +281,7 @@ class Processes:
 
     async def run(self, child: _Child, request: AttemptRequest, grace: float, deadline: float) -> AttemptOutcome:
         """Make an attempt in a child. A cancel ends the child, and waits for that. Raises ProcessDied and Obstacle."""
-        # Even a sound child may miss a very short timeout, and that attempt must not be repeated without end.
+        # Even a healthy child may not begin within a very short timeout. As an obstacle, that would repeat forever.
         deadline = max(deadline, time.monotonic() + CHECK_SECONDS)
         try:
             outcome: AttemptOutcome = await child.exchange(request)
@@ -296,7 +296,7 @@ class Processes:
         child.take_begin_mark()
         child.attempt_count += 1
         self._follow_group(child, outcome.group_change)
-        # After an obstacle, a new child may find files that fit again.
+        # After an obstacle, replace the child, because the code on disk may match the worker's again.
         is_outdated = outcome.kind == "obstacle" and time.monotonic() > child.started_at + RETRY_SECONDS_MAX
         if outcome.ends_child:
             await self._end_and_wait(child, grace)

@@ -133,7 +133,7 @@ class ProcessGroup:
             return False
         try:
             ended, self._members = self._members, set(_members_of(self._id))
-        except OSError:  # the worker has no free descriptor
+        except OSError:  # there is no /proc, or the worker has no free descriptor
             return False
         return bool(ended) and self._members == ended  # they had ended before the search, so it has missed no fork
 

@@ -16,7 +16,7 @@ from typing import Any, Final, final
 __all__ = ["ChildState"]
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGCHLD, signal.SIGPIPE)
-"""These also reach code that has not asked for them. A library may set the handler of any other signal only once."""
+"""Any task may get these signals, so their handlers are restored. Others stay, as a library may set them only once."""
 _TIMERS: Final = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 
 
@@ -39,7 +39,7 @@ class ChildState:
             signal.setitimer(timer, 0)
 
     def restore(self) -> bool:
-        """Undo the other changes. Returns False if that is impossible, so that this child has to be replaced."""
+        """Restore all but the timers. Returns False if that is impossible, so that this child has to be replaced."""
         for number, handler in self._handlers.items():
             if handler is not None and signal.getsignal(number) != handler:
                 signal.signal(number, handler)

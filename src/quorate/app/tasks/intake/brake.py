@@ -32,7 +32,7 @@ POLL_SECONDS: Final = 0.02
 WAIT_SECONDS = 2.0
 """The longest wait of a start."""
 RELEASE_FACTOR: Final = 10.0
-"""If waiting makes no room, starts do not wait for this many times as long as it took to find that out."""
+"""If a wait has made no room, the brake stays off for this multiple of that wait's duration."""
 
 
 @final

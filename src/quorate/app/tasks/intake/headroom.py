@@ -37,7 +37,7 @@ NEARLY_FULL: Final = 0.9
 SAMPLE_SECONDS: Final = 0.5
 """How often a worker asks for the size of the store while it gets starts."""
 COUNT_REST: Final = 20.0
-"""While starts are refused, a count of the tasks is used for this many times as long as it has taken."""
+"""While starts are refused, the next count of the tasks waits for this multiple of the last count's duration."""
 
 
 @final

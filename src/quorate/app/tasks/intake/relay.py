@@ -48,7 +48,7 @@ TASK_MESSAGES_MAX: Final = 1024
 """How many starts of one task may wait as messages. Further starts that fail stay rows, and are passed over."""
 REST_SECONDS: Final = 1.0
 RESTING_MAX: Final = 10_000
-"""Such a row is not tried again for about ``REST_SECONDS``, unless there are more than ``RESTING_MAX``."""
+"""A row that was passed over *rests*: it is skipped for ``REST_SECONDS``, unless more than ``RESTING_MAX`` rest."""
 DELETIONS_AT_ONCE: Final = 4
 """How many transactions share one timeout. Consul needs 14 for a page, and commits them one after another."""
 WAIT_SECONDS: Final = 0.05
@@ -57,7 +57,7 @@ BLOCKED_SECONDS: Final = 0.5
 """The pause if all rows wait for a worker that can take them."""
 WATCHED_BYTES_MAX: Final = 64 << 10
 EVENT_BYTES: Final = 1024
-"""The relay ends its watch once that has kept so many bytes. Each row needs about ``EVENT_BYTES`` besides its value."""
+"""The relay ends its watch once the watch holds this many bytes. A row counts as its value plus ``EVENT_BYTES``."""
 
 _create_revision: Final = operator.attrgetter("create_revision")
 _decode_row: Final = msgspec.msgpack.Decoder(IncomingRow).decode

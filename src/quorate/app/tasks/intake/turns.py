@@ -25,7 +25,7 @@ from quorate.store import KeyValue
 __all__ = ["RowTurn", "RowTurns", "in_fair_order"]
 
 PAGE_ROWS: Final = 254
-"""Their deletion fills two transactions of nodes."""
+"""On Quorate's nodes, deleting a full page takes exactly two transactions."""
 FIRST_PAGE_ROWS: Final = 16
 """Rows come with their values, whose size is not known before the first page."""
 LANES_PER_TURN: Final = 16
@@ -67,7 +67,7 @@ class _Section:
         self.next_lanes: dict[bytes, bytes] = {}
         """A position in each level that has had a turn, and may still have rows."""
         self.lane_count = LANES_PER_TURN
-        """Among how many lanes the last turn has shared its rows."""
+        """The number of lanes in the last turn. The next turn divides its page by this number."""
         self.search = b""
 
 
@@ -117,9 +117,9 @@ class RowTurns:
             is_whole_pass |= not page.more
 
     async def _finish_task(self, task: str) -> list[KeyValue]:
-        """Return the turn of a task's new section, if its old one has just had a turn.
+        """If the rows of a task that Quorate 0.6 has named just had a turn, return the next of its other rows.
 
-        The two have to share a turn. Otherwise the old rows would take all room whenever the task has some again.
+        Both sections have to share a turn. Otherwise the old rows would use up all starts that the task is allowed.
         """
         prefix = section_of(lane_for(task, 0, ""))
         if self._position > prefix:

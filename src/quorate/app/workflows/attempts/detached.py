@@ -1,4 +1,4 @@
-"""The attempts in this worker that no loaded run of this worker has started.
+"""The attempts that execute in this worker, but do not belong to a run that is loaded here.
 
 They are tasks from a queue, or their runs have moved, or they were *kept* when a failed commit or a lost session
 unloaded their runs. ``handover.py`` has the code with which a run's owner finds such an attempt and fetches its result.
@@ -242,7 +242,7 @@ class DetachedAttempts:
     # Doubts
 
     def doubt(self, token: str) -> None:
-        """Have the run's owner asked whether it wants an attempt."""
+        """Mark an attempt as *in doubt*, so that ``inquiries.py`` asks the run's owner whether it is still wanted."""
         origin = self.origins[token]
         self._doubts.setdefault((origin.workflow, origin.key), {})[token] = origin
         self.has_new_doubts.set()

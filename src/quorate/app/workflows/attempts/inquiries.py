@@ -1,7 +1,7 @@
 """Asks the owners of runs whether they still want the detached attempts of this worker, and drops the others.
 
 Normally an owner tells the worker to forget an attempt. It cannot do so while the worker has no session, or if it has
-never heard of the attempt. And an owner that dies may have stored the result silently.
+never heard of the attempt. An owner may also die after it has stored the result, and before it has told the worker.
 """
 
 from __future__ import annotations

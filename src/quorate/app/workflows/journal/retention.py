@@ -53,7 +53,7 @@ ROW_PAUSES_SECONDS: Final = (0.005, 0.02, 0.1, 0.5)
 """An erasure waits for the deletion of the row that has started its run, and looks again after each of these pauses."""
 ROW_RETRY_SECONDS: Final = 5.0
 ROW_RETRY_SECONDS_MAX: Final = 3600.0
-"""If that row remains, the erasure is repeated after as long as it is overdue, within these bounds."""
+"""If that row remains, the erasure is retried. The pause equals the time that it is overdue, within these bounds."""
 CALLERS_MAX: Final = 10_000
 """How many callers :meth:`Retention.note_start` remembers. At this number, it forgets them all."""
 

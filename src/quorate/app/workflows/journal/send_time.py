@@ -17,7 +17,7 @@ HEADER: Final = "quorate-enqueued"
 
 
 def with_send_time(headers: dict[str, str] | None, workflow: str, id: bytes, sent_at: float) -> dict[str, str]:
-    """Return the headers of a start with the time of its row."""
+    """Return a copy of a start's headers that also says when its outbox row was written."""
     return {**(headers or {}), HEADER: f"{_identify(workflow, id)} {sent_at!r}"}
 
 

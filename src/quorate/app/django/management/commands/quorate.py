@@ -68,7 +68,7 @@ def _needs_url(words: Sequence[str]) -> bool:
 
 
 def _choose_alias(words: Sequence[str]) -> str:
-    """Return the database of the first app that the words name, or else that of the project's first app."""
+    """Return the database alias of the first app on the command line, or else that of the project's first app."""
     aliases = {app.name: alias for app, alias in find_aliases().items()}
     if target := getattr(settings, "QUORATE_APP", None):
         aliases[target] = "default"
