@@ -74,13 +74,13 @@ def block_sigpipe() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])
 
 
-class _SigpipeUsers(threading.local):
+class _SigpipeBlocks(threading.local):
     def __init__(self) -> None:
         self.count = 0
         self.undo: Final = contextlib.ExitStack()
 
 
-_users: Final = _SigpipeUsers()
+_open_blocks: Final = _SigpipeBlocks()
 
 
 @contextlib.contextmanager
@@ -89,17 +89,17 @@ def surviving_sigpipe() -> Iterator[None]:
     if signal.getsignal(signal.SIGPIPE) is signal.SIG_DFL:
         try:
             signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # unlike a mask, `subprocess` resets this for programs
-            _users.undo.callback(signal.signal, signal.SIGPIPE, signal.SIG_DFL)
+            _open_blocks.undo.callback(signal.signal, signal.SIGPIPE, signal.SIG_DFL)
         except ValueError:  # this is not the main thread
             if signal.SIGPIPE not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE]):
-                _users.undo.callback(_unblock_sigpipe)
-    _users.count += 1
+                _open_blocks.undo.callback(_unblock_sigpipe)
+    _open_blocks.count += 1
     try:
         yield
     finally:
-        _users.count -= 1
-        if not _users.count:
-            _users.undo.close()
+        _open_blocks.count -= 1
+        if not _open_blocks.count:
+            _open_blocks.undo.close()
 
 
 def _unblock_sigpipe() -> None:

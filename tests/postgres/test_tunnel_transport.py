@@ -480,7 +480,7 @@ async def test_role_without_rights_reads_and_injects_nothing(port, postgres, url
         with pytest.raises(asyncpg.InsufficientPrivilegeError):
             await stranger.fetch(statement.replace("{schema}", schema), *arguments)
     assert await is_echoed(peer, b"1")
-    await stranger.execute(signs.show_sign("dead"))
+    await stranger.execute(signs.sign_statements("dead"))
     assert await port.watch_signs("dead") == ["silent"]
 
 
@@ -519,7 +519,7 @@ async def test_fork_that_outlives_its_worker_gives_no_sign_of_life(port):
     port.fork()
     port.tunnel._pump.cancel()
     for connection in [
-        kept for kept in forks._kept_sockets if isinstance(kept, PooledConnection) and kept.fileno() > 0
+        kept for kept in forks._parent_only_sockets if isinstance(kept, PooledConnection) and kept.fileno() > 0
     ]:
         connection.driver._transport.abort()  # as the kernel does: without a goodbye to the server
     await until(lambda: seen[-1], "silent")

@@ -153,7 +153,7 @@ ABSENCE_BUGS = (
     _plant(
         "outage-leaves-one-lease",
         "A worker that needs more than one lease to come back after an outage has its attempts repeated.",
-        Edit(PATIENCE, "< RETURN_LEASES * process.lease", "< process.lease"),
+        Edit(PATIENCE, "< REJOIN_LEASES * process.lease", "< process.lease"),
     ),
     _plant(
         "outage-counts-as-freeze",

@@ -7,11 +7,11 @@ from simulator.play import judge
 from simulator.story import Event, Node, Story
 
 BUGS = {
-    "with room": ([], [], [(early, "FULL_SHARE", 0.0)]),
+    "with room": ([], [], [(early, "ERASE_ABOVE_SHARE", 0.0)]),
     "failed": (
         ["fail"],
         [Event(1, "crowd_store", seconds=5)],
-        [(oldest, "EXPENDABLE", ("failed",)), (eraser, "EXPENDABLE", ("failed",))],
+        [(oldest, "ERASABLE_STATUSES", ("failed",)), (eraser, "ERASABLE_STATUSES", ("failed",))],
     ),
 }
 

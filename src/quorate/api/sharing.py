@@ -58,7 +58,7 @@ class Sharing:
         self._node: Final = node
         self._directory: Final = Path(data_dir)
         self._lock = -1
-        self._awaited: Final[set[int]] = set()
+        self._waiting_descriptors: Final[set[int]] = set()
         """Descriptors that wait for the lock. A fork that kept one would hold that lock after its parent's end."""
         self._turn = threading.RLock()
         _living.add(self)
@@ -95,11 +95,11 @@ class Sharing:
 
     def _take(self, how: int) -> bool:
         lock = above_standard(os.open(self._directory / "SHARE", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
-        self._awaited.add(lock)
+        self._waiting_descriptors.add(lock)
         try:
             fcntl.flock(lock, how)
         except OSError as error:
-            self._awaited.remove(lock)
+            self._waiting_descriptors.remove(lock)
             os.close(lock)
             if isinstance(error, BlockingIOError):
                 return False
@@ -107,7 +107,7 @@ class Sharing:
                 f"the file system of {self._directory} has no locks ({error.strerror}); put data_dir on a local disk"
             ) from None
         self._lock = lock
-        self._awaited.remove(lock)
+        self._waiting_descriptors.remove(lock)
         return True
 
     def _give_back(self) -> None:
@@ -154,9 +154,9 @@ class Sharing:
     def begin_in_child(self) -> None:
         """In a forked child, which has neither the node nor the lock of its parent."""
         self._turn = threading.RLock()
-        for lock in self._awaited - {self._lock}:
+        for lock in self._waiting_descriptors - {self._lock}:
             os.close(lock)
-        self._awaited.clear()
+        self._waiting_descriptors.clear()
         self._give_back()
         if self.wanted:
             resume_in_child(self._wait)

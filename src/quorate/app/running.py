@@ -65,7 +65,7 @@ from quorate.app.model.threads import ThreadPool
 from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.absences import Absences
 from quorate.app.placement.certificates import load_encryption, uses_secret
-from quorate.app.placement.copies import ClusterStamps, StoreUser, check_store_users, listed_in_store
+from quorate.app.placement.copies import ClusterStamps, ListedWorker, check_store_workers, listed_in_store
 from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
@@ -110,7 +110,7 @@ from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.tasks.intake.enqueuing import store_with_client
 from quorate.app.tasks.intake.pending import PendingStarts
 from quorate.app.tasks.intake.relay import RELAY, IncomingTasks, find_missing_relay
-from quorate.app.tasks.programs import store_programs
+from quorate.app.tasks.programs import store_workflows_and_tasks
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
@@ -330,7 +330,7 @@ class Running:
                 options.store,
                 has_run=has_run,
                 declarations=combined,
-                check_users=check_store_users,
+                check_workers=check_store_workers,
             )
         )
         self.store = binding.store
@@ -485,8 +485,8 @@ class Running:
             process="" if self.engine is None else self.engine.process,
             id=process_id(stamper.id), machine="" if peers.tunnel is None else signs.machine,
         )  # fmt: skip
-        user = StoreUser(stamper.id, worker.address, worker.encrypted)
-        await stack.enter_async_context(listed_in_store(binding, user))
+        listed_worker = ListedWorker(stamper.id, worker.address, worker.encrypted)
+        await stack.enter_async_context(listed_in_store(binding, listed_worker))
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if options.ttl is None else options.ttl
         own_process = None
         if self.engine is not None and worker.process:
@@ -586,7 +586,7 @@ class Running:
             await guard.finalize(RUNS_FORMAT)
         stack.callback(tasks.repeat(finalizer.update, after=await finalizer.update(), wake=finalizer.changed).cancel)
         if programs:
-            store_own = functools.partial(store_programs, self.client, table, worker)
+            store_own = functools.partial(store_workflows_and_tasks, self.client, table, worker)
             stack.callback(tasks.repeat(store_own, after=await store_own()).cancel)
         await stack.enter_context(closing(self.expiry)).start()
 

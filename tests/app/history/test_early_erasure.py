@@ -126,7 +126,7 @@ async def test_oldest_runs_go_first_whatever_their_task_start_and_former_retenti
 async def test_tasks_that_have_ended_since_the_last_count_cause_no_refusal(monkeypatch):
     monkeypatch.setattr(headroom, "OUTCOME_BYTES", 1 << 20)
     monkeypatch.setattr(headroom, "SAMPLE_SECONDS", 0.0)
-    monkeypatch.setattr(headroom, "COUNT_REST", 1e9)
+    monkeypatch.setattr(headroom, "COUNT_PAUSE_FACTOR", 1e9)
     mill = Mill()
     async with run_app(mill.app, workers=1) as rig:
         await rig.client.set_limits(store_bytes=5 << 20)
@@ -145,7 +145,7 @@ async def test_history_that_may_be_erased_counts_as_room_for_outcomes(monkeypatc
 
     monkeypatch.setattr(headroom, "OUTCOME_BYTES", 1 << 20)
     monkeypatch.setattr(headroom, "SAMPLE_SECONDS", 0.0)
-    monkeypatch.setattr(headroom, "COUNT_REST", 0.0)
+    monkeypatch.setattr(headroom, "COUNT_PAUSE_FACTOR", 0.0)
     mill = Mill(min_retention=HOUR)
     async with run_app(mill.app, workers=1) as rig:
         await asyncio.gather(*(mill.end(str(number)) for number in range(20)))

@@ -107,7 +107,7 @@ async def test_no_command_erases_a_run_whose_incoming_row_remains(url, monkeypat
     mill, release, delete = Mill(), asyncio.Event(), IncomingRelay._delete
     monkeypatch.setattr(IncomingRelay, "_delete", delete_later)
     monkeypatch.setattr(retention, "ROW_PAUSES_SECONDS", ())
-    monkeypatch.setattr(eraser, "NEEDED_SECONDS", 0.0)
+    monkeypatch.setattr(eraser, "ERASABLE_WAIT_SECONDS", 0.0)
     async with mill.app.run(url, ttl=PATIENCE) as worker:
         await mill.grind.at("a").aenqueue("corn")
         await until(lambda: mill.ids(status="completed"), ["a"])
@@ -135,10 +135,10 @@ async def test_erasure_of_one_run_waits_until_the_run_is_no_longer_needed(url, m
             raise
 
     mill, release = Mill(), asyncio.Event()
-    delete, check = IncomingRelay._delete, eraser.RunEraser.check_unneeded
+    delete, check = IncomingRelay._delete, eraser.RunEraser.check_erasable
     monkeypatch.setattr(IncomingRelay, "_delete", delete_later)
-    monkeypatch.setattr(eraser.RunEraser, "check_unneeded", release_after_refusal)
-    monkeypatch.setattr(eraser, "NEEDED_SECONDS", PATIENCE)
+    monkeypatch.setattr(eraser.RunEraser, "check_erasable", release_after_refusal)
+    monkeypatch.setattr(eraser, "ERASABLE_WAIT_SECONDS", PATIENCE)
     monkeypatch.setattr(retention, "ROW_PAUSES_SECONDS", ())
     async with mill.app.run(url, ttl=PATIENCE):
         await mill.grind.at("a").aenqueue("corn")

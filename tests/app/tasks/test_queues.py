@@ -463,7 +463,7 @@ async def test_starts_are_refused_while_the_store_has_room_for_all_outcomes(monk
     size, app, runs = 200_000, q.App("shop"), []  # the results of 50 tasks would exceed the nodes' reserve
     monkeypatch.setattr(headroom, "OUTCOME_BYTES", 2 * size + headroom.OUTCOME_BYTES)
     monkeypatch.setattr(headroom, "SAMPLE_SECONDS", 0.0)
-    monkeypatch.setattr(headroom, "COUNT_REST", 0.0)
+    monkeypatch.setattr(headroom, "COUNT_PAUSE_FACTOR", 0.0)
 
     @app.task(queue=app.queue("jobs"), slots=2)
     async def render() -> bytes:

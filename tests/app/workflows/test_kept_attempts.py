@@ -54,7 +54,7 @@ async def until_run_names(run, worker):
 
 async def until_nothing_is_kept(worker):
     kept = worker.engine.detached
-    await until(lambda: [kept.attempts, kept.origins, kept.holding_runs, kept._kept, kept._doubts], [{}] * 5)
+    await until(lambda: [kept.attempts, kept.origins, kept.holding_runs, kept._kept, kept._attempts_in_doubt], [{}] * 5)
 
 
 @in_world(workers=1)

@@ -256,14 +256,14 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float, e
         await refuse_open_run()
         with contextlib.closing(owned.open(key)) as state:
             if eraser is not None and owned.definition.is_workflow:
-                await eraser.check_unneeded(state)
+                await eraser.check_erasable(state)
             await StateView(state, owned.definition).erase()
         host.environment.problems.remove(owned, key, "on_activate")
         _log.warning("an operator has erased a key of %s", owned.definition.name)  # a key may be personal data
 
     await refuse_open_run()  # check now too, because between_instances() would interrupt the run's steps
     if eraser is not None and owned.definition.is_workflow:
-        await eraser.wait_until_unneeded(owned, key, start_by)
+        await eraser.wait_until_erasable(owned, key, start_by)
         await refuse_open_run()  # it may have been resumed meanwhile
     await host.between_instances(owned, key, erase, start_by)
 

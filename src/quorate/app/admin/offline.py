@@ -8,14 +8,14 @@ from quorate.app.admin.connection import Admin
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counting.census import SearchableStore
 from quorate.app.tasks.counting.offline import open_for_reading
-from quorate.app.tasks.programs import Programs, read_programs
+from quorate.app.tasks.programs import Programs, read_workflows_and_tasks
 
 __all__ = ["known_programs", "open_offline_store"]
 
 
 async def known_programs(admin: Admin) -> Programs:
     """Return the workflows and tasks of the running workers and of earlier ones, with the queue of each task."""
-    return await read_programs(admin.client, admin.table)
+    return await read_workflows_and_tasks(admin.client, admin.table)
 
 
 def open_offline_store(admin: Admin, url: str = CLUSTER) -> AbstractAsyncContextManager[SearchableStore]:

@@ -20,7 +20,7 @@ from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core._core import slot_of
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
-from quorate.app.placement.copies import check_store, check_store_users
+from quorate.app.placement.copies import check_store, check_store_workers
 from quorate.app.placement.table import FORMAT, declarations_for_catalog, without_markers
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, StoreRecord
@@ -152,7 +152,7 @@ class Transfer:
         if not registration.is_complete:
             raise Rejected(f"an import or a migration into {target.shown} has not finished: repeat it")
         self._check_unbound(app, registration.identity)
-        await check_store_users(app.client, catalog)
+        await check_store_workers(app.client, catalog)
         cluster = random_id(16)
         app.postpones_expiry = True  # the former cluster may have known of an import
         components, format = without_markers(registration.components)

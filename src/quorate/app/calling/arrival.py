@@ -29,7 +29,7 @@ REQUEST_SECONDS: Final = 30.0
 """How long one request waits."""
 REPLY_SECONDS: Final = 1.0
 """The least time allowed for a reply, on top of the wait."""
-INVOCATION_SHARE: Final = 0.8
+REMAINING_TIME_SHARE: Final = 0.8
 """A method or step waits for at most this share of its remaining time, so that it can still handle NoSuchRun."""
 RETRY_SECONDS: Final = (0.05, 2.0)
 
@@ -58,7 +58,7 @@ async def wait_for_run(run: Any, deadline: float) -> bool:
     """
     definition, now = run.definition, time.monotonic()
     if (context := current.get()) is not None and context.deadline is not None:
-        deadline = min(deadline, now + INVOCATION_SHARE * (context.deadline - now))
+        deadline = min(deadline, now + REMAINING_TIME_SHARE * (context.deadline - now))
     method, revision, failure_count = _arrival_method(definition.name), None, 0
     while True:
         seconds = min(max(deadline - time.monotonic(), 0.0), REQUEST_SECONDS)

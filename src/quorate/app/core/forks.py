@@ -18,13 +18,13 @@ from typing import Final, Protocol
 from quorate._forks import after_fork
 from quorate.app.core.variables import current
 
-__all__ = ["keep_from_forks", "resetting_signals_in_forks"]
+__all__ = ["close_in_forks", "resetting_signals_in_forks"]
 
 _DEFAULT_HANDLERS: Final = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 
 _workers: Final[set[object]] = set()
 _forking: Final = threading.local()
-_kept_sockets: Final[weakref.WeakSet[HasDescriptor]] = weakref.WeakSet()
+_parent_only_sockets: Final[weakref.WeakSet[HasDescriptor]] = weakref.WeakSet()
 
 
 class HasDescriptor(Protocol):
@@ -34,17 +34,17 @@ class HasDescriptor(Protocol):
         """Return the descriptor, or -1 if it is closed."""
 
 
-def keep_from_forks(kept: HasDescriptor) -> None:
+def close_in_forks(kept: HasDescriptor) -> None:
     """Close this socket in every fork. A fork's copy would keep it open, and make a dead worker seem frozen."""
-    _kept_sockets.add(kept)
+    _parent_only_sockets.add(kept)
 
 
 def _leave_sockets_to_parent() -> None:
-    for inherited in list(_kept_sockets):
+    for inherited in list(_parent_only_sockets):
         # The number stays taken, because the parent's transports still refer to it.
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as placeholder:
             os.dup2(placeholder.fileno(), inherited.fileno(), inheritable=False)
-    _kept_sockets.clear()
+    _parent_only_sockets.clear()
 
 
 @contextlib.contextmanager

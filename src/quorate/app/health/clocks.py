@@ -32,7 +32,7 @@ ANSWER_SECONDS: Final = 1.0
 """A slower answer says too little about the other clock."""
 TOLERANCE_SECONDS: Final = 0.1
 """Clocks that differ by less count as equal."""
-REFERENCES: Final = 3
+REFERENCE_WORKERS: Final = 3
 """Each worker compares its clock with this many of the oldest workers. All workers with tasks also compare theirs."""
 
 _log = logging.getLogger("quorate.app")
@@ -58,10 +58,10 @@ class ClockComparison:
         self._caller = caller
         self._table = watcher.table
         self._own_name = own_name
-        self._due: dict[tuple[str, int], float] = {}
+        self._compare_at: dict[tuple[str, int], float] = {}
         """By the name and the session of a worker: when to compare with it, on the monotonic clock."""
         self._seen_changes = -1
-        self._origin = self._clock.now() - time.monotonic()
+        self._wall_minus_monotonic = self._clock.now() - time.monotonic()
         watcher.listen(self._wake_if_workers_have_changed)
 
     def _wake_if_workers_have_changed(self) -> None:
@@ -72,8 +72,8 @@ class ClockComparison:
         """Return this worker's time."""
         now, sender = self._clock.now(), self._table.workers.get(request.worker)
         is_unexpected = abs(request.now - now - self._offsets.of(request.worker)) > ANSWER_SECONDS
-        if is_unexpected and sender is not None and (peer := (sender.name, sender.session)) in self._due:
-            self._due[peer] = -math.inf
+        if is_unexpected and sender is not None and (peer := (sender.name, sender.session)) in self._compare_at:
+            self._compare_at[peer] = -math.inf
         return now
 
     def update(self) -> float:
@@ -84,10 +84,10 @@ class ClockComparison:
             self._seen_changes = self._table.worker_changes
             self._choose_peers()
         now = time.monotonic()
-        if abs((origin := self._clock.now() - now) - self._origin) > TOLERANCE_SECONDS:
-            self._origin, self._due = origin, dict.fromkeys(self._due, -math.inf)
-        for peer in [peer for peer, due in self._due.items() if due <= now]:
-            self._due[peer] = now + REPEAT_SECONDS
+        if abs((origin := self._clock.now() - now) - self._wall_minus_monotonic) > TOLERANCE_SECONDS:
+            self._wall_minus_monotonic, self._compare_at = origin, dict.fromkeys(self._compare_at, -math.inf)
+        for peer in [peer for peer, due in self._compare_at.items() if due <= now]:
+            self._compare_at[peer] = now + REPEAT_SECONDS
             self._tasks.start(self._compare(peer))
         return TICK_SECONDS
 
@@ -95,10 +95,10 @@ class ClockComparison:
         workers = sorted(self._table.workers.values(), key=lambda worker: worker.joined)
         if (own := self._table.workers.get(self._own_name())) is None:
             workers = []
-        elif own not in workers[:REFERENCES]:
-            workers[REFERENCES:] = filter(_has_tasks, workers[REFERENCES:]) if _has_tasks(own) else ()
+        elif own not in workers[:REFERENCE_WORKERS]:
+            workers[REFERENCE_WORKERS:] = filter(_has_tasks, workers[REFERENCE_WORKERS:]) if _has_tasks(own) else ()
         peers = {worker.name: worker.session for worker in workers if worker is not own}
-        self._due = {peer: self._due.get(peer, -math.inf) for peer in peers.items()}
+        self._compare_at = {peer: self._compare_at.get(peer, -math.inf) for peer in peers.items()}
         self._offsets.replace({name: offset for name, offset in self._offsets.by_worker.items() if name in peers})
 
     async def _compare(self, peer: tuple[str, int]) -> None:
@@ -110,10 +110,10 @@ class ClockComparison:
             return
         except QuorateError:
             offset = None
-        if peer not in self._due:
+        if peer not in self._compare_at:
             return
         if offset is None:
-            self._due[peer] = time.monotonic() + RETRY_SECONDS
+            self._compare_at[peer] = time.monotonic() + RETRY_SECONDS
             return
         if abs(offset) > CLOCK_OFF_SECONDS >= abs(self._offsets.of(name)):
             _log.warning("%s", describe_clock(name, offset, "this worker"))

@@ -27,7 +27,7 @@ from quorate.store.views import Limit
 
 __all__ = ["EarlyErasure"]
 
-FULL_SHARE: Final = 0.8
+ERASE_ABOVE_SHARE: Final = 0.8
 BATCH_RUNS_MIN: Final = 8
 BATCH_RUNS_MAX: Final = 1024
 BATCH_GROWTH: Final = 4
@@ -39,9 +39,9 @@ PAUSE_SECONDS_MIN: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 2.0
 PASS_SECONDS: Final = 60.0
 """After this long the search begins again, and so returns to the runs that were spared."""
-SEARCH_REST: Final = 10.0
+SEARCH_PAUSE_FACTOR: Final = 10.0
 """A search that has found too few runs is followed by a pause this many times as long."""
-OWNER_SECONDS: Final = 5.0
+OWNER_WAIT_SECONDS: Final = 5.0
 """How long a batch waits for the new owner of a slot. Skipping that slot would erase younger runs first."""
 REQUEST_SECONDS: Final = 10.0
 
@@ -77,7 +77,7 @@ class EarlyErasure:
         try:
             if not (usage := await read_usage(self._client)):
                 return math.inf
-            if any(used > most * FULL_SHARE for used, most in usage.values()):
+            if any(used > most * ERASE_ABOVE_SHARE for used, most in usage.values()):
                 return await self._erase_batch(usage)
         except QuorateError:  # health reports the outage
             self._pass = None
@@ -121,12 +121,16 @@ class EarlyErasure:
         erased = sum(await asyncio.gather(*map(self._send, requests)))
         if len(runs) < self._batch_runs:
             self._pass = None
-            return max(min(SEARCH_REST * search_seconds, PASS_SECONDS), _choose_pause(usage)) if is_new_pass else 0.0
+            return (
+                max(min(SEARCH_PAUSE_FACTOR * search_seconds, PASS_SECONDS), _choose_pause(usage))
+                if is_new_pass
+                else 0.0
+            )
         return 0.0 if erased else PAUSE_SECONDS_MIN
 
     async def _send(self, request: EraseRuns) -> int:
         """Send a request to the owner of its slot, and return the number of erased runs."""
-        engine, workflow, deadline = self._engine, request.address.component, time.monotonic() + OWNER_SECONDS
+        engine, workflow, deadline = self._engine, request.address.component, time.monotonic() + OWNER_WAIT_SECONDS
         while time.monotonic() < deadline:
             if (claim := engine.table.claim(workflow, request.address.slot)) is not None:
                 try:
@@ -144,13 +148,13 @@ class EarlyErasure:
 
 def _estimate_excess(usage: Mapping[Limit, StoreUsage]) -> int:
     """Estimate how many runs to erase, assuming that the store holds only equal runs of ``RUN_KEYS`` keys each."""
-    share = max(1 - FULL_SHARE * most / used for used, most in usage.values() if used)
+    share = max(1 - ERASE_ABOVE_SHARE * most / used for used, most in usage.values() if used)
     return max(math.ceil(share * usage[Limit.KEYS].used / RUN_KEYS), BATCH_RUNS_MIN)
 
 
 def _choose_pause(usage: Mapping[Limit, StoreUsage]) -> float:
     seconds = min(
-        (most - min(used, most * FULL_SHARE)) / (KEYS_PER_SECOND if limit is Limit.KEYS else BYTES_PER_SECOND)
+        (most - min(used, most * ERASE_ABOVE_SHARE)) / (KEYS_PER_SECOND if limit is Limit.KEYS else BYTES_PER_SECOND)
         for limit, (used, most) in usage.items()
     )
     return min(max(seconds, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)

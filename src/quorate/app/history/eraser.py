@@ -10,7 +10,7 @@ from typing import Final, final
 
 from quorate.app.core._core import Changes
 from quorate.app.core.records.rows import SWEEP_ERASED
-from quorate.app.history.oldest import EXPENDABLE
+from quorate.app.history.oldest import ERASABLE_STATUSES
 from quorate.app.history.reminders import ReminderFinder
 from quorate.app.history.requests import EraseRuns
 from quorate.app.runtime.host import Host
@@ -27,7 +27,7 @@ __all__ = ["RunEraser"]
 ROUNDING_SECONDS: Final = 2e-6
 """The tolerance for the end time in a request, because an operator's list rounds times to microseconds."""
 POLL_SECONDS: Final = 0.02
-NEEDED_SECONDS: Final = 10.0
+ERASABLE_WAIT_SECONDS: Final = 10.0
 """How long the erasure of a single run waits for the deletion of its row and the delivery of its outcome."""
 
 _ROW_REMAINS: Final = "the row that has started it is not deleted yet, and would start it again: try again later"
@@ -72,17 +72,17 @@ class RunEraser:
             await gather_all(map(erase, states))
         return spared
 
-    async def wait_until_unneeded(self, owned: OwnedSlot, key: bytes, start_by: float) -> None:
-        """Wait until a run passes :meth:`check_unneeded`, for at most half of the request's remaining time."""
+    async def wait_until_erasable(self, owned: OwnedSlot, key: bytes, start_by: float) -> None:
+        """Wait until a run passes :meth:`check_erasable`, for at most half of the request's remaining time."""
         now = time.monotonic()
-        deadline = now + min((start_by - now) / 2, NEEDED_SECONDS)
+        deadline = now + min((start_by - now) / 2, ERASABLE_WAIT_SECONDS)
         while time.monotonic() < deadline and not owned.closing:
             with contextlib.suppress(Rejected), contextlib.closing(owned.open(key)) as state:
-                await self.check_unneeded(state)
+                await self.check_erasable(state)
                 return
             await asyncio.sleep(POLL_SECONDS)
 
-    async def check_unneeded(self, state: KeyState) -> None:
+    async def check_erasable(self, state: KeyState) -> None:
         """Raise Rejected if erasing the key of an ended run would repeat that run, or leave a parent waiting."""
         await state.load()
         record = record_of(state.latest)
@@ -132,6 +132,6 @@ class RunEraser:
         if record.row and record.row not in gone_rows:
             raise Rejected(_ROW_REMAINS)
         least, now = retentions_of(owned).min_retention, self._host.storage.clock.now()
-        if request.is_early and (least is None or record.status not in EXPENDABLE or record.ended + least > now):
+        if request.is_early and (least is None or record.status not in ERASABLE_STATUSES or record.ended + least > now):
             raise Rejected("min_retention does not allow its erasure")
         return True

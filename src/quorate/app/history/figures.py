@@ -9,7 +9,7 @@ from quorate.app.core.batches import read_each
 from quorate.app.core.records.head import decode_head
 from quorate.app.health.growth import StoreGrowth
 from quorate.app.health.status import Backlog, HistorySize
-from quorate.app.history.oldest import EXPENDABLE, decode_times, runs_with_status
+from quorate.app.history.oldest import ERASABLE_STATUSES, decode_times, runs_with_status
 from quorate.app.placement.table import Table
 from quorate.app.state.store import Address, IndexStore, Match, scan_page
 from quorate.app.workflows.replay.program import Program
@@ -29,7 +29,7 @@ async def add_history_starts(table: Table, store: IndexStore, backlog: dict[str,
 
     async def add(workflow: str) -> None:
         ends = []
-        for status in EXPENDABLE:
+        for status in ERASABLE_STATUSES:
             matches, _ = await store.search(runs_with_status(workflow, status), SAMPLE_RUNS, False)
             ends += [times.ended for times in map(decode_times, matches) if times is not None]
         backlog[workflow].history_since = min(ends, default=None)
@@ -42,7 +42,7 @@ async def add_history_sizes(table: Table, store: IndexStore, growth: StoreGrowth
     """While the cluster's store is filling, add the room that ended runs take, also those of deleted workflows."""
 
     async def add(workflow: str) -> None:
-        sizes = [await _measure(store, workflow, status) for status in (*EXPENDABLE, "failed")]
+        sizes = [await _measure(store, workflow, status) for status in (*ERASABLE_STATUSES, "failed")]
         backlog[workflow].history = tuple(size for size in sizes if size is not None)
 
     await growth.check_level()
@@ -55,7 +55,7 @@ async def count_erasable_runs(store: IndexStore, programs: Sequence[Program], no
     cutoffs = {program.name: now() - program.min_retention for program in programs if program.min_retention is not None}
 
     async def count(workflow: str) -> int:
-        ranges = [runs_with_status(workflow, status, cutoffs[workflow]) for status in EXPENDABLE]
+        ranges = [runs_with_status(workflow, status, cutoffs[workflow]) for status in ERASABLE_STATUSES]
         return sum([(await store.count(rows))[0] for rows in ranges])
 
     return sum((await read_each(cutoffs, count)).values()) if cutoffs else 0

@@ -18,13 +18,13 @@ from quorate.app.model.search import index_prefix
 from quorate.app.state.store import IndexRange, IndexStore, Match
 from quorate.app.values.terms import encode_part
 
-__all__ = ["EXPENDABLE", "EndedRun", "OldestRuns", "decode_times", "runs_with_status"]
+__all__ = ["ERASABLE_STATUSES", "EndedRun", "OldestRuns", "decode_times", "runs_with_status"]
 
-EXPENDABLE: Final = ("completed", "canceled")
+ERASABLE_STATUSES: Final = ("completed", "canceled")
 """The statuses to which ``min_retention`` applies."""
 FIRST_PAGE_RUNS: Final = 8
 PAGE_RUNS: Final = 256
-LONG_RUNS_MAX: Final = 20_000
+BUFFERED_RUNS_MAX: Final = 20_000
 """How many runs may wait in memory for others that started later, but may have ended earlier. If more runs have
 overlapped, the order approaches that of their starts."""
 
@@ -83,11 +83,13 @@ class OldestRuns:
     def __init__(self, store: IndexStore, cutoffs: Mapping[str, float]) -> None:
         self._store = store
         self._cutoffs = cutoffs
-        ranges = [runs_with_status(name, status, cutoff) for name, cutoff in cutoffs.items() for status in EXPENDABLE]
+        ranges = [
+            runs_with_status(name, status, cutoff) for name, cutoff in cutoffs.items() for status in ERASABLE_STATUSES
+        ]
         self._cursors = sorted(_Cursor(-math.inf, rows.component, rows.start, rows.end) for rows in ranges)
         self._runs: list[EndedRun] = []
         """The runs that were read but not returned yet. This list and ``_cursors`` are heaps."""
-        self._runs_max = LONG_RUNS_MAX + PAGE_RUNS * len(ranges)
+        self._runs_max = BUFFERED_RUNS_MAX + PAGE_RUNS * len(ranges)
 
     async def take(self, count: int) -> list[EndedRun]:
         """Return the next runs. The pass has ended if they are fewer than ``count``, or if the store raises."""

@@ -18,7 +18,7 @@ from quorate.app.state.store import Address, StateStore
 __all__ = ["ReminderFinder"]
 
 FORMER_RETENTIONS_MAX: Final = 8
-LISTED_MAX: Final = 3
+REMINDERS_PER_RUN_MAX: Final = 3
 """A run that was resumed has a reminder for each of its ends. One that is not found is deleted when it is due."""
 
 
@@ -28,8 +28,8 @@ class ReminderFinder:
 
     def __init__(self, store: StateStore, retentions: Sequence[float]) -> None:
         self._store = store
-        self._present = retentions
-        self._former = deque[float](maxlen=FORMER_RETENTIONS_MAX)
+        self._current_retentions = retentions
+        self._former_retentions = deque[float](maxlen=FORMER_RETENTIONS_MAX)
         self._listing = asyncio.Lock()
 
     async def find(self, ends: Mapping[Address, float]) -> dict[Address, list[bytes]]:
@@ -37,21 +37,25 @@ class ReminderFinder:
         names: dict[Address, list[bytes]] = {}
         tried: set[float] = set()
         while missing := [address for address in ends if address not in names]:
-            if untried := [retention for retention in (*self._present, *self._former) if retention not in tried]:
+            if untried := [
+                retention
+                for retention in (*self._current_retentions, *self._former_retentions)
+                if retention not in tried
+            ]:
                 tried.add(retention := untried[0])
                 reads = [self._store.get(run, "reminder", erasure_name(ends[run] + retention)) for run in missing]
                 entries = zip(missing, await asyncio.gather(*reads), strict=True)
                 names.update({address: [entry.name] for address, entry in entries if entry is not None})
                 continue
             async with self._listing:
-                if tried.issuperset(self._former):  # otherwise another slot has just revealed a retention
+                if tried.issuperset(self._former_retentions):  # otherwise another slot has just revealed a retention
                     names[missing[0]] = await self._list(missing[0], ends[missing[0]])
         return names
 
     async def _list(self, address: Address, ended: float) -> list[bytes]:
-        rows = await self._store.entries(address.component, "reminder", address, None, LISTED_MAX)
+        rows = await self._store.entries(address.component, "reminder", address, None, REMINDERS_PER_RUN_MAX)
         rows = [row for row in rows if is_erasure(row.name)]
         for row in rows:
-            if (retention := round((row.due or 0.0) - ended, 3)) not in self._former:
-                self._former.append(retention)
+            if (retention := round((row.due or 0.0) - ended, 3)) not in self._former_retentions:
+                self._former_retentions.append(retention)
         return [row.name for row in rows]

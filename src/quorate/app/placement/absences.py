@@ -29,7 +29,7 @@ from quorate.errors import QuorateError
 __all__ = ["Absences"]
 
 CHECK_SECONDS: Final = 0.25
-FIRST_LOOK_SECONDS: Final = 1.0
+STARTUP_CHECK_SECONDS: Final = 1.0
 """How long a starting worker may take to find out which processes have ended."""
 CONSUL_NAME_LEASES: Final = 3
 """For how many leases after an outage Consul may keep a worker's name for its former session."""
@@ -83,9 +83,9 @@ class Absences:
         self._contact_seconds = contact_seconds
         self._watcher.listen(self._follow_table)
         self._follow_table()
-        until = time.monotonic() + FIRST_LOOK_SECONDS
+        until = time.monotonic() + STARTUP_CHECK_SECONDS
         while time.monotonic() < until and any(one.sign in ("unknown", "ended") for one in self._by_process.values()):
-            await self._watcher.change(FIRST_LOOK_SECONDS / 20)
+            await self._watcher.change(STARTUP_CHECK_SECONDS / 20)
 
     async def close(self) -> None:
         """Stop watching."""

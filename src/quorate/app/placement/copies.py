@@ -26,12 +26,12 @@ from quorate.errors import ConfigError, QuorateError, Unreachable
 if TYPE_CHECKING:
     from quorate.app.stores.postgres.catalog import Catalog
 
-__all__ = ["ClusterStamps", "StoreUser", "check_store", "check_store_users", "listed_in_store"]
+__all__ = ["ClusterStamps", "ListedWorker", "check_store", "check_store_workers", "listed_in_store"]
 
 RENEW_SECONDS: Final = 60.0
 LISTED_SECONDS: Final = 3 * RENEW_SECONDS
 """How long the database lists a worker that was killed."""
-USERS_ASKED: Final = 8
+ASKED_WORKERS_MAX: Final = 8
 OLDER_WORKER_SECONDS: Final = 3.0
 """How long a caller waits for the next renewal of a worker that writes no stamps."""
 
@@ -60,7 +60,7 @@ class ClusterStamps:
         return not service.was_renewed(row.session)
 
 
-class StoreUser(NamedTuple):
+class ListedWorker(NamedTuple):
     """A worker as its database lists it. ``id`` is that of its stamps."""
 
     id: bytes
@@ -69,16 +69,16 @@ class StoreUser(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def listed_in_store(binding: Binding, user: StoreUser) -> AsyncIterator[None]:
+async def listed_in_store(binding: Binding, worker: ListedWorker) -> AsyncIterator[None]:
     """List a worker in its database, if that is separate from its cluster. An outage only delays this."""
     if binding.catalog is None or binding.is_alone:
         yield
         return
-    catalog, entry = binding.catalog, msgspec.msgpack.encode(user)
+    catalog, entry = binding.catalog, msgspec.msgpack.encode(worker)
 
     async def add() -> None:
         with contextlib.suppress(QuorateError):
-            await catalog.add_user(entry)
+            await catalog.add_worker(entry)
 
     async def renew() -> None:
         while True:
@@ -86,27 +86,27 @@ async def listed_in_store(binding: Binding, user: StoreUser) -> AsyncIterator[No
             await add()
 
     await add()
-    renewing = asyncio.get_running_loop().create_task(renew(), name="quorate.app store user")
+    renewing = asyncio.get_running_loop().create_task(renew(), name="quorate.app store worker")
     try:
         yield
     finally:
         renewing.cancel()
         await asyncio.wait([renewing])
         with contextlib.suppress(QuorateError):
-            await catalog.remove_user(entry)
+            await catalog.remove_worker(entry)
 
 
 async def check_store(client: Client, record: StoreRecord, catalog: Catalog | None) -> None:
     """Raise ConfigError if a database belongs to another copy of the client's cluster."""
     if catalog is not None and not await record.check_alone(client, catalog):
-        await check_store_users(client, catalog)
+        await check_store_workers(client, catalog)
 
 
-async def check_store_users(client: Client, catalog: Catalog) -> None:
+async def check_store_workers(client: Client, catalog: Catalog) -> None:
     """Raise ConfigError if a running worker uses this database with another copy of the client's cluster."""
-    entries = await catalog.list_users(LISTED_SECONDS, USERS_ASKED)
-    users = [msgspec.msgpack.decode(entry, type=StoreUser) for entry in entries]
-    checks = [asyncio.ensure_future(_is_here(client, catalog, user)) for user in users]
+    entries = await catalog.list_workers(LISTED_SECONDS, ASKED_WORKERS_MAX)
+    workers = [msgspec.msgpack.decode(entry, type=ListedWorker) for entry in entries]
+    checks = [asyncio.ensure_future(_uses_this_cluster(client, catalog, worker)) for worker in workers]
     try:
         for check in asyncio.as_completed(checks):
             if await check:
@@ -117,20 +117,20 @@ async def check_store_users(client: Client, catalog: Catalog) -> None:
         await asyncio.gather(*checks, return_exceptions=True)
 
 
-async def _is_here(client: Client, catalog: Catalog, user: StoreUser) -> bool:
+async def _uses_this_cluster(client: Client, catalog: Catalog, worker: ListedWorker) -> bool:
     """Return True for a worker of this cluster, and False if it is gone. Otherwise raise ConfigError."""
     secret = await client.get(SECRET)
-    certificates = [row.value for row in await client.range(prefix=CERTIFICATES)] if user.is_encrypted else []
+    certificates = [row.value for row in await client.range(prefix=CERTIFICATES)] if worker.is_encrypted else []
     if secret is None:
         return False
-    encryption = Encryption(dict(enumerate(certificates))) if user.is_encrypted else None
+    encryption = Encryption(dict(enumerate(certificates))) if worker.is_encrypted else None
     for _ in range(2):  # a worker that is just leaving takes its stamp with it
         deadlines, stamps = Deadlines(asyncio.get_running_loop()), ClusterStamps(client, Table())
         peers = Peers(catalog.app, "a new user of the store", secret.value, deadlines, encryption, stamps)
         try:
-            await peers.connect("", user.address)
+            await peers.connect("", worker.address)
         except Unreachable as error:
-            if not (isinstance(error, OtherCopy) and error.stamp.startswith(user.id)):
+            if not (isinstance(error, OtherCopy) and error.stamp.startswith(worker.id)):
                 return False
         else:
             return True
@@ -138,5 +138,5 @@ async def _is_here(client: Client, catalog: Catalog, user: StoreUser) -> bool:
             await peers.close()
     raise ConfigError(
         f"the store {catalog.shown} belongs to another copy of the app {catalog.app}, whose worker runs at "
-        f"{user.address}: give this cluster its own copy of the database, or stop those workers if it replaces theirs"
+        f"{worker.address}: give this cluster its own copy of the database, or stop those workers if it replaces theirs"
     )

@@ -48,7 +48,7 @@ class FailoverPause:
         self._definitions = definitions
         self._is_postgres: Final = postgres_of(client) is not None
         self._claims_prefix: Final = client._core.prefix + CLAIMS.encode()
-        self._skips = False
+        self._skips_pause = False
         """Whether fenced components skip the pause. The client's thread reads this, and must not use the table."""
         if self._is_postgres and may_skip:
             watcher.listen(self._follow_table)
@@ -56,12 +56,13 @@ class FailoverPause:
 
     def _follow_table(self) -> None:
         table = self._watcher.table
-        self._skips = table.finalized_format >= HOSTING_FORMAT or not table.declarations  # a new app starts finalized
+        # A new app has no declarations yet, and starts finalized.
+        self._skips_pause = table.finalized_format >= HOSTING_FORMAT or not table.declarations
 
     def applies_to(self, component: str) -> bool:
         """Return whether the claims of a component have to wait during a pause. Any thread may call this."""
         definition = self._definitions.get(component)
-        return not (self._skips and definition is not None and definition.is_fenced)
+        return not (self._skips_pause and definition is not None and definition.is_fenced)
 
     def holds_back(self, component: str) -> bool:
         """Return whether the claims of a component have to wait now."""
@@ -72,11 +73,13 @@ class FailoverPause:
         if not self._is_postgres:
             return
         has_runs = any(definition.is_workflow for definition in self._definitions.values())
-        while not (has_runs and self._skips):
+        while not (has_runs and self._skips_pause):
             await self._client.get(SECRET)  # only a request tells the client of a new server
             if time.monotonic() >= self._watcher.paused_until:
                 return
-            while not (has_runs and self._skips) and (seconds := self._watcher.paused_until - time.monotonic()) > 0:
+            while (
+                not (has_runs and self._skips_pause) and (seconds := self._watcher.paused_until - time.monotonic()) > 0
+            ):
                 await self._watcher.change(seconds)
 
     def exempt(self, session: Session) -> None:

@@ -23,7 +23,7 @@ from quorate.app.core.records.processes import Sign, WorkerProcess
 
 __all__ = ["Evidence", "JoinableTime", "Verdict", "decide"]
 
-RETURN_LEASES: Final = 2
+REJOIN_LEASES: Final = 2
 STALL_SECONDS: Final = 1.0
 """A longer gap between two checks of an absent process means that the watching worker was itself frozen."""
 
@@ -69,7 +69,7 @@ def decide(process: WorkerProcess, evidence: Evidence, time_limit: float = math.
     """Return the verdict on an absent process, or on one of its attempts that has this ``time_limit``."""
     if evidence.sign == "ended":
         return "give away"
-    if evidence.joinable_seconds < RETURN_LEASES * process.lease:
+    if evidence.joinable_seconds < REJOIN_LEASES * process.lease:
         return "rejoining"
     waited_seconds = min(evidence.absent_seconds, evidence.joinable_seconds)  # excludes the time of an outage
     if evidence.sign == "silent" or waited_seconds >= process.frozen_seconds:

@@ -140,7 +140,7 @@ class Watchdog:
     def _describe(self, call: ThreadCall) -> str:
         text = call.name
         if call.thread_id is not None and (places := self._user_frames(copy_stack(call.thread_id))):
-            code, line = _prefer_own(places)
+            code, line = _innermost_app_frame(places)
             text += f", now at {code.co_filename}:{line}"
         return f"{text}, with {call.processor_seconds:.1f} s of processor time" if call.processor_seconds else text
 
@@ -162,7 +162,7 @@ class Watchdog:
                 seconds, stack,
             )  # fmt: skip
             return True
-        code, line = methods[0] if methods else _prefer_own(places)
+        code, line = methods[0] if methods else _innermost_app_frame(places)
         advice = "a plain `def` method or to asyncio.to_thread()"
         if any(frame.f_globals.get("__name__") == "quorate.app.workflows.replay.replay" for frame, _ in frames):
             advice = "a plain `def` @q.step"  # run() may not use a thread
@@ -175,7 +175,7 @@ class Watchdog:
         return True
 
 
-def _prefer_own(places: list[tuple[CodeType, int]]) -> tuple[CodeType, int]:
+def _innermost_app_frame(places: list[tuple[CodeType, int]]) -> tuple[CodeType, int]:
     """Return the innermost place in the program itself, or else in one of its libraries."""
     return next((place for place in places if "site-packages" not in place[0].co_filename), places[0])
 

@@ -198,12 +198,12 @@ async def open_store(
     *,
     has_run: bool,
     declarations: Mapping[str, Declaration],
-    check_users: Callable[[Client, Catalog], Awaitable[None]] | None = None,
+    check_workers: Callable[[Client, Catalog], Awaitable[None]] | None = None,
 ) -> AsyncIterator[Binding]:
     """Open the store that a worker was given. Raises ConfigError if the app uses another one.
 
     ``client`` is in the namespace of the app. ``has_run`` says whether the cluster has declarations of its components.
-    ``declarations`` are those, together with the new ones of this worker. ``check_users`` raises if another copy of
+    ``declarations`` are those, together with the new ones of this worker. ``check_workers`` raises if another copy of
     the cluster uses a separate database.
     """
     if target is None:
@@ -230,8 +230,8 @@ async def open_store(
         registration = await record.find_registration(catalog)
         if (registration.cluster or await catalog.claim(record.cluster)) != record.cluster:
             raise _other_cluster(catalog)
-        if check_users is not None and not is_alone:
-            await check_users(client, catalog)
+        if check_workers is not None and not is_alone:
+            await check_workers(client, catalog)
         await _check_epochs(client, app, await catalog.highest_epoch(registration))
         await catalog.upgrade()
         await catalog.warn_of_readers()

@@ -23,7 +23,7 @@ from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.workflows.operations.control import is_of_workflow
 from quorate.errors import QuorateError
 
-__all__ = ["PROGRAMS", "ProgramEntry", "Programs", "read_programs", "store_programs"]
+__all__ = ["PROGRAMS", "ProgramEntry", "Programs", "read_workflows_and_tasks", "store_workflows_and_tasks"]
 
 PROGRAMS: Final = "programs"
 RETRY_SECONDS: Final = 5.0
@@ -89,13 +89,13 @@ async def _read_stored(client: Client) -> tuple[Programs, int]:
     return Programs(), row.mod_revision
 
 
-async def read_programs(client: Client, table: Table) -> Programs:
-    """Return the programs of the running workers and of earlier ones. ``client`` is in the app's namespace."""
+async def read_workflows_and_tasks(client: Client, table: Table) -> Programs:
+    """Return what the running workers and earlier ones have declared. ``client`` is in the app's namespace."""
     stored, _ = await _read_stored(client)
     return stored.declared_in(table).updated(sorted(table.workers.values(), key=lambda worker: worker.joined))
 
 
-async def store_programs(client: Client, table: Table, worker: Worker) -> float:
+async def store_workflows_and_tasks(client: Client, table: Table, worker: Worker) -> float:
     """Add the programs of a worker that has joined. Returns when to try again, which is never if it has succeeded."""
     try:
         while True:

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Final, final
 
 from quorate._system import TCP_KEEPIDLE
-from quorate.app.core.forks import keep_from_forks
+from quorate.app.core.forks import close_in_forks
 
 __all__ = ["Listener", "Visitor", "set_keepalive"]
 
@@ -100,7 +100,7 @@ class Listener:
             else:
                 listening.setblocking(False)
                 self._sockets.append(listening)
-                keep_from_forks(listening)
+                close_in_forks(listening)
                 port = listening.getsockname()[1]
         if not self._sockets:
             raise failure
@@ -187,7 +187,7 @@ class Listener:
                 )
 
     def _add(self, visitor: Visitor) -> None:
-        keep_from_forks(visitor.socket)
+        close_in_forks(visitor.socket)
         visitor.socket.setblocking(False)
         with contextlib.suppress(OSError):  # some systems refuse options if the peer is gone already
             visitor.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

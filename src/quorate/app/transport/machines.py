@@ -17,7 +17,7 @@ from quorate.api import node as threaded
 
 __all__ = ["describe_machine", "has_taken_over_node", "shares_ports"]
 
-_INTERPRETER: Final = os.urandom(8).hex()
+_PROCESS_NONCE: Final = os.urandom(8).hex()
 """Tells processes apart whose ids are equal, as they usually are in containers."""
 
 
@@ -27,7 +27,7 @@ def describe_machine(target: object, *, is_forwarded: bool) -> str:
     network = identity and hashlib.sha256(os.fsencode(identity)).hexdigest()[:16]
     node = target._node if isinstance(target, aio.Node) else target
     if isinstance(node, threaded.Node) and (directory := node._identify_own_directory()):
-        return f"{network}/{directory}/{_INTERPRETER}-{os.getpid()}"
+        return f"{network}/{directory}/{_PROCESS_NONCE}-{os.getpid()}"
     return network
 
 

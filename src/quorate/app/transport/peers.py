@@ -284,7 +284,7 @@ class Peers:
         self._opening: dict[str, asyncio.Task[Peer]] = {}
         self._connections: dict[Connection, asyncio.Future[None]] = {}
         """All connections that have a socket, each with a future for its end."""
-        self._stamping: set[str] = set()
+        self._checking_stamps: set[str] = set()
         """The routes of the workers whose stamps are being checked."""
         self._gone: set[Peer] = set()
         self._checking: list[asyncio.Task[None]] = []
@@ -348,7 +348,7 @@ class Peers:
         task = self._opening.get(route) or self._start_opening(route, self._open(name, route))
         await asyncio.wait([task], timeout=timeout)  # continues for other callers if this one is cancelled
         if not task.done():
-            if route in self._stamping:
+            if route in self._checking_stamps:
                 raise Unchecked(f"cannot check in time that the worker {_describe(name, route)} uses this cluster")
             raise Unreachable(f"cannot reach the worker {_describe(name, route)}: no answer in time")
         if task.cancelled():
@@ -476,7 +476,7 @@ class Peers:
     async def _check_stamp(self, checker: StampChecker, peer: Peer, stamp: bytes, was_asked: bool) -> None:
         """Raise Unreachable unless a worker uses the cluster of this process."""
         answer = peer.stamp_answer if was_asked else None
-        self._stamping.add(peer.route)
+        self._checking_stamps.add(peer.route)
         try:
             has_passed = await wait_for(checker.passes(peer.name, stamp, answer), STAMP_SECONDS)
         except (QuorateError, asyncio.TimeoutError) as error:
@@ -485,7 +485,7 @@ class Peers:
                 f"cannot check that the worker {peer.name} at {peer.address} uses this cluster: {why}"
             ) from None
         finally:
-            self._stamping.discard(peer.route)
+            self._checking_stamps.discard(peer.route)
         if peer.has_ended:
             raise peer._ended()
         if not has_passed:

@@ -8,8 +8,8 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
-from quorate.app.core.forks import keep_from_forks
-from quorate.app.tunnel.signs import show_sign
+from quorate.app.core.forks import close_in_forks
+from quorate.app.tunnel.signs import sign_statements
 from quorate.app.tunnel.table import CHANNEL, EXCHANGE
 from quorate.client.waiting import wait_for
 from quorate.postgres.url import DatabaseUrl
@@ -86,11 +86,11 @@ class TunnelLine:
         try:
             # Behind a pooler, the notifications and the sign of life would stay with a connection of other clients.
             if await connection.is_direct(self._database.url.timeout):
-                keep_from_forks(connection)
+                close_in_forks(connection)
                 connection.driver.add_termination_listener(lambda _: self._wake())
                 await connection.driver.add_listener(CHANNEL + self._process, lambda *_: self._wake())
                 connection.is_listening = True
                 self._wake()  # for the rows from before it listened
-                await connection.driver.execute(show_sign(self._process))
+                await connection.driver.execute(sign_statements(self._process))
         finally:
             pool.release(connection, is_reusable=True)  # the next exchange notices if it is broken

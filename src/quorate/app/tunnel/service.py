@@ -20,7 +20,7 @@ from quorate.errors import ConfigError, QuorateError, Unreachable
 
 __all__ = ["TunnelService"]
 
-LOOK_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.5
 RETRY_SECONDS: Final = 5.0
 SWEEP_SECONDS: Final = 60.0
 
@@ -80,7 +80,7 @@ class TunnelService:
             tunnel.obstacle = await self._prepare()
             return RETRY_SECONDS if tunnel.obstacle else 0.0
         if tunnel.is_open:
-            return LOOK_SECONDS
+            return POLL_SECONDS
         try:
             if (await self._fetch(FIND_ROW, tunnel.id))[0][0] is not None:
                 tunnel.open()
@@ -90,7 +90,7 @@ class TunnelService:
                 return RETRY_SECONDS
         else:
             tunnel.note_outcome(None)
-        return LOOK_SECONDS
+        return POLL_SECONDS
 
     async def sweep(self, is_responsible: bool) -> float:
         """Delete old unread rows, if this worker ``is_responsible``. Return the seconds until the next sweep."""

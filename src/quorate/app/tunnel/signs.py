@@ -16,7 +16,7 @@ from quorate.app.core.records.processes import Sign, WorkerProcess
 from quorate.app.tunnel.table import SIGN, UNANSWERED_MS
 from quorate.errors import QuorateError, Unreachable
 
-__all__ = ["AnySign", "DatabaseSigns", "show_sign"]
+__all__ = ["AnySign", "DatabaseSigns", "sign_statements"]
 
 Watch: TypeAlias = Callable[[WorkerProcess, Callable[[Sign], None]], Awaitable[None]]
 
@@ -32,7 +32,7 @@ SELECT FROM pg_stat_activity WHERE application_name = $1 AND datname = current_d
 """
 
 
-def show_sign(process: str) -> str:
+def sign_statements(process: str) -> str:
     """Return the statements that make a connection the sign of life of a process.
 
     With these settings, the server drops the connection of a vanished machine within a default lease, not after hours.

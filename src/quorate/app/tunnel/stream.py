@@ -42,16 +42,18 @@ def reset_packet(own_id: int) -> Packet:
 
 @final
 class TunnelStream:
-    """Owns ``local``, and calls ``on_news`` whenever :meth:`take_packet` is due. ``process`` has the other end."""
+    """Owns ``local``, and calls ``on_packet_due`` to ask for :meth:`take_packet`. ``process`` has the other end."""
 
-    def __init__(self, id: int, process: str, local: socket.socket, on_news: Callable[[TunnelStream], None]) -> None:
+    def __init__(
+        self, id: int, process: str, local: socket.socket, on_packet_due: Callable[[TunnelStream], None]
+    ) -> None:
         self.id: Final = id
         self.process: Final = process
         self._loop = asyncio.get_running_loop()
         self.heard_at = self._loop.time()
         self.received_packets = self._sent_packets = 0
         self._socket = local
-        self._on_news = on_news
+        self._on_packet_due = on_packet_due
         self._outgoing: list[bytes] = []
         self._incoming = bytearray()
         self._read_bytes = self._confirmed_bytes = 0
@@ -75,7 +77,7 @@ class TunnelStream:
             with contextlib.suppress(OSError):  # a fork without hooks may have a copy
                 self._socket.shutdown(socket.SHUT_RDWR)
             self._socket.close()
-            self._on_news(self)
+            self._on_packet_due(self)
 
     # From the socket to the other end
 
@@ -97,7 +99,7 @@ class TunnelStream:
         self._read_bytes += len(data)
         if not self._room:
             self._loop.remove_reader(self._socket.fileno())
-        self._on_news(self)
+        self._on_packet_due(self)
 
     def take_packet(self) -> Packet | None:
         """Return the next packet, which may be empty, or None if the other end has closed."""
@@ -150,4 +152,4 @@ class TunnelStream:
         elif self._has_last_packet:
             self.close()
         if self._delivered_bytes - self._reported_bytes >= WINDOW_BYTES // 2:
-            self._on_news(self)
+            self._on_packet_due(self)

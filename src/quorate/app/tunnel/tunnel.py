@@ -20,7 +20,7 @@ from typing import Final, final
 import msgspec
 
 from quorate._system import lease_clock
-from quorate.app.core.forks import keep_from_forks
+from quorate.app.core.forks import close_in_forks
 from quorate.app.core.records.processes import process_id
 from quorate.app.tunnel.line import Fetch, TunnelLine
 from quorate.app.tunnel.stream import Packet, TunnelStream, reset_packet
@@ -41,7 +41,7 @@ KEEPALIVE_SECONDS: Final = 10.0
 """At this interval, each stream sends a packet that wakes nobody. It also reveals a gap at the end of a stream."""
 SILENT_SECONDS: Final = 60.0
 """A stream ends after this long without a packet. No kernel reports that the other process was killed."""
-PAUSE_SECONDS: Final = SILENT_SECONDS - 2 * KEEPALIVE_SECONDS
+SUSPENDED_SECONDS: Final = SILENT_SECONDS - 2 * KEEPALIVE_SECONDS
 """After this process was suspended for this long, other processes may have closed its streams."""
 LINGER_SECONDS: Final = 5.0
 """How long the pump outlasts its last stream."""
@@ -98,7 +98,7 @@ class Tunnel:
         if reason := self.obstacle or self._refusal:
             raise ConnectionError(reason)
         stream, outer = self._add_stream(int.from_bytes(os.urandom(7), "big") + 1, process)
-        self._note_news(stream)
+        self._schedule_packet(stream)
         self._waiters.append(stored := self._loop.create_future())
         self.open()
         try:
@@ -112,7 +112,7 @@ class Tunnel:
     def count_pauses(self) -> int:
         """Return a number that grows with each long pause, as when a host throttles a process between requests."""
         before, self._running_at = self._running_at, lease_clock()
-        self._pauses += self._running_at - before > PAUSE_SECONDS
+        self._pauses += self._running_at - before > SUSPENDED_SECONDS
         return self._pauses
 
     def note_outcome(self, error: QuorateError | None) -> None:
@@ -157,12 +157,12 @@ class Tunnel:
 
     def _add_stream(self, id: int, process: str) -> tuple[TunnelStream, socket.socket]:
         inner, outer = socket.socketpair()
-        keep_from_forks(inner)
-        keep_from_forks(outer)
-        stream = self._streams[id] = TunnelStream(id, process, inner, self._note_news)
+        close_in_forks(inner)
+        close_in_forks(outer)
+        stream = self._streams[id] = TunnelStream(id, process, inner, self._schedule_packet)
         return stream, outer
 
-    def _note_news(self, stream: TunnelStream) -> None:
+    def _schedule_packet(self, stream: TunnelStream) -> None:
         self._due[stream] = True
         self._wake.set()
 

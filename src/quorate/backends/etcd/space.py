@@ -33,7 +33,7 @@ MEASURE_BYTES: Final = 256 << 10
 METRICS_SECONDS: Final = 1.0
 QUOTA_SECONDS: Final = 60.0
 """The least time between two reads of the quota. It is read again while it is unknown or nearly reached."""
-QUOTA: Final = re.compile(rb"(?m)^etcd_server_quota_backend_bytes (\S+)")
+QUOTA_METRIC: Final = re.compile(rb"(?m)^etcd_server_quota_backend_bytes (\S+)")
 REMEDY: Final = (
     "delete keys and run `etcdctl compact`, and start the servers with --auto-compaction-retention or a larger "
     "--quota-backend-bytes"
@@ -89,7 +89,7 @@ class SpaceGuard:
             if (member := self._channel.connection) is not None:
                 with contextlib.closing(self._connect(member.address)) as connection:
                     connection.request("GET", "/metrics")
-                    if match := QUOTA.search(connection.getresponse().read()):
+                    if match := QUOTA_METRIC.search(connection.getresponse().read()):
                         self._quota = float(match[1])
         except (OSError, http.client.HTTPException, ValueError) as error:
             _log.debug("cannot read the quota of etcd: %s", error)

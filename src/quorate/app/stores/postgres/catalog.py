@@ -25,18 +25,19 @@ __all__ = ["Catalog", "Registration"]
 
 _DURABLY: Final = "FROM {schema}.quorate_begin()"
 
-USER_SECONDS: Final = 2.0
+WORKER_LIST_SECONDS: Final = 2.0
 """How long a worker waits to be added to the list of this database's workers, or removed from it."""
 # The list of workers is kept in quorate_writers, whose old rows every release deletes. The name of a row is this prefix
 # and the entry in hexadecimal digits. The prefix depends on the server run, so a copy of the database lists nobody.
-_USER: Final = "'user' || encode(sha256(convert_to($1::text || {schema}.quorate_server(), 'UTF8')), 'hex')"
-_WITHOUT_WAITING: Final = "set_config('synchronous_commit', 'off', true)"
-_ADD_USER: Final = f"""INSERT INTO {{schema}}.quorate_writers SELECT {_USER} || $2, 0, now() FROM {_WITHOUT_WAITING}
-    ON CONFLICT (writer) DO UPDATE SET written_at = now()"""
-_REMOVE_USER: Final = f"""DELETE FROM {{schema}}.quorate_writers USING {_WITHOUT_WAITING}
-    WHERE writer = (SELECT {_USER} || $2)"""
-_LIST_USERS: Final = f"""SELECT substr(writer, length({_USER}) + 1) FROM {{schema}}.quorate_writers
-    WHERE writer BETWEEN (SELECT {_USER}) AND (SELECT {_USER} || 'g') AND written_at > now() - make_interval(secs => $2)
+_WORKER_PREFIX: Final = "'user' || encode(sha256(convert_to($1::text || {schema}.quorate_server(), 'UTF8')), 'hex')"
+_ASYNC_COMMIT: Final = "set_config('synchronous_commit', 'off', true)"
+_ADD_WORKER: Final = f"""INSERT INTO {{schema}}.quorate_writers SELECT {_WORKER_PREFIX} || $2, 0, now()
+    FROM {_ASYNC_COMMIT} ON CONFLICT (writer) DO UPDATE SET written_at = now()"""
+_REMOVE_WORKER: Final = f"""DELETE FROM {{schema}}.quorate_writers USING {_ASYNC_COMMIT}
+    WHERE writer = (SELECT {_WORKER_PREFIX} || $2)"""
+_LIST_WORKERS: Final = f"""SELECT substr(writer, length({_WORKER_PREFIX}) + 1) FROM {{schema}}.quorate_writers
+    WHERE writer BETWEEN (SELECT {_WORKER_PREFIX}) AND (SELECT {_WORKER_PREFIX} || 'g')
+    AND written_at > now() - make_interval(secs => $2)
     ORDER BY written_at DESC LIMIT $3"""
 
 
@@ -210,16 +211,16 @@ class Catalog:
 
     # The workers that use this database; see placement/copies.py
 
-    async def add_user(self, entry: bytes) -> None:
+    async def add_worker(self, entry: bytes) -> None:
         """Add a worker to the list, or renew its entry."""
-        await self._database.fetch(_ADD_USER, self.app, entry.hex(), timeout=USER_SECONDS)
+        await self._database.fetch(_ADD_WORKER, self.app, entry.hex(), timeout=WORKER_LIST_SECONDS)
 
-    async def remove_user(self, entry: bytes) -> None:
+    async def remove_worker(self, entry: bytes) -> None:
         """Remove a worker from the list."""
-        await self._database.fetch(_REMOVE_USER, self.app, entry.hex(), timeout=USER_SECONDS)
+        await self._database.fetch(_REMOVE_WORKER, self.app, entry.hex(), timeout=WORKER_LIST_SECONDS)
 
-    async def list_users(self, seconds: float, limit: int) -> list[bytes]:
+    async def list_workers(self, seconds: float, limit: int) -> list[bytes]:
         """Return the entries that were renewed in the last ``seconds``, the latest first."""
         if not await self._has_table("quorate_writers"):
             return []
-        return [bytes.fromhex(row[0]) for row in await self._database.fetch(_LIST_USERS, self.app, seconds, limit)]
+        return [bytes.fromhex(row[0]) for row in await self._database.fetch(_LIST_WORKERS, self.app, seconds, limit)]

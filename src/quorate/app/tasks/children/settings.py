@@ -15,7 +15,7 @@ from typing import Any, Final, final
 
 __all__ = ["ChildState"]
 
-_SIGNALS: Final = (signal.SIGINT, signal.SIGCHLD, signal.SIGPIPE)
+_RESTORED_SIGNALS: Final = (signal.SIGINT, signal.SIGCHLD, signal.SIGPIPE)
 """Any task may get these signals, so their handlers are restored. Others stay, as a library may set them only once."""
 _TIMERS: Final = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 
@@ -26,7 +26,7 @@ class ChildState:
 
     def __init__(self) -> None:
         self._unused_timers = [timer for timer in _TIMERS if not any(signal.getitimer(timer))]
-        self._handlers = {number: signal.getsignal(number) for number in _SIGNALS}
+        self._handlers = {number: signal.getsignal(number) for number in _RESTORED_SIGNALS}
         self._blocked_signals = signal.pthread_sigmask(signal.SIG_BLOCK, ())
         self._directory = _current_directory()
         self._streams = _Stream("stdout"), _Stream("stderr")

@@ -25,13 +25,13 @@ from quorate.app.tasks.counting.figures import (
 
 __all__ = ["QueueCounter"]
 
-SHARE_MAX: Final = 1 / 20
+TIME_SHARE_MAX: Final = 1 / 20
 """The share of all time that counts may take. Their wall time is measured, because it includes the store's work."""
-USUAL_SHARE: Final = 1 / 100
-"""The share of all time that counts take while their pause is between ``PAUSE_SECONDS_MIN`` and ``PAUSE_SECONDS``."""
+TIME_SHARE_TARGET: Final = 1 / 100
+"""The pause between counts aims at this share of all time, within ``PAUSE_SECONDS_MIN`` and ``PAUSE_SECONDS``."""
 PAUSE_SECONDS_MIN: Final = 1.0
 PAUSE_SECONDS: Final = 5.0
-"""The pause between two counts is longer than this only to stay within ``SHARE_MAX``."""
+"""The pause between two counts is longer than this only to stay within ``TIME_SHARE_MAX``."""
 PAUSE_SECONDS_MAX: Final = 120.0
 LATE_SECONDS: Final = 5.0
 """A count that should have been replaced this long ago is not used, and the request waits for the next one."""
@@ -39,7 +39,7 @@ SMALL_APP_TASKS: Final = 32
 SMALL_APP_RUNS: Final = 10_000
 """An app with at most ``SMALL_APP_TASKS`` tasks and this many runs is counted whenever a request wants fresh counts."""
 BURST_SECONDS: Final = 5.0
-"""By how much time such fresh counts may exceed ``SHARE_MAX``."""
+"""By how much time such fresh counts may exceed ``TIME_SHARE_MAX``."""
 
 
 @final
@@ -55,7 +55,7 @@ class QueueCounter:
         """When the last successful count began, and when the next one may."""
         self._last_seconds = math.inf
         self._paid_at = -math.inf
-        """The time by which all counts so far will have taken ``SHARE_MAX``."""
+        """The time by which all counts so far will have taken ``TIME_SHARE_MAX``."""
         self._counting: asyncio.Task[None] | None = None
         self._expiry: asyncio.TimerHandle | None = None
 
@@ -85,7 +85,7 @@ class QueueCounter:
         runs = sum(one.delayed + one.waiting + one.retrying + one.failed for one in self._census.tasks.values())
         tasks = sum(entry.queue is not None for entry in self._census.programs.entries.values())
         is_small = tasks <= SMALL_APP_TASKS and runs <= SMALL_APP_RUNS
-        return is_small and (self._paid_at - now) * SHARE_MAX < BURST_SECONDS
+        return is_small and (self._paid_at - now) * TIME_SHARE_MAX < BURST_SECONDS
 
     def _begin_count(self) -> asyncio.Task[None]:
         if self._counting is None or self._counting.done():
@@ -100,9 +100,9 @@ class QueueCounter:
         now = time.monotonic()
         # Use the faster of the last two counts, because a single slow one may be due to an outage.
         seconds = min(now - began_at, self._last_seconds, self._census.seconds_max)
-        usual_pause = min(max(seconds / USUAL_SHARE, PAUSE_SECONDS_MIN), PAUSE_SECONDS)
-        self._due_at = now + min(max(usual_pause, seconds / SHARE_MAX), PAUSE_SECONDS_MAX)
-        self._paid_at = max(self._paid_at, began_at) + seconds / SHARE_MAX
+        target_pause = min(max(seconds / TIME_SHARE_TARGET, PAUSE_SECONDS_MIN), PAUSE_SECONDS)
+        self._due_at = now + min(max(target_pause, seconds / TIME_SHARE_MAX), PAUSE_SECONDS_MAX)
+        self._paid_at = max(self._paid_at, began_at) + seconds / TIME_SHARE_MAX
         self._began_at, self._last_seconds = began_at, now - began_at
         if self._expiry is not None:
             self._expiry.cancel()

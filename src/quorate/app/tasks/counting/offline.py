@@ -16,7 +16,7 @@ from quorate.app.stores.binding import CLUSTER, VARIABLE, StoreRecord, store_of
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.counting.census import SearchableStore, take_census
 from quorate.app.tasks.counting.figures import Census
-from quorate.app.tasks.programs import Programs, read_programs
+from quorate.app.tasks.programs import Programs, read_workflows_and_tasks
 from quorate.errors import Unreachable
 
 __all__ = ["MeasureOutboxAt", "count_without_workers", "open_for_reading"]
@@ -57,7 +57,7 @@ async def count_without_workers(
     An outbox is looked for at ``database_url``, or else in the database of the store. Raises the errors of
     :func:`open_for_reading` and of the store.
     """
-    programs = await read_programs(client, table)
+    programs = await read_workflows_and_tasks(client, table)
     if own is not None:
         programs = msgspec.structs.replace(programs, entries=own.entries | programs.entries)
 

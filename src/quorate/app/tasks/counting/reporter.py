@@ -27,7 +27,7 @@ from quorate.app.tasks.counting.figures import (
 )
 from quorate.app.tasks.dispatch.messenger import ask_worker
 from quorate.app.tasks.dispatch.roster import counters_of
-from quorate.app.tasks.programs import read_programs
+from quorate.app.tasks.programs import read_workflows_and_tasks
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.machine.decision import FindKeptAttempts
 from quorate.errors import QuorateError, Unreachable
@@ -79,7 +79,7 @@ class WorkerCounts:
         workers = counters_of(self._table)
         asking = asyncio.gather(*map(self._ask_for_activity, workers))
         try:
-            programs, now = await read_programs(self._client, self._table), self._engine.now()
+            programs, now = await read_workflows_and_tasks(self._client, self._table), self._engine.now()
             census = await take_census(
                 self._client, self._table, programs, self._store, self._measure_outbox, now, self._offsets
             )

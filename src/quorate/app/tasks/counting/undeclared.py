@@ -12,7 +12,7 @@ from quorate.app.model.search import index_prefix
 from quorate.app.placement.table import Table
 from quorate.app.state.store import IndexRange, IndexStore, StateStore
 from quorate.app.tasks.dispatch.reader import QUEUED_RUNS
-from quorate.app.tasks.programs import read_programs
+from quorate.app.tasks.programs import read_workflows_and_tasks
 from quorate.client.keys import prefix_end
 
 __all__ = ["add_undeclared_runs"]
@@ -32,7 +32,7 @@ async def add_undeclared_runs(client: Client, table: Table, store: StateStore, b
 
     if not (names := set(filter(table.is_undeclared, backlog))):
         return
-    programs = await read_programs(client, table)
+    programs = await read_workflows_and_tasks(client, table)
     for name, open_runs in (await read_each(sorted(names & programs.entries.keys()), count)).items():
         backlog[name].undeclared_runs = open_runs
         if open_runs == 0:  # the remaining reminders would only erase ended runs

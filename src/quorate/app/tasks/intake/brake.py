@@ -31,7 +31,7 @@ SAMPLE_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.02
 WAIT_SECONDS = 2.0
 """The longest wait of a start."""
-RELEASE_FACTOR: Final = 10.0
+OFF_TIME_FACTOR: Final = 10.0
 """If a wait has made no room, the brake stays off for this multiple of that wait's duration."""
 
 
@@ -66,7 +66,7 @@ class StartBrake:
                     fitting = await self._count_fitting()
         now = time.monotonic()
         if fitting < 0:
-            self._allowed_starts, self._allowed_until = math.inf, now + POLL_SECONDS + RELEASE_FACTOR * (now - began)
+            self._allowed_starts, self._allowed_until = math.inf, now + POLL_SECONDS + OFF_TIME_FACTOR * (now - began)
         else:
             self._allowed_starts = max(fitting / max(len(self._table.workers), 1), ALLOWED_STARTS_MIN)
             self._allowed_until = now + SAMPLE_SECONDS

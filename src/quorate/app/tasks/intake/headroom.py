@@ -36,7 +36,7 @@ NEARLY_FULL: Final = 0.9
 """Below this share of each size limit, no start uses the reserve. Another limit must then be the cause of a refusal."""
 SAMPLE_SECONDS: Final = 0.5
 """How often a worker asks for the size of the store while it gets starts."""
-COUNT_REST: Final = 20.0
+COUNT_PAUSE_FACTOR: Final = 20.0
 """While starts are refused, the next count of the tasks waits for this multiple of the last count's duration."""
 
 
@@ -120,7 +120,7 @@ class Headroom:
                 self._usage = earlier  # an estimate alone must not begin to refuse starts
                 self._counted_tasks = await self._count_tasks_without_room()
                 self._usage, self._counted_keys = usage, keys
-                self._count_at = time.monotonic() + COUNT_REST * (time.monotonic() - began)
+                self._count_at = time.monotonic() + COUNT_PAUSE_FACTOR * (time.monotonic() - began)
         self._sample_at = time.monotonic() + SAMPLE_SECONDS
         if self._find_exceeded(is_relayed=False) is None and not self._is_nearly_full():
             self.ample_until = self._sample_at

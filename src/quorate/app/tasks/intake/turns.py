@@ -110,13 +110,13 @@ class RowTurns:
             else:
                 rows, self._position = [], end_of(last)
             if rows and page.more:
-                rows += await self._finish_task(task_of(rows[-1].key))
+                rows += await self._read_new_section(task_of(rows[-1].key))
             if rows or (is_whole_pass and not page.more):
                 has_read_all = is_whole_pass and not (page.more or is_searching)
                 return RowTurn(rows, has_read_all, start == INCOMING and not page, revision, has_many_rows)
             is_whole_pass |= not page.more
 
-    async def _finish_task(self, task: str) -> list[KeyValue]:
+    async def _read_new_section(self, task: str) -> list[KeyValue]:
         """If the rows of a task that Quorate 0.6 has named just had a turn, return the next of its other rows.
 
         Both sections have to share a turn. Otherwise the old rows would use up all starts that the task is allowed.

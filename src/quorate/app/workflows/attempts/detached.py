@@ -159,7 +159,7 @@ class DetachedAttempts:
         self.has_new_doubts: Final = asyncio.Event()
         self._deadlines = deadlines
         self._kept: dict[Holder, dict[str, JournalEntry]] = {}
-        self._doubts: dict[tuple[str, bytes], dict[str, Origin]] = {}
+        self._attempts_in_doubt: dict[tuple[str, bytes], dict[str, Origin]] = {}
         """By run and token, the attempts that their runs may not want any more; see ``inquiries.py``."""
 
     def add(self, attempt: LocalAttempt, origin: Origin, entry: JournalEntry | None = None) -> None:
@@ -244,20 +244,20 @@ class DetachedAttempts:
     def doubt(self, token: str) -> None:
         """Mark an attempt as *in doubt*, so that ``inquiries.py`` asks the run's owner whether it is still wanted."""
         origin = self.origins[token]
-        self._doubts.setdefault((origin.workflow, origin.key), {})[token] = origin
+        self._attempts_in_doubt.setdefault((origin.workflow, origin.key), {})[token] = origin
         self.has_new_doubts.set()
 
     def confirm(self, token: str) -> None:
         """End the doubt about an attempt, if there is one."""
-        if self._doubts and (origin := self.origins.get(token)) is not None:
+        if self._attempts_in_doubt and (origin := self.origins.get(token)) is not None:
             run = origin.workflow, origin.key
-            if self._doubts.get(run, {}).pop(token, None) and not self._doubts[run]:
-                del self._doubts[run]
+            if self._attempts_in_doubt.get(run, {}).pop(token, None) and not self._attempts_in_doubt[run]:
+                del self._attempts_in_doubt[run]
 
     def is_in_doubt(self, workflow: str, key: bytes) -> bool:
         """Return whether an attempt of a run is in doubt."""
-        return (workflow, key) in self._doubts
+        return (workflow, key) in self._attempts_in_doubt
 
     def list_doubts(self) -> list[Origin]:
         """Return the attempts that are in doubt."""
-        return [origin for origins in self._doubts.values() for origin in origins.values()]
+        return [origin for origins in self._attempts_in_doubt.values() for origin in origins.values()]

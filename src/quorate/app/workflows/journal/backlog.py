@@ -42,7 +42,7 @@ _DEADLINES: Final = BACKLOG + b"x"
 TIMED_FOLDERS: Final = (DELAYED, RETRYING, _DEADLINES)
 
 _PRIORITY: Final = struct.Struct(">I")
-_TAIL: Final = struct.Struct(">dQ")
+_TIME_AND_TICKET: Final = struct.Struct(">dQ")
 _LEVEL_BYTES: Final = len(WAITING) + _PRIORITY.size
 
 
@@ -54,39 +54,41 @@ def rows_of(record: RunRecord | None) -> tuple[bytes, ...]:
         lane = WAITING + _PRIORITY.pack(PRIORITY_MAX - record.priority) + record.group.encode() + b"\0"
     else:
         lane = DELAYED if record.stage == "delayed" else RETRYING
-    row = lane + _pack_tail(record.due, record.ticket)
-    return (row,) if record.deadline is None else (row, _DEADLINES + _pack_tail(record.deadline, record.ticket))
+    row = lane + _pack_time_and_ticket(record.due, record.ticket)
+    return (
+        (row,) if record.deadline is None else (row, _DEADLINES + _pack_time_and_ticket(record.deadline, record.ticket))
+    )
 
 
 def is_next_row(record: RunRecord | None, name: bytes) -> bool:
     """Return whether a task will have this row among the waiting ones once its delay or pause has passed."""
     if record is None or record.stage not in ("delayed", "retrying"):
         return False
-    return order_of(name) == _pack_tail(record.due, record.ticket)
+    return order_of(name) == _pack_time_and_ticket(record.due, record.ticket)
 
 
-def _pack_tail(seconds: float, ticket: int) -> bytes:
-    return _TAIL.pack(max(0.0, seconds), ticket)
+def _pack_time_and_ticket(seconds: float, ticket: int) -> bytes:
+    return _TIME_AND_TICKET.pack(max(0.0, seconds), ticket)
 
 
 def due_until(folder: bytes, now: float) -> bytes:
     """Return the end of the range of the rows in one of the ``TIMED_FOLDERS`` whose time has come."""
-    return folder + _pack_tail(math.nextafter(now, math.inf), 0)
+    return folder + _pack_time_and_ticket(math.nextafter(now, math.inf), 0)
 
 
 def time_of(name: bytes) -> float:
     """Return the time of a row."""
-    return float(_TAIL.unpack(order_of(name))[0])
+    return float(_TIME_AND_TICKET.unpack(order_of(name))[0])
 
 
 def order_of(name: bytes) -> bytes:
     """Return bytes that sort rows by their times, and rows of the same time by their tickets."""
-    return name[-_TAIL.size :]
+    return name[-_TIME_AND_TICKET.size :]
 
 
 def lane_of(name: bytes) -> bytes:
     """Return the part of a name before its time. The rows that share it are sorted by time, and are called a *lane*."""
-    return name[: -_TAIL.size]
+    return name[: -_TIME_AND_TICKET.size]
 
 
 def level_of(name: bytes) -> bytes:
