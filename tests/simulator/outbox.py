@@ -19,8 +19,8 @@ RELAY = f"outbox:{NAME}"
 """The name of Quorate's component that reads the outbox table and delivers its rows."""
 KNOBS = {
     "database.selection.PAGE_ROWS": 2,
-    "delivery.relay.RECEIVER_MESSAGES_MAX": 2,
-    "delivery.relay.RECEIVERS_MAX": 2,
+    "delivery.in_flight.RECEIVER_MESSAGES_MAX": 2,
+    "delivery.in_flight.RECEIVERS_MAX": 2,
     "database.selection.SEARCH_PAGES": 1,
     "database.relay.PAGE_ROWS": 3,
 }

@@ -465,8 +465,8 @@ async def test_obstacle_that_a_crashed_relay_has_reported_ends_with_it(open_till
 async def test_slow_receivers_hold_up_only_their_own_rows(open_till, monkeypatch):
     monkeypatch.setattr(selection, "PAGE_ROWS", 8)
     monkeypatch.setattr(selection, "SEARCH_PAGES", 2)
-    monkeypatch.setattr("quorate.app.delivery.relay.RECEIVER_MESSAGES_MAX", 4)
-    monkeypatch.setattr("quorate.app.delivery.relay.COMPONENT_MESSAGES_MAX", 10)
+    monkeypatch.setattr("quorate.app.delivery.in_flight.RECEIVER_MESSAGES_MAX", 4)
+    monkeypatch.setattr("quorate.app.delivery.in_flight.COMPONENT_MESSAGES_MAX", 10)
     async with open_till() as till, till.run() as rig:
         entries, slow = [str(number) for number in range(20)], [till.Account.at(f"slow {key}") for key in "abcde"]
         await till.send(*[(account.add, entry) for account in slow for entry in entries])
@@ -483,7 +483,7 @@ async def test_slow_receivers_hold_up_only_their_own_rows(open_till, monkeypatch
 
 @in_event_loop
 async def test_receivers_in_flight_are_bounded_for_each_component(open_till, monkeypatch):
-    monkeypatch.setattr("quorate.app.delivery.relay.RECEIVERS_MAX", 5)
+    monkeypatch.setattr("quorate.app.delivery.in_flight.RECEIVERS_MAX", 5)
     async with open_till() as till, till.run() as rig:
         await till.send(*[(till.Account.at(f"slow {number}").add, "x") for number in range(20)])
         assert await (await till.send((till.Checkout.at("o1").start, 5))).result() == 5

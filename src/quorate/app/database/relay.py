@@ -25,7 +25,8 @@ from quorate.app.database.marks import DatabaseMarks
 from quorate.app.database.rows import FORMAT, OutboxRow, OutboxTable, RowId, app_column_value, decode_message
 from quorate.app.database.selection import PAGE_ROWS, RowSelection
 from quorate.app.delivery.outbox import Outbox
-from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, STOP_SECONDS, Relay, RelayState, Round
+from quorate.app.delivery.relay import COMMIT_BYTES, OVERHEAD_BYTES_MAX, STOP_SECONDS, Relay, Round
+from quorate.app.delivery.relay_state import RelayState
 from quorate.app.delivery.row_starts import RELAY_PREFIX
 from quorate.app.delivery.start_sender import RelayedRow
 from quorate.app.delivery.work import Absent

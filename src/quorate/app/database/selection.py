@@ -15,7 +15,7 @@ from typing import Final, final
 
 from quorate.app.database.drivers import Script
 from quorate.app.database.rows import OutboxRow, OutboxTable
-from quorate.app.delivery.relay import InFlight
+from quorate.app.delivery.in_flight import InFlight
 
 __all__ = ["RowSelection"]
 

@@ -8,7 +8,7 @@ from typing import Final, final
 from quorate.aio import Client
 from quorate.app.calling.caller import Caller
 from quorate.app.database.relay import PREFIX, define_relay
-from quorate.app.delivery.relay import RelayState
+from quorate.app.delivery.relay_state import RelayState
 from quorate.app.delivery.row_starts import SourceRow, read_relay_head
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.placement.table import Table

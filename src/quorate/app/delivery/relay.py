@@ -21,16 +21,17 @@ import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Container, Sequence
-from typing import Any, Final, NamedTuple, final
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from quorate.app.core._core import Changes, new_message_id
 from quorate.app.core.entropy import random_bits
-from quorate.app.core.records.head import Head
 from quorate.app.core.records.messages import StoredMessage, pair_name
+from quorate.app.delivery.in_flight import InFlight
 from quorate.app.delivery.outbox import Outbox
+from quorate.app.delivery.relay_state import RelayState
 from quorate.app.delivery.row_starts import ROW_HEADER, message_id_of
 from quorate.app.delivery.start_sender import RelayedRow, StartSender
 from quorate.app.model.component import Component
@@ -41,14 +42,8 @@ from quorate.app.state.store import Address, Entry
 from quorate.app.stats.problems import first_line
 from quorate.errors import Moved, QuorateError, Unreachable
 
-__all__ = ["COMMIT_BYTES", "OVERHEAD_BYTES_MAX", "STOP_SECONDS", "InFlight", "Relay", "RelayState", "Round"]
+__all__ = ["COMMIT_BYTES", "OVERHEAD_BYTES_MAX", "STOP_SECONDS", "Relay", "Round"]
 
-RECEIVERS_MAX: Final = 2000
-"""How many receivers of one component may have messages that are relayed and not yet delivered."""
-RECEIVER_MESSAGES_MAX: Final = 128
-"""How many relayed and undelivered messages one receiver may have."""
-COMPONENT_MESSAGES_MAX: Final = 4000
-"""Once a component has this many undelivered messages, a row is relayed only if its receiver has no such message."""
 COMMIT_BYTES: Final = 1 << 20
 """The most bytes of messages that a relay stores in one commit."""
 OVERHEAD_BYTES_MAX: Final = 512
@@ -73,77 +68,11 @@ only a message leaves the notes by which ``poison.py`` finds that out."""
 _log = logging.getLogger("quorate.app")
 
 
-@final
-class InFlight:
-    """Counts the messages that the relay has stored but not yet delivered, by component and receiver."""
-
-    def __init__(self) -> None:
-        self.receivers: dict[str, Counter[bytes]] = {}
-        self.totals = Counter[str]()
-        self.starting: Container[tuple[str, bytes]] = ()
-        """The components and receivers whose rows have to wait for the answer to a start."""
-        self.saturated: Container[str] = ()
-        """The components that have too many such receivers."""
-
-    def add(self, component: str, receiver: bytes, count: int) -> None:
-        """Add ``count`` new messages, or subtract delivered ones if ``count`` is negative."""
-        receivers = self.receivers.get(component) or self.receivers.setdefault(component, Counter())
-        count = max(count, -receivers[receiver])
-        receivers[receiver] += count
-        self.totals[component] += count
-        if not receivers[receiver]:
-            del receivers[receiver]
-
-    def copy(self) -> InFlight:
-        """Return a copy, which another thread may use."""
-        copy = InFlight()
-        copy.receivers = {component: receivers.copy() for component, receivers in self.receivers.items()}
-        copy.totals = self.totals.copy()
-        return copy
-
-    def is_full(self, component: str) -> bool:
-        """Return whether a component has as many receivers with messages or open starts as it may have."""
-        return len(self.receivers.get(component, ())) >= RECEIVERS_MAX or component in self.saturated
-
-    def has_room(self, component: str, receiver: bytes) -> bool:
-        """Return whether a receiver may get another message."""
-        if (component, receiver) in self.starting:
-            return False
-        count = self.receivers[component][receiver] if component in self.receivers else 0
-        return (
-            count < RECEIVER_MESSAGES_MAX and self.totals[component] < COMPONENT_MESSAGES_MAX
-            if count
-            else not self.is_full(component)
-        )
-
-
 class Round(NamedTuple):
     """How a round has ended. ``is_idle`` says that it has found nothing to relay."""
 
     pause_seconds: float
     is_idle: bool = False
-
-
-class RelayState(msgspec.Struct, frozen=True):
-    """The value of a relay's singleton."""
-
-    settled: list[bytes | tuple[int, int]] = []
-    """The ids of rows that have to be deleted before any row is read."""
-    is_sending: bool = False
-    """Whether rows that are not in ``settled`` may have started runs. A relay clears this in a clean shutdown."""
-
-    @staticmethod
-    def of(head: Head) -> RelayState:
-        """Decode the state in a relay's head."""
-        state = _decode_state(head.value[0]) if head.value else []
-        return RelayState(state) if isinstance(state, list) else state
-
-    def encode(self) -> bytes:
-        """Return the stored form. Before format 7, that is always the list alone."""
-        return msgspec.msgpack.encode(self if self.is_sending else self.settled)
-
-
-_decode_state: Final = msgspec.msgpack.Decoder(list[bytes | tuple[int, int]] | RelayState).decode
 
 
 class Relay(Component[None]):
