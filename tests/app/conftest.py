@@ -137,6 +137,13 @@ def driver_class() -> Iterator[type]:
 
 
 @pytest.fixture
+def patient_handshakes(monkeypatch):
+    """Give a worker as much time as it needs to greet a caller, and to write its stamp."""
+    for name in "CONNECT_SECONDS", "STAMP_SECONDS":
+        monkeypatch.setattr(f"quorate.app.transport.peers.{name}", LONGEST_WAIT)
+
+
+@pytest.fixture
 def attempts_end_with_sessions(monkeypatch):
     """Run workers with ``frozen_seconds=0``, also those of rigs."""
     monkeypatch.setitem(App.run.__kwdefaults__, "frozen_seconds", 0)

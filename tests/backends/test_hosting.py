@@ -32,7 +32,7 @@ async def test_outages_and_freezes_repeat_nothing(setup, tmp_path):
     """w1 executes all tasks. The attempts named "long" outlast all faults, and some of their runs have moved before."""
     async with open_site(setup, tmp_path) as site:
         site.use_django()
-        await site.start_worker("w1")
+        await site.start_worker("w1", "--frozen-seconds=inf")
         await site.begin("long", [*IN_WORKER * 3, in_child], ["w1"])
         await site.begin_in_django("long")
         await site.start_worker("w2", "--queue=idle,mail")
@@ -61,19 +61,25 @@ async def test_wait_for_a_frozen_worker_is_shown_and_lets_other_work_and_cancels
         texts.append(health := await site.freeze_in_health())
         return all(FROZEN in text for text in texts) and "2 runs of on_loop, 1 run of LoopStep" in health
 
+    async def are_counted_as_executing():
+        status = await work.status()
+        return (status.executing, status.waiting, status.retrying) == (2, 0, 0)
+
+    async def are_listed_with_their_worker():
+        overview = await read_overview(admin, CountQueues(wants_fresh=True), "")
+        return {attempt.id: attempt.worker for attempt in overview.attempts} == dict.fromkeys(tasks, "w1")
+
     async def is_health_calm():
         return not await site.freeze_in_health()
 
     async with open_site(setup, tmp_path) as site:
-        await asyncio.gather(site.start_worker("w1"), site.start_worker("w2", "--queue=idle"))
+        await asyncio.gather(site.start_worker("w1", "--frozen-seconds=inf"), site.start_worker("w2", "--queue=idle"))
         tasks = await site.begin("held", [on_loop], ["w2", "w1"])
         names = tasks + await site.begin("held", [LoopStep], ["w1"])
         async with site.pause(), open_admin(site.client, "patient") as admin:
             await eventually(is_named_everywhere)
-            status = await work.status()
-            assert (status.executing, status.waiting, status.retrying) == (2, 0, 0)
-            overview = await read_overview(admin, CountQueues(wants_fresh=True), "")
-            assert {attempt.id: attempt.worker for attempt in overview.attempts} == dict.fromkeys(tasks, "w1")
+            await eventually(are_counted_as_executing)
+            await eventually(are_listed_with_their_worker)
             await site.begin("other", [LoopStep], ["w2"])
             await site.finish("other")
             for name in names:

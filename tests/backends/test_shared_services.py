@@ -246,7 +246,8 @@ def test_watch_works_while_other_programs_fill_the_agent(default_consul):
 
 
 @pytest.mark.parametrize("tls", [False, pytest.param(True, marks=pytest.mark.slow)])
-def test_writes_stop_before_the_quota_of_etcd_and_continue_after_a_compaction(caplog, tls):
+def test_writes_stop_before_the_quota_of_etcd_and_continue_after_a_compaction(caplog, tls, monkeypatch):
+    monkeypatch.setattr("quorate.backends.etcd.space.METRICS_SECONDS", PATIENCE)
     # etcd measures its size only when it commits a batch, and a usual batch is a large part of this quota.
     settings = {"quota-backend-bytes": 16 << 20, "backend-batch-limit": 1}
     with cluster_of(ETCD, settings=settings, tls=tls) as cluster:

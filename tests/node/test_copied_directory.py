@@ -16,6 +16,12 @@ from quorate.testing.processes import reserve_port
 PATIENCE = 60.0
 
 
+@pytest.fixture(autouse=True)
+def _wait_for_the_original(monkeypatch):
+    """An original that answers too late counts as gone."""
+    monkeypatch.setattr("quorate.node.copies.ASK_SECONDS", PATIENCE)
+
+
 def copy_directory(cluster, folder):
     def has_recorded_itself():
         result = send_request(parse_address(cluster.members["a"]), None, REQUEST_MEMBERS, OWN_VIEW, PATIENCE)[1]

@@ -4,13 +4,13 @@ import functools
 
 import pytest
 
-from app.conftest import address, start_workers, url
+from app.conftest import address, patient_handshakes, start_workers, url
 from backends.setups import installed
 from postgres.setups import SETUPS
 from quorate.testing import PgBouncer, PostgresServer, ProcessCluster
 from quorate.testing.postgres import PostgresPair
 
-__all__ = ["address", "start_workers", "url"]
+__all__ = ["address", "patient_handshakes", "start_workers", "url"]
 
 
 @pytest.fixture(scope="session", autouse=True)

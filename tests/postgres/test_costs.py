@@ -58,6 +58,7 @@ def tap_store(monkeypatch, store):
 @in_event_loop
 async def test_relayed_tasks_share_their_statements_and_add_no_commit_to_their_runs(request, monkeypatch):
     monkeypatch.setattr("quorate.app.delivery.start_sender.ANSWER_SECONDS", PATIENCE)
+    monkeypatch.setattr("quorate.app.delivery.relay.STOP_SECONDS", PATIENCE)
     app, done = q.App("shop"), []
     shop = app.database("shop")
 

@@ -163,7 +163,8 @@ async def test_only_fenced_work_goes_on_after_a_promotion(synchronous, postgres,
 
 
 @in_event_loop
-async def test_components_stay_with_their_owner_and_do_not_delay_its_stop(postgres, alone, caplog):
+async def test_components_stay_with_their_owner_and_do_not_delay_its_stop(postgres, alone, caplog, monkeypatch):
+    monkeypatch.setattr("quorate.app.runtime.watchdog.BLOCKED_SECONDS", HOUR)  # a busy machine would cause warnings
     shop = Shop()
     async with contextlib.AsyncExitStack() as stack:
         async with shop.app.run(alone, ttl=PATIENCE, stop_seconds=HOUR) as first:

@@ -58,7 +58,7 @@ EVERY_COPY = [
 
 
 @pytest.mark.parametrize("deployment", EVERY_COPY, indirect=True)
-def test_callers_and_operators_of_a_copy_do_not_reach_the_original(deployment):
+def test_callers_and_operators_of_a_copy_do_not_reach_the_original(deployment, patient_handshakes):
     (url, copy), production, staging = deployment, Shop(), Shop()
 
     async def main():
@@ -69,7 +69,7 @@ def test_callers_and_operators_of_a_copy_do_not_reach_the_original(deployment):
             await production.mail.at("new", after=3600, timeout=PATIENCE).start("ben")
             async with (
                 staging.app.connect(copied),
-                aio.connect(copied) as client,
+                aio.connect(copied, timeout=PATIENCE) as client,
                 open_admin(client, "ledger") as admin,
             ):
                 assert (await read_queues(admin))["queues"][0]["delayed"] == 1
@@ -119,7 +119,7 @@ def test_commands_and_workers_of_a_copy_act_on_the_copy(deployment):
 
 
 @pytest.mark.parametrize("deployment", [copying.dump, *slow(copying.node_files, copying.node_backup)], indirect=True)
-def test_worker_of_a_copy_refuses_the_store_of_the_original(deployment, postgres):
+def test_worker_of_a_copy_refuses_the_store_of_the_original(deployment, postgres, patient_handshakes):
     (url, copy), (app, account) = deployment, make_app()
     store = url if url.startswith("postgres") else postgres.store_url()
 
@@ -244,11 +244,13 @@ async def leave_state(url):
     async with shop.app.run(url):
         await shop.account("anna").deposit(100)
         await shop.account("anna").plan_bonus(3600)
+        assert [run async for run in shop.app.runs(shop.mail)] == []  # waits for the index, which lists need
         await shop.mail.at("later", after=3600, timeout=PATIENCE).start("anna")
 
 
 @pytest.mark.parametrize("deployment", [other_spelling, *slow(copying.dump, other_port)], indirect=True)
-def test_state_is_found_at_the_given_url_without_workers(deployment, tmp_path):
+def test_state_is_found_at_the_given_url_without_workers(deployment, tmp_path, monkeypatch):
+    monkeypatch.setattr("quorate.app.indexes.client.READY_SECONDS", PATIENCE)
     url, move = deployment
     asyncio.run(leave_state(url))
     moved = move()

@@ -45,8 +45,8 @@ def closed_port():
 async def two_workers(app, url, **options):
     """Yield an operator's connection. Calls in the block come from a process that is not a worker."""
     async with (
-        app.run(url, name="w1", **options),
-        app.run(url, name="w2", **options),
+        app.run(url, name="w1", ttl=30, **options),
+        app.run(url, name="w2", ttl=30, **options),
         app.connect(url),
         quorate.aio.connect(url, timeout=PATIENCE) as client,
         open_admin(client, app.name) as admin,

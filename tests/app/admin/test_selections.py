@@ -20,7 +20,7 @@ from quorate.app.sync import SyncRunning
 
 
 def work(app, url, store="cluster"):
-    return SyncRunning(lambda: app.run(url, name="w1", store=store, stop_seconds=0.1))
+    return SyncRunning(lambda: app.run(url, name="w1", store=store, ttl=60, stop_seconds=0.1))
 
 
 def ids(shell, words):
@@ -104,6 +104,7 @@ def test_age_counts_from_enqueue_for_every_source(url, store, shell, tmp_path, m
 
 def test_task_of_django_is_selected_by_its_own_age_and_error(url, shell):
     with bad_day(url, Sizes(0, 0, 1, 1), is_django=True) as day:
+        until(lambda: ids(shell, "django --error printer"))
         assert [len(ids(shell, f"django --error {text}")) for text in ("perform", "invoice", "printer")] == [0, 0, 1]
         shell.run("queues django default --pause")
         day.stop_worker()
@@ -264,6 +265,7 @@ def test_open_runs_of_a_deleted_task_are_counted_and_the_remedy_is_named(url, st
     office = declare_versions()
     with work(office.old, url, store) as running:
         shell.run("queues office default --pause")
+        until(lambda: running._reconnect().watcher.table.pauses)
         for task, id in (office.kept, "k"), (office.gone, "g1"), (office.gone, "g2"):
             running.call(task.at(id, timeout=60).start())
         running.call(office.Flow.at("f", timeout=60).start(3600))
@@ -272,9 +274,9 @@ def test_open_runs_of_a_deleted_task_are_counted_and_the_remedy_is_named(url, st
         office.gone.enqueue()
     with work(office.new, url, store):
         until(lambda: {name for kind, name in reasons() if kind == "runs_undeclared"} == {"Flow", "gone"})
-        assert "has 2 open runs" in reasons()["runs_undeclared", "gone"]
+        until(lambda: "has 2 open runs" in reasons().get(("runs_undeclared", "gone"), ""))
         for key in ("runs_undeclared", "gone"), ("queue_no_worker", "queue:default"):
-            assert "`quorate app remove APP gone`" in reasons()[key]
+            until(lambda key=key: "`quorate app remove APP gone`" in reasons().get(key, ""))
         until(lambda: "office: needs attention" in shell.run("status office", code=None).stdout)
         if store != "cluster":
             assert "--store" in shell.run("runs list office --queue default").stderr

@@ -339,7 +339,10 @@ async def test_worker_stops_without_waiting_for_the_check_of_a_row(open_till, mo
 
 @pytest.mark.parametrize("has_crashed", [False, True])
 @in_event_loop
-async def test_runs_from_a_dropped_database_are_erased_unless_their_rows_may_remain(open_till, has_crashed):
+async def test_runs_from_a_dropped_database_are_erased_unless_their_rows_may_remain(
+    open_till, has_crashed, monkeypatch
+):
+    monkeypatch.setattr("quorate.app.delivery.relay.STOP_SECONDS", 60.0)  # a slower stop counts as a crash
     async with open_till() as till, till.run(workers=1) as rig:
         assert await (await till.send((till.Checkout.at("o1").start, 5))).result() == 5
         await rig.settle()

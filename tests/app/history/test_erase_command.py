@@ -44,6 +44,7 @@ async def test_command_counts_asks_and_erases_only_ended_matches(url, store):
         await mill.Order.at("open", timeout=PATIENCE).start(0)
     mill = Mill(retention=3600)
     async with mill.app.run(url, store=store, ttl=PATIENCE) as worker:
+        assert await mill.ids() == ["a", "b", "failed", "open"]  # unlike the command, this waits for the indexes
         assert "no run is selected" in await erase(url, "--yes", 2)
         assert "cancel it first" in await erase(url, "--status open --yes", 2)
         assert "cancel it first" in await erase(url, "--stage waiting --yes", 2)
@@ -67,6 +68,7 @@ async def test_run_that_is_resumed_after_the_count_is_spared(url, monkeypatch):
     monkeypatch.setattr(run_erase, "confirm", lambda _: asyncio.run_coroutine_threadsafe(fail_again(), loop).result())
     async with mill.app.run(url, ttl=PATIENCE):
         await asyncio.gather(mill.end("a"), mill.end("failed", "stone"))
+        assert await mill.ids() == ["a", "failed"]  # waits for the indexes
         assert "failed was not erased: it was resumed" in await erase(url, "grind", 1)
         assert await mill.ids() == ["failed"]
 
@@ -149,7 +151,8 @@ async def test_erasure_of_one_run_waits_until_the_run_is_no_longer_needed(url, m
 
 
 @in_event_loop
-async def test_run_of_quorate_0_3_is_erased_with_its_timer(url, not_finalized):
+async def test_run_of_quorate_0_3_is_erased_with_its_timer(url, not_finalized, monkeypatch):
+    monkeypatch.setattr("quorate.app.indexes.client.READY_SECONDS", PATIENCE)
     app = q.App("clinic")
 
     @app.workflow(slots=1)
@@ -159,6 +162,7 @@ async def test_run_of_quorate_0_3_is_erased_with_its_timer(url, not_finalized):
 
     async with app.run(url, ttl=PATIENCE) as worker:
         await Old.at("a", timeout=PATIENCE).execute(None)
+        assert [run.id async for run in app.runs(Old)] == ["a"]  # waits for the index
         assert "erased 1 of 1" in await erase(url, "Old --yes")
         await until(lambda: row_keys(worker.client, worker.store, "reminders", "search", "entries"), [])
 

@@ -184,7 +184,10 @@ async def send_without_workers(engine):
 
 async def end_in_every_way():
     runs = [await task.at(how, timeout=PATIENCE).start(how, LOGIN) for task in TASKS for how in ENDINGS]
-    runs += [await vault.in_child.at("exit").start("exit", LOGIN), await vault.late.at("a").start(TOKEN)]
+    runs += [
+        await vault.in_child.at("exit", timeout=PATIENCE).start("exit", LOGIN),
+        await vault.late.at("a", timeout=PATIENCE).start(TOKEN),
+    ]
     for how in (*ENDINGS, "bug"):
         runs.append(run := Trip.at(how, timeout=PATIENCE))
         await run.start(LOGIN)
@@ -194,7 +197,7 @@ async def end_in_every_way():
             await expect((quorate.StepFailed, vault.Locked), run.result)
     await expect(vault.Locked, lambda: on_loop.execute("declared", LOGIN))
     await read_all(Trip.at("succeed").events(Trip.progress))
-    await Trip.at("waiting").start(LOGIN)
+    await Trip.at("waiting", timeout=PATIENCE).start(LOGIN)
     await vault.schedules.set("nightly", q.Cron("@yearly"), on_loop, "fail", LOGIN)
     shown["repr"].append(repr((await vault.schedules.get("nightly"), on_loop.input("fail", LOGIN))))
 
@@ -219,7 +222,7 @@ async def pass_wrong_arguments():
         lambda value: in_thread.enqueue("fail", LOGIN, other=value),
         lambda value: on_loop.aenqueue_many([("fail", LOGIN), ("fail", value)]),
         lambda value: vault.schedules.set("a", yearly, Trip, value),
-        lambda value: Trip.at("waiting").signal(Trip.arrived, value),
+        lambda value: Trip.at("waiting", timeout=PATIENCE).signal(Trip.arrived, value),
         lambda value: read_all(Safe.at("a").watch(value)),
         Trip.at("new").start,
         Trip.at("new").execute,
@@ -241,32 +244,35 @@ async def ask_router():
 
 async def deploy_other_types():
     old, new = vault.create_version(is_new=False), vault.create_version(is_new=True)
-    async with old.app.run(), new.app.connect():
+    async with old.app.run(ttl=60), new.app.connect():
         await old.retyped.at("done").execute(TOKEN)
         await old.removed.at("a", after=3600).start(TOKEN)
         await old.Box.at("a", timeout=PATIENCE).put(TOKEN)
         for id in "step", "signal":
-            await old.Wait.at(id).start(None)
-            await old.Wait.at(id).signal(old.Wait.arrived, TOKEN)
-            await expect(quorate.InvalidArgument, lambda id=id: read_all(new.Wait.at(id).events(new.Wait.progress)))
+            await old.Wait.at(id, timeout=PATIENCE).start(None)
+            await old.Wait.at(id, timeout=PATIENCE).signal(old.Wait.arrived, TOKEN)
+            await expect(
+                quorate.InvalidArgument,
+                lambda id=id: read_all(new.Wait.at(id, timeout=PATIENCE).events(new.Wait.progress)),
+            )
         await expect(quorate.InvalidArgument, new.retyped.at("done").result)
         await expect(quorate.InvalidArgument, lambda: new.Wait.at("step").signal(new.Wait.arrived, TOKEN))
         await expect(quorate.CallFailed, lambda: new.Box.at("a", timeout=PATIENCE).get(False))
         await wait_for_output("app find changing Box everything", "*****")
         await expect(quorate.InvalidArgument, lambda: read_all(new.Box.everything.find()))
         await run_command(f"app queues changing default --pause --timeout={PATIENCE}")
-        await old.retyped.at("stored").start(TOKEN)
+        await old.retyped.at("stored", timeout=PATIENCE).start(TOKEN)
     for task in old.retyped, old.removed:
         task.at("enqueued", timeout=PATIENCE).enqueue(TOKEN)
-    async with new.app.run(), old.app.connect():
+    async with new.app.run(ttl=60), old.app.connect():
         await run_command(f"app queues changing default --resume --timeout={PATIENCE}")
         await expect(quorate.InvalidArgument, lambda: old.Box.at("a", timeout=PATIENCE).put(TOKEN))
         for is_item in False, True:
             await expect(quorate.CallFailed, lambda is_item=is_item: new.Box.at("a", timeout=PATIENCE).get(is_item))
         for id in "step", "signal":
-            await new.Wait.at(id).signal(new.Wait.go, None)
-            await wait_for_status(new.Wait.at(id), "stuck")
-        await wait_for_status(new.retyped.at("stored"), "stuck", "failed")
+            await new.Wait.at(id, timeout=PATIENCE).signal(new.Wait.go, None)
+            await wait_for_status(new.Wait.at(id, timeout=PATIENCE), "stuck")
+        await wait_for_status(new.retyped.at("stored", timeout=PATIENCE), "stuck", "failed")
         await wait_for_output("app messages changing", "enum")
         for command in "status", "queues", "runs failures":
             await run_command(f"app {command} changing --json")
@@ -277,7 +283,7 @@ async def tell_story():
     engine = sqlalchemy.create_engine("sqlite:///shop.db", connect_args={"timeout": PATIENCE})
     await fail_to_connect()
     await send_without_workers(engine)
-    async with app.run(name="w1", provide={"db": engine}, processes=1):
+    async with app.run(name="w1", ttl=60, provide={"db": engine}, processes=1):
         await end_in_every_way()
         await pass_wrong_arguments()
         await ask_router()

@@ -91,6 +91,9 @@ def slow(*values):
 )
 @in_event_loop
 async def test_tasks_wait_while_a_new_child_cannot_import_them(code, addition, cause, caplog, monkeypatch):
+    async def stages_of(runs):
+        return [(await run.status()).stage for run in runs]
+
     if addition.startswith("while"):
         monkeypatch.setattr(processes, "WAIT_SECONDS", 0.5)
     async with running(code) as worker:
@@ -99,7 +102,7 @@ async def test_tasks_wait_while_a_new_child_cannot_import_them(code, addition, c
         await wait_until_blocked(runs[0], cause)
         assert cause in await complaints(worker)
         assert cause in caplog.text
-        assert [(await run.status()).stage for run in runs[1:]] == 4 * ["waiting"], "other workers may take them"
+        await until(lambda: stages_of(runs[1:]), 4 * ["waiting"])  # so other workers may take them
         if addition == "del double":
             assert await code.evaluate.execute("1 + 1") == "2"
         deploy(code)
@@ -185,7 +188,8 @@ async def test_child_that_dies_or_hangs_just_before_an_attempt_costs_none(code, 
 
     async with running(code):
         victims.append(child := int(await code.evaluate.execute("os.getpid()")))
-        assert int(await code.evaluate_briefly.execute("os.getpid()")) != child
+        task = code.evaluate_briefly if number == signal.SIGSTOP else code.evaluate  # only a hang needs a timeout
+        assert int(await task.execute("os.getpid()")) != child
 
 
 @on_linux

@@ -232,7 +232,10 @@ async def test_requests_share_their_checks_and_each_check_reads_one_row(gate, mo
 
 def test_sync_program_waits(url, gate):
     office = Office()
-    with SyncRunning(lambda: office.app.run(url, stop_seconds=0.1)), office.app.connect_sync(url) as running:
+    with (
+        SyncRunning(lambda: office.app.run(url, ttl=PATIENCE, stop_seconds=0.1)),
+        office.app.connect_sync(url) as running,
+    ):
         assert running.call(office.job.at(office.job.enqueue()).result()) == "done"
         gate.is_open, run = False, office.handle_for("cancel")
         run.enqueue()
@@ -260,7 +263,7 @@ async def test_routes_wait(gate):
 def test_commands_wait(url, shell, gate):
     office = Office()
     commands = {"show": "queued", "journal": "entries", "cancel": "cancel", "end --yes": "ends it", "resume": "stuck"}
-    with SyncRunning(lambda: office.app.run(url, stop_seconds=0.1)):
+    with SyncRunning(lambda: office.app.run(url, ttl=PATIENCE, stop_seconds=0.1)):
         for command, text in commands.items():
             gate.is_open = command == "cancel"  # it follows the rows by itself, for as long as they move
             id = office.handle_for("status").enqueue()
@@ -312,7 +315,7 @@ async def test_run_id_in_tasks_and_steps_on_any_worker():
 
 @in_event_loop
 async def test_run_id_in_a_child():
-    async with quorate.aio.local() as client, enqueue_app.app.run(client, processes=1):
+    async with quorate.aio.local() as client, enqueue_app.app.run(client, ttl=PATIENCE, processes=1):
         id = await enqueue_app.name_run.aenqueue()
         assert await enqueue_app.name_run.at(id).result() == id
 

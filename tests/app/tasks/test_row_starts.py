@@ -175,7 +175,8 @@ async def test_relay_commits_nothing_once_it_is_deactivated():
 
 @pytest.mark.parametrize(("end", "expected"), [("kill", ["waiting"]), ("stop", [])])
 @in_event_loop
-async def test_waiting_rows_are_suspects_only_after_a_crash(end, expected, messages):
+async def test_waiting_rows_are_suspects_only_after_a_crash(end, expected, messages, monkeypatch):
+    monkeypatch.setattr(rounds, "STOP_SECONDS", 60.0)  # a slower stop counts as a crash
     shop = Shop()
     async with run_app(shop.app, workers=1) as rig:
         await shop.work.aenqueue("first")

@@ -125,8 +125,13 @@ async def test_entry_that_is_written_beside_a_transaction_overrides_the_one_in_t
 @in_event_loop
 async def test_open_step_in_the_head_survives_an_export_and_an_import(url, tmp_path):
     shop, archive = Shop(retry=q.Retry(pause=3600, pause_max=3600)), str(tmp_path / "archive")
-    async with shop.app.run(url) as worker:
+
+    async def read_stage():
+        return (await run.status()).stage
+
+    async with shop.app.run(url, ttl=PATIENCE) as worker:
         (run,) = await shop.start("flaky")
+        await until(read_stage, "retrying")
         await until(lambda: places_of_step(worker, "flaky"), ["head"])
         entry = await read_step(run)
     await asyncio.to_thread(Shell(url).run, "export shop", archive)

@@ -10,6 +10,8 @@ from quorate import aio, op
 from quorate.app.placement.table import SECRET, STAMPS
 from quorate.errors import LimitExceeded, Unreachable
 
+pytestmark = pytest.mark.usefixtures("patient_handshakes")
+
 PREFIX = ".quorate/app/ledger/"
 
 

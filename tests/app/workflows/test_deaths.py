@@ -160,7 +160,7 @@ async def test_code_does_not_begin_if_the_session_has_expired_during_another_wai
             await until(lambda: session.alive, False)
             await until(worker.host.is_alive)
         else:
-            await Mail.at("a").start("anna")
+            await Mail.at("a", timeout=PATIENCE).start("anna")
         await until(lambda: bool(had_session))
         assert (session.alive, set(had_session)) == (False, {True})
 

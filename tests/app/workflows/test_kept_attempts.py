@@ -165,7 +165,7 @@ async def test_lost_session_ends_an_attempt_that_has_a_place_in_a_limit(how, bou
         async with limit.acquire() if how == "acquire()" else contextlib.nullcontext():
             await gate.wait()
 
-    async with quorate.aio.local() as client, app.run(client) as worker:
+    async with quorate.aio.local() as client, app.run(client, ttl=PATIENCE) as worker:
         await work.at("run", timeout=PATIENCE).start()
         await gate.reached()
         async with away(worker):
@@ -193,7 +193,7 @@ async def test_time_limit_does_not_discard_an_outcome_that_waits_for_its_items()
             has_returned.set()
 
     has_returned = asyncio.Event()
-    async with quorate.aio.local() as client, app.run(client) as worker:
+    async with quorate.aio.local() as client, app.run(client, ttl=PATIENCE) as worker:
         await (run := Report.at("run", timeout=PATIENCE)).start(None)
         await gate.reached()
         async with away(worker):

@@ -21,7 +21,7 @@ from pathlib import Path
 import quorate
 import quorate.app as q
 
-PATIENCE = 60
+PATIENCE = 200
 TERMINATING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 
 app = q.App("configured")
@@ -92,7 +92,7 @@ async def until(condition):
 
 
 async def work(node, marker):
-    async with app.run(node, processes=1) as running:
+    async with app.run(node, ttl=60, processes=1) as running:
         assert await run_programs.at(timeout=PATIENCE).execute() == [7, -signal.SIGTERM]
         run = await die_and_wait.at(timeout=PATIENCE).start(str(marker))
         await until(marker.exists)

@@ -93,7 +93,7 @@ def assert_distinct(function):
 
 @contextlib.contextmanager
 def worker_in_thread():
-    loop, running, parent = asyncio.new_event_loop(), app.run(), os.getpid()
+    loop, running, parent = asyncio.new_event_loop(), app.run(ttl=PATIENCE), os.getpid()
     threading.Thread(target=loop.run_forever, daemon=True).start()
 
     def call(coroutine):

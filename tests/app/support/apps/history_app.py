@@ -48,8 +48,10 @@ class Mill:
             await (task or self.grind).at(id, timeout=PATIENCE).execute(text)
 
     async def ids(self, *workflows, status=None):
-        runs = [self.app.runs(workflow, status=status) for workflow in workflows or (self.grind, self.sift, self.Order)]
-        return sorted([run.id for listing in runs async for run in listing])
+        workflows = workflows or (self.grind, self.sift, self.Order)
+        while True:
+            with contextlib.suppress(q.IndexNotReady):  # a list waits only two seconds for its index
+                return sorted([run.id for one in workflows async for run in self.app.runs(one, status=status)])
 
 
 async def fill(url=None):
