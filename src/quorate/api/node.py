@@ -128,7 +128,7 @@ class Node:
             self._sharing = Sharing(self._native, data_dir)
 
     def _identify_own_directory(self) -> str:
-        """Return an id of the data directory; empty if there is none, or if living processes pass it on."""
+        """Return an id of the data directory; empty if there is none, or if the node is shared or stopped."""
         identity = Identity.of(self._native.data_dir) if self._sharing is None and self.running else None
         return "" if identity is None else f"{identity.incarnation:016x}"
 

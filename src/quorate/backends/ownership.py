@@ -20,7 +20,7 @@ __all__ = ["OwnedKeys", "SessionBound"]
 
 FUTILE_LISTINGS: Final = 5
 FUTILE_SECONDS: Final = 5.0
-"""A full session lists its keys in vain at most this often within this time, because each listing has megabytes."""
+"""A listing can have megabytes, so at most ``FUTILE_LISTINGS`` that find no room are made in ``FUTILE_SECONDS``."""
 
 
 class SessionBound(NamedTuple):

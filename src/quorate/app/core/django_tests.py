@@ -27,7 +27,7 @@ _OPT_OUT: Final = "QUORATE_URL_IN_TESTS"
 _real_urls: Final[dict[str, str]] = {}
 """Maps each real URL to the one string that the settings and ``quorate.app.django.url()`` return for it.
 
-That object tells ``app.connect(url())`` in a view from a test that spells out the same URL.
+The identity of that string distinguishes ``app.connect(url())`` in a view from a test that spells out the same URL.
 """
 
 
@@ -38,7 +38,7 @@ def is_django_test() -> bool:
 
 
 def add_real_url(url: str) -> str:
-    """Note a URL of the project's configuration, and return the string that stands for it."""
+    """Register a URL of the project's configuration as real, and return its string object in ``_real_urls``."""
     return url if not url or _is_started_for_command(url) else _real_urls.setdefault(url, url)
 
 

@@ -242,7 +242,7 @@ class TaskApp:
         """Run the coroutine ``call`` and wait for it: in this process's worker, or else through a client connection.
 
         The call gets empty context variables. Otherwise, if a step is running in this thread, Quorate would treat the
-        call as made by that step. Returns None in a test that has no worker, and could only ask the real ones.
+        call as made by that step. Returns None in a test without a worker, which must not ask the real workers.
         """
         context = contextvars.Context()
         for running in self.app._running:

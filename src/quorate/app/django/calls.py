@@ -31,7 +31,7 @@ _SEPARATOR: Final = " of the backend "
 
 
 class TaskCanceled(Exception):
-    """Takes the traceback of a cancel to the thread that waits for an async task. A canceled future has none."""
+    """Replaces an async task's CancelledError, whose traceback would not reach the thread that waits for the task."""
 
 
 @final

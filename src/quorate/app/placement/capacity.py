@@ -88,7 +88,7 @@ class SessionCapacity:
 
 
 def _count_by_length(slots: int) -> dict[int, int]:
-    """Return the first slot of each number of digits, with the number of such slots. Their claims have equal sizes.
+    """Group slots by their number of digits, which decides a claim's size. Map each group's first slot to its count.
 
     >>> _count_by_length(256)
     {0: 10, 10: 90, 100: 156}
