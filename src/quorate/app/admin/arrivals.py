@@ -20,7 +20,8 @@ from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import RunFilter
 from quorate.app.core.names import list_names
 from quorate.app.core.records.messages import StoredMessage
-from quorate.app.database.relay import PREFIX, define_relay
+from quorate.app.database.relay import define_relay
+from quorate.app.delivery.row_starts import RELAY_PREFIX
 from quorate.app.model.definition import Declarer
 from quorate.app.model.extensions import Extensions
 from quorate.app.state.scan import PacedScan
@@ -166,7 +167,7 @@ async def _ask_outbox(admin: Admin, relay: str, method: str, *arguments: object)
     def no_runtime() -> NoReturn:
         raise AssertionError("the reference is made by its caller")
 
-    definition = define_relay(Declarer(admin.name, Extensions(), no_runtime), relay.removeprefix(PREFIX))
+    definition = define_relay(Declarer(admin.name, Extensions(), no_runtime), relay.removeprefix(RELAY_PREFIX))
     return await getattr(admin.caller().reference(definition, b"", 0, admin.timeout, None), method)(*arguments)
 
 

@@ -25,7 +25,7 @@ from quorate.app.core.cached import cached_property
 from quorate.app.core.names import list_names
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.core.records.runs import INPUT, NEXT_OWNER, JournalEntry, RunRecord, is_for_next_owner
-from quorate.app.database.relay import PREFIX
+from quorate.app.delivery.row_starts import RELAY_PREFIX
 from quorate.app.indexes.builds import watched_builds
 from quorate.app.indexes.queries import describe_progress
 from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query, index_prefix
@@ -111,7 +111,7 @@ class AppRuns:
     def relays(self) -> list[str]:
         """The app's relays, including that of ``enqueue`` even if no worker has declared it yet."""
         table = self.admin.table
-        names = {name for name in table.declarations if name.startswith(PREFIX)}
+        names = {name for name in table.declarations if name.startswith(RELAY_PREFIX)}
         return sorted(names | {RELAY} if table.has_incoming else names)
 
     def is_idle(self, workflow: str) -> bool:

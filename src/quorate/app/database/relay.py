@@ -47,8 +47,6 @@ __all__ = ["START_METHODS", "Databases", "define_relay", "is_callable_from_outbo
 START_METHODS: Final = ("start", "start_with", "execute")
 T = TypeVar("T")
 
-PREFIX: Final = RELAY_PREFIX
-"""The name of a relay's component is this prefix plus the name of its database."""
 BUSY_SECONDS = 0.004
 IDLE_SECONDS = 0.1
 """The pause between two polls is a tenth of the time since a row was last relayed or delivered.
@@ -170,9 +168,9 @@ class Databases:
         for name in self.pools:
             try:
                 piles = await self.measure_outbox(name)
-                waiting = backlog[PREFIX + name].waiting
+                waiting = backlog[RELAY_PREFIX + name].waiting
             except (Unreachable, KeyError):  # the count is unknown; the relay's health() reports the error
-                backlog.pop(PREFIX + name, None)
+                backlog.pop(RELAY_PREFIX + name, None)
                 continue
             for pile in piles.values():
                 waiting.count, waiting.age = waiting.count + pile.count, max(waiting.age, pile.age)
@@ -247,7 +245,7 @@ class OutboxRelay(Relay):
 
     async def on_activate(self) -> None:
         """Start polling the outbox table, and sweeping ``quorate_marks``."""
-        databases, name = self.databases, self._activation.owned.definition.name.removeprefix(PREFIX)
+        databases, name = self.databases, self._activation.owned.definition.name.removeprefix(RELAY_PREFIX)
         self._pool = databases.pools[name]
         self._table = OutboxTable(app_column_value(databases.app, name), self._pool.dialect)
         self._has_checked_rights = False
@@ -379,5 +377,5 @@ class OutboxRelay(Relay):
 
 def define_relay(app: Declarer, database: str) -> Definition:
     """Return the definition of the internal singleton that relays the outbox of a database."""
-    cls = type(PREFIX + database, (OutboxRelay,), {})
+    cls = type(RELAY_PREFIX + database, (OutboxRelay,), {})
     return Definition(app, cls, Declaration("singleton"), is_internal=True, is_fenced=True)

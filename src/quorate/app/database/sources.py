@@ -7,9 +7,9 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.app.calling.caller import Caller
-from quorate.app.database.relay import PREFIX, define_relay
+from quorate.app.database.relay import define_relay
 from quorate.app.delivery.relay_state import RelayState
-from quorate.app.delivery.row_starts import SourceRow, read_relay_head
+from quorate.app.delivery.row_starts import RELAY_PREFIX, SourceRow, read_relay_head
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.placement.table import Table
 from quorate.app.state.key import Storage
@@ -36,7 +36,7 @@ class SourceReader:
         """Return whether each row can still start a run. Raises the errors of a read."""
         if relay == RELAY:
             return await has_enqueued_rows(self._client, rows)
-        database = relay.removeprefix(PREFIX)
+        database = relay.removeprefix(RELAY_PREFIX)
         if not any(relay in worker.offers for worker in self._table.workers.values()):
             # The app has dropped the database, and may declare it again.
             if (

@@ -45,7 +45,7 @@ __all__ = [
 ]  # fmt: skip
 
 RELAY_PREFIX: Final = "outbox:"
-"""The name of a relay's component is this prefix plus the name of its source."""
+"""The name of a relay's component is this prefix plus its source: the name of a database, or ``:enqueue``."""
 ENQUEUE_SOURCE: Final = b":enqueue/"
 """The prefix of ``RunRecord.row`` for a row of ``enqueue``. No database can have this name."""
 ROW_HEADER: Final = "quorate-row"

@@ -18,6 +18,7 @@ from quorate.aio import Client
 from quorate.app.core.batches import read_each
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.messages import StoredMessage
+from quorate.app.delivery.row_starts import RELAY_PREFIX
 from quorate.app.health.status import WorkCount
 from quorate.app.indexes.builds import watched_builds
 from quorate.app.model.search import index_prefix
@@ -36,8 +37,6 @@ from quorate.errors import QuorateError
 
 __all__ = ["MeasureOutbox", "SearchableStore", "take_census"]
 
-RELAYS: Final = "outbox:"
-"""The common prefix of the relays' components. The name of its database follows, or ``:enqueue``."""
 MESSAGES_MAX: Final = 20_000
 MESSAGE_BYTES_MAX: Final = 16 << 20
 """Counting the messages of one relay stops at either of these limits."""
@@ -83,11 +82,11 @@ async def take_census(
     """Count the tasks among ``programs``. ``client`` is in the app's namespace. Raises the stores' errors."""
     offsets = clocks or ClockOffsets()
     arrivals = _Arrivals(now + offsets.median)
-    relays = sorted(name for name in table.declarations if name.startswith(RELAYS))
+    relays = sorted(name for name in table.declarations if name.startswith(RELAY_PREFIX))
     if table.has_incoming:
         await arrivals.add_enqueued(client)
     for relay in relays:
-        if not (database := relay.removeprefix(RELAYS)).startswith(":"):
+        if not (database := relay.removeprefix(RELAY_PREFIX)).startswith(":"):
             await arrivals.add_outbox(database, measure_outbox)
         await arrivals.add_messages(store, relay)
 
