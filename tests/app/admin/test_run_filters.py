@@ -120,7 +120,7 @@ def test_runs_are_read_from_the_store_without_workers(shell, mixed, store, monke
         assert "--store" in shell.run("runs list office mail", code=None).stderr
         monkeypatch.setenv("QUORATE_APP_STORE", store)
     for options, expected in SELECTIONS.items():
-        # The task that was executing may wait again.
+        # The task that was executing waits again.
         assert [id for id in mixed.ids(options) if id != "e" or "e" in expected.split()] == expected.split(), options
     assert [(row["workflow"], row["failed"]) for row in shell.json("runs list office")["workflows"]] == [
         ("letter", 2), ("mail", 0),

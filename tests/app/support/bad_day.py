@@ -90,7 +90,7 @@ class BadDay:
         until(lambda: self._has_worker() or self._fail_if_ended(), PATIENCE)
 
     def stop_worker(self):
-        """Stop the worker. The tasks that it was executing wait again, or keep their stage until a worker starts."""
+        """Stop the worker. The tasks that it was executing wait again."""
         self._worker.terminate()
         self._worker.wait(PATIENCE)
         until(lambda: not self._has_worker(), PATIENCE)

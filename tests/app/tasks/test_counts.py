@@ -21,6 +21,7 @@ from quorate.app.admin.status import read_health
 from quorate.app.core.batches import in_batches
 from quorate.app.health import metrics, queue_metrics
 from quorate.app.indexes.builder import Builder
+from quorate.app.limits.starts import BUCKETS_PER_WINDOW
 from quorate.app.placement.table import Table
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.counting import cache as counter
@@ -29,6 +30,7 @@ from quorate.app.tasks.counting import figures as counts
 from quorate.app.tasks.counting.figures import Activity, Census, CountQueues, QueueHistory, TaskCounts
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.programs import ProgramEntry, Programs
+from quorate.app.workflows.attempts.failing import KINDS_MAX, Failures
 from quorate.testing import run_app
 
 PROGRAMS = Programs({"work": ProgramEntry("jobs")})
@@ -167,6 +169,36 @@ def test_rates_survive_workers_that_are_silent_or_replaced():
     history.add(census_of(201, 1900, b=170, c=50), map(ord, "bc"))
     trend = history.trend_of("jobs")
     assert (trend.arrivals_per_second, trend.ends_per_second, trend.seconds_until_empty) == (10, 0, None)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "per_second"),
+    [
+        pytest.param({"incoming": 840, "waiting": 2574}, {}, 1.4, id="counted twice"),
+        pytest.param({"incoming": 840, "waiting": 2574}, {"delayed": 840}, 1.4, id="delayed"),
+        pytest.param({"waiting": 3414}, {"retrying": 840}, 1.4, id="retrying"),
+        pytest.param({"waiting": 3414}, {"executing": 840}, 1.4, id="begun"),
+        pytest.param({"waiting": 3414}, {"retrying": 900}, 0.4, id="one arrival a second"),
+        pytest.param({"waiting": 2514, "delayed": 60}, {}, 0.4, id="one is due each second"),
+    ],
+)
+def test_queue_is_not_empty_sooner_than_its_rates_allow(before, after, per_second):
+    history = QueueHistory()
+    history.add(census_of(10, 0, a=0)._replace(tasks={"work": TaskCounts(**before)}), [ord("a")])
+    history.add(census_of(70, 0, a=84)._replace(tasks={"work": TaskCounts(waiting=2490, **after)}), [ord("a")])
+    trend = history.trend_of("jobs")
+    assert (trend.ends_per_second, trend.seconds_until_empty) == pytest.approx((1.4, 2490 / per_second))
+
+
+def test_counter_of_failures_is_bounded():
+    failures = Failures()
+    for second in range(1000):
+        failures.add("a frequent error", second)
+        failures.add("".join(chr(ord("a") + int(digit)) for digit in str(second)), second)
+    assert len(failures._kinds) == KINDS_MAX
+    assert max(len(starts.buckets) for _, starts in failures._kinds.values()) <= BUCKETS_PER_WINDOW + 2
+    failures.recent(2000)
+    assert not failures._kinds
 
 
 @in_event_loop

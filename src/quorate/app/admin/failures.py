@@ -33,6 +33,8 @@ GROUPS_MAX: Final = 20
 READS_AT_ONCE: Final = 16
 STEPS_MAX: Final = 1000
 """A longer journal is not read for its traceback."""
+POSTPONED: Final = "postponed by RetryAfter, or after the loss of a worker"
+"""The title of the tasks that are retrying without an error. Their records do not say which of the two it was."""
 
 
 class FailureGroup(msgspec.Struct):
@@ -65,7 +67,10 @@ class FailureGroup(msgspec.Struct):
 
 
 class FailureReport(msgspec.Struct):
-    """The largest groups, largest first. ``more_groups`` were left out. ``is_partial``: not all runs were read."""
+    """The largest groups, largest first. Groups without an error come last.
+
+    ``more_groups`` were left out. With ``is_partial``, not all runs were read.
+    """
 
     groups: list[FailureGroup]
     more_groups: int
@@ -124,7 +129,8 @@ async def group_failures(
             if scanned < runs_max:
                 await read_page(source)
     partial = {(source.workflow, source.state) for source in sources if not source.is_done}
-    largest = sorted(groups.values(), key=lambda group: (-group.count, group.task, group.failure))[:groups_max]
+    ranked = sorted(groups.values(), key=lambda group: (not group.error, -group.count, group.task, group.failure))
+    largest = ranked[:groups_max]
     for group in largest:
         group.is_lower_bound = (group.workflow, group.state) in partial
     for group_batch in in_batches(largest, READS_AT_ONCE):
@@ -144,7 +150,7 @@ def _in_state(filter: RunFilter, state: State) -> RunFilter:
 
 def _add(groups: dict[tuple[str, str, State, str], FailureGroup], row: RunRow, state: State) -> None:
     failure, at = failure_of(row.error), row.ended or row.since or row.started
-    title = row.error.partition("\n")[0]
+    title = row.error.partition("\n")[0] or (POSTPONED if state == "retrying" else failure)
     if (group := groups.get(key := (row.workflow, row.task, state, failure))) is None:
         group = groups[key] = FailureGroup(
             row.task, row.queue, state, failure, title, 0, False, row.workflow, row.id, row.error, row.line, at

@@ -102,13 +102,21 @@ def _describe_unknown_pauses(admin: Admin, queues: list[QueueStatus]) -> list[st
     return [f"the {pause.replace('/', ' ', 1)} is paused, but no worker has declared it" for pause in unknown]
 
 
+def _is_held_up(status: QueueStatus) -> bool:
+    """Return whether some waiting tasks cannot begin, because they are paused or have no worker."""
+    waiting = {task for task, counts in status.tasks.items() if counts.incoming or counts.waiting}
+    return bool(waiting if status.is_paused or status.no_worker else waiting.intersection(status.paused_tasks))
+
+
 def _describe_queue(status: QueueStatus, trend: Trend, unreachable: str | None) -> Document:
+    is_held_up = _is_held_up(status)
     return {
         "name": status.name,
         **{field: getattr(status, field) for field in COUNTED},
         "oldest_wait": status.oldest_wait,
         "behind": status.behind,
         "is_behind": status.oldest_wait > status.behind,
+        "is_held_up": is_held_up,
         "is_paused": status.is_paused,
         "paused_tasks": list(status.paused_tasks),
         "workers": list(status.workers),
@@ -118,7 +126,7 @@ def _describe_queue(status: QueueStatus, trend: Trend, unreachable: str | None) 
         "history": [{"at": timestamp(at), "depth": depth} for at, depth in trend.depths],
         "arrivals_per_second": trend.arrivals_per_second,
         "ends_per_second": trend.ends_per_second,
-        "seconds_until_empty": trend.seconds_until_empty,
+        "seconds_until_empty": None if is_held_up else trend.seconds_until_empty,
         "tasks": [
             {"name": task, **msgspec.structs.asdict(counts), "is_paused": task in status.paused_tasks}
             for task, counts in status.tasks.items()

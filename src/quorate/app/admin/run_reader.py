@@ -32,7 +32,7 @@ from quorate.app.model.search import Count, Find, IndexNotReady, Page, Query, in
 from quorate.app.placement.table import explain_undeclared
 from quorate.app.state.store import Address, IndexRange, IndexStore, scan_page
 from quorate.app.stores.binding import CLUSTER
-from quorate.app.tasks.dispatch.roster import explain_wait, find_pause
+from quorate.app.tasks.dispatch.roster import explain_wait, find_pause, is_unattended
 from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import folder_of
@@ -295,7 +295,7 @@ class AppRuns:
         """Return the positions and the rows of those runs that match. See also :meth:`complete`."""
         rows = []
         for run in runs:
-            record = run.record
+            record = self._without_lost_attempt(run.workflow, run.record)
             # The counts of queues include a due task among the waiting ones, and so will the next worker's cancel. A
             # search for retries still finds them, because their errors may be why the workers were stopped.
             if filter.stage in ("delayed", "waiting") and self.is_idle(run.workflow) and _is_due(record):
@@ -310,6 +310,12 @@ class AppRuns:
                 queue = await self.queue_of(run.workflow)
                 rows.append((run.position, make_row(run.workflow, run.key.decode(), record, queue, task, arguments)))
         return rows
+
+    def _without_lost_attempt(self, workflow: str, record: RunRecord) -> RunRecord:
+        """Return a record with the stage "waiting" if it says "executing" although no worker has the task."""
+        if record.stage != "executing" or not is_unattended(self.admin.table, workflow):
+            return record
+        return msgspec.structs.replace(record, stage="waiting", due=record.due or record.started)
 
     async def complete(self, rows: Sequence[RunRow]) -> list[RunRow]:
         """Return the rows with what records lack: the worker of an executing task, and why a waiting one waits."""
@@ -378,7 +384,8 @@ class AppRuns:
         workflow = journal.workflow
         report = build_report(journal, under_way)
         call = describe_call(workflow, report.input)
-        [row] = await self.complete([make_row(workflow, id, journal.record, await self.queue_of(workflow), *call)])
+        record = self._without_lost_attempt(workflow, journal.record)
+        [row] = await self.complete([make_row(workflow, id, record, await self.queue_of(workflow), *call)])
         return msgspec.structs.replace(report, status=msgspec.structs.replace(row, steps=report.status.steps))
 
 

@@ -420,7 +420,8 @@ def _describe_errors(by_worker: Iterable[RecentCalls]) -> str:
 
 
 def _judge_queues(queues: Sequence[QueueLoad]) -> Iterator[Reason]:
-    for queue in queues:
+    """Yield the reasons of the queue with the oldest wait first, because a long list of reasons is cut."""
+    for queue in sorted(queues, key=lambda queue: -queue.total.oldest_wait):
         component, counts, oldest = f"queue:{queue.name}", queue.total.counts, queue.total.oldest_wait
         waiting = _count(counts["incoming"] + counts["waiting"], "waiting task")
         if oldest > queue.behind:

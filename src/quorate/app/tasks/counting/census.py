@@ -28,6 +28,7 @@ from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import IndexRange, IndexStore, Match, StateStore
 from quorate.app.tasks.counting.figures import COUNTED, Census, TaskCounts
 from quorate.app.tasks.dispatch.reader import QUEUED_RUNS, RUNNING_RUNS
+from quorate.app.tasks.dispatch.roster import is_unattended
 from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.tasks.programs import Programs
 from quorate.app.values.terms import encode_part
@@ -218,12 +219,16 @@ class _TaskReader:
         prefixes = queued, RETRYING, WAITING, RUNNING_RUNS, _FAILED_RUNS, _STUCK_RUNS
         delayed, retrying, waiting, running, failed, stuck = await asyncio.gather(*map(self._count, prefixes))
         since = await self._find_oldest_wait() if waiting else math.inf
+        executing = max(running - waiting - retrying, 0)
+        if executing and is_unattended(self._table, self._task):
+            waiting, executing = waiting + executing, 0
+            since = await self._find_earlier_wait(since, "executing")
         # Without a worker, nobody changes the stage of a task whose time has come. Such a task waits too.
         due_delayed, delayed_since = await self._count_due(DELAYED, delayed)
         due_retrying, retrying_since = await self._count_due(RETRYING, retrying)
         return TaskCounts(
             arrivals.count, delayed - due_delayed, waiting + due_delayed + due_retrying,
-            max(running - waiting - retrying, 0), retrying - due_retrying, failed, stuck,
+            executing, retrying - due_retrying, failed, stuck,
             max(arrivals.age, self._now - min(since, delayed_since, retrying_since)),
         )  # fmt: skip
 
@@ -247,15 +252,18 @@ class _TaskReader:
             if len(rows) < LANE_PAGE_ROWS:
                 return since
             start = prefix_end(lane_of(rows[-1].name))
+        return await self._find_earlier_wait(since, "waiting")
+
+    async def _find_earlier_wait(self, since: float, stage: str) -> float:
+        """Return the earliest of ``since`` and the times at which the oldest runs in a stage were due."""
         # A run does not wait before it has started, so those that started after the oldest wait began do not matter.
         start = RUNNING_RUNS
         for limit in RUN_PAGES:
             rows = await self._read(start, prefix_end(RUNNING_RUNS), limit)
             values = [value for row in rows for value in decode_head(row.head).value]
             records = [msgspec.msgpack.decode(value, type=_RecordFields) for value in values]
-            since = min(
-                [since, *(record.due - self._offsets.lowest for record in records if record.stage == "waiting")]
-            )
+            due_times = [record.due or record.started for record in records if record.stage == stage]
+            since = min([since, *(due - self._offsets.lowest for due in due_times)])
             if len(rows) < limit or any(record.started >= since for record in records):
                 break
             start = rows[-1].name + rows[-1].key + b"\0"

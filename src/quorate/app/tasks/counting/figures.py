@@ -120,7 +120,7 @@ class Trend(msgspec.Struct, frozen=True):
     arrivals_per_second: float | None = None
     ends_per_second: float | None = None
     seconds_until_empty: float | None = None
-    """None also if the depth does not fall."""
+    """None also if the depth does not fall, or if no more tasks end than arrive."""
 
 
 class CountQueues(msgspec.Struct, tag=True):
@@ -256,6 +256,9 @@ class QueueHistory:
             return Trend(depths)
         last = samples[-1]
         first = next((sample for sample in samples[:-1] if last.at - sample.at <= RATE_SECONDS), samples[-2])
-        seconds, ends, fall = last.at - first.at, last.ended - first.ended, first.depth - last.depth
-        until_empty = 0.0 if not last.depth else seconds * last.depth / fall if fall > 0 and ends else None
-        return Trend(depths, max(last.open - first.open + ends, 0) / seconds, ends / seconds, until_empty)
+        seconds, ends = last.at - first.at, last.ended - first.ended
+        arrivals = max(last.open - first.open + ends, 0)
+        # The depth also falls when tasks only move to another stage, or were counted twice. That does not last.
+        fall = min(first.depth - last.depth, ends - arrivals)
+        until_empty = 0.0 if not last.depth else seconds * last.depth / fall if fall > 0 else None
+        return Trend(depths, arrivals / seconds, ends / seconds, until_empty)

@@ -13,7 +13,7 @@ import xxhash
 from quorate.app.core.records.slots import TaskOffer
 from quorate.app.placement.table import Table, Worker, advise_worker
 
-__all__ = ["Roster", "counters_of", "explain_wait", "find_pause", "may_execute", "pause_name"]
+__all__ = ["Roster", "counters_of", "explain_wait", "find_pause", "is_unattended", "may_execute", "pause_name"]
 
 
 @final
@@ -52,6 +52,11 @@ def counters_of(table: Table) -> list[Worker]:
     """Return the workers that have tasks. The first one counts for the app: the oldest, which has most history."""
     workers = [worker for worker in table.workers.values() if any(offer.task for offer in worker.offers.values())]
     return sorted(workers, key=lambda worker: (worker.leaving, worker.dedicated, worker.joined, worker.name))
+
+
+def is_unattended(table: Table, task: str) -> bool:
+    """Return whether no worker has a task. The runs that are stored as executing then wait for the next worker."""
+    return not table.claims.get(task) and not any(task in worker.offers for worker in table.workers.values())
 
 
 def may_execute(table: Table, worker: Worker, task: str) -> bool:

@@ -24,6 +24,10 @@ __all__ = ["PLACEMENT_COMMANDS"]
 REPORT_SECONDS: Final = 3.0
 """How long ``status`` waits for a worker."""
 REASONS_MAX: Final = 10
+ROWS_MAX: Final = 10
+"""How many rows ``status`` prints of a table that may have one for each task."""
+FEW_COMPONENTS: Final = 5
+"""In an app with more components, ``status`` lists only those whose slots move or lack an owner."""
 BACKLOG_KINDS: Final = {
     "incoming": "enqueued tasks",
     "waiting": "waiting messages",
@@ -95,6 +99,28 @@ def _reason_lines(reasons: list[dict[str, str]]) -> list[str]:
     return lines
 
 
+def _show_first_rows(columns: list[str], rows: list[list[str]]) -> None:
+    out = console()
+    if rows:
+        out.print(fitted(out, columns, rows[:ROWS_MAX], left=2))
+    if more := rows[ROWS_MAX:]:
+        out.print(f"and {len(more):,} more, which --json lists")
+
+
+def _show_slots(components: list[dict[str, Any]], *, has_workers: bool) -> None:
+    columns = ["slots", "owned", "moving"]
+    if len(components) > FEW_COMPONENTS:
+        total, owned, moving = (sum(row[column] for row in components) for column in columns)
+        moves = f"; {moving:,} moving" if moving else ""
+        console().print(f"slots: {owned:,} of {total:,} owned, in {len(components):,} components{moves}")
+        if not has_workers:
+            return
+        components = [row for row in components if row["owned"] < row["slots"] or row["moving"]]
+        components.sort(key=lambda row: row["owned"] - row["slots"])
+    rows = [[visible(row["name"]), row["kind"], *(str(row[column]) for column in columns)] for row in components]
+    _show_first_rows(["component", "kind", *columns], rows)
+
+
 def _show_status(document: dict[str, Any]) -> None:
     out = console()
     out.print(f"app {visible(document['name'])}: {document['health']['status']}")
@@ -118,11 +144,7 @@ def _show_status(document: dict[str, Any]) -> None:
         columns, rows = columns[:-1], [row[:-1] for row in rows]
     if rows:
         out.print(fitted(out, columns, rows, left=5, spare=("zone", "node", "address")))
-    rows = [
-        [visible(row["name"]), row["kind"], *(str(row[column]) for column in ("slots", "owned", "moving"))]
-        for row in document["components"]
-    ]
-    out.print(fitted(out, ["component", "kind", "slots", "owned", "moving"], rows, left=2))
+    _show_slots(document["components"], has_workers=bool(document["workers"]))
     if document["backlog"]:
         rows = [
             [
@@ -132,9 +154,10 @@ def _show_status(document: dict[str, Any]) -> None:
             for row in document["backlog"]
         ]  # fmt: skip
         out.print(fitted(out, ["backlog of", "kind", "number", "oldest"], rows, left=2))
-    if document["history"]:
-        rows = [[visible(row["workflow"]), row["since"]] for row in document["history"]]
-        out.print(fitted(out, ["history of", "goes back to"], rows, left=2))
+    shortest_first = sorted(document["history"], key=lambda row: row["since"], reverse=True)
+    _show_first_rows(
+        ["history of", "goes back to"], [[visible(row["workflow"]), row["since"]] for row in shortest_first]
+    )
     if document["failing"]:
         rows = [
             [

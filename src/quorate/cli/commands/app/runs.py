@@ -158,7 +158,7 @@ def _describe_group(group: FailureGroup) -> str:
     lines = [
         f"{group.task}: {count} {group.state}: {group.title}",
         f"  the last one is {group.id}, at {_time(group.last_at)}",
-        *(f"  {line}" for line in (group.traceback or group.error).rstrip("\n").split("\n")),
+        *(f"  {line}" for line in (group.traceback or group.error).rstrip("\n").split("\n") if group.error),
     ]
     return "\n".join(map(visible, lines))
 
