@@ -224,7 +224,7 @@ async def shorten_paths(route: Any) -> None:
 
 @contextlib.asynccontextmanager
 async def open_page(link: str) -> AsyncIterator[Any]:
-    """Yield a browser page that has opened the console."""
+    """Yield a browser page that shows the cluster in the console."""
     from playwright.async_api import async_playwright
 
     async with async_playwright() as playwright:
@@ -233,6 +233,7 @@ async def open_page(link: str) -> AsyncIterator[Any]:
         page = await browser.new_page(viewport={"width": 1280, "height": 720}, device_scale_factor=1.5)
         await page.route(re.compile(r"/(app|runs)\b"), shorten_paths)
         await page.goto(link)
+        await page.goto(link.partition("?")[0])
         yield page
 
 

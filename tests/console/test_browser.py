@@ -67,7 +67,9 @@ def test_pages_follow_kills_and_agree_with_the_commands(page):
             worker.line("worker started")
         shell.run("state set bank Account", MARKUP, json.dumps([MARKUP]))
         page.goto(console.line("console: ").removeprefix("console: "))
-        base = page.url
+        base = page.url.removesuffix("app?app=bank")
+        assert page.inner_text("h1") == "bank"
+        open_page("Cluster")
         open_page("Make leader")
         page.get_by_role("button", name="Confirm").press("Enter")
         console.line("done: 'Transfer")

@@ -49,7 +49,8 @@ def visit(url, allow_actions=True, store="cluster"):
         pool.submit(asyncio.run, serve())
         try:
             with browser(base_url=base, headers={"Origin": base}) as http:
-                assert http.get("/?token=right").url == base + "/"
+                assert http.get("/?token=right", follow_redirects=False).status_code == 303
+                assert http.get("/").url == base + "/"
                 yield http
         finally:
             started.result(PATIENCE).should_exit = True

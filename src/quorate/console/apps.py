@@ -24,7 +24,7 @@ from quorate.app.admin.run_rows import DJANGO_PREFIX
 from quorate.app.admin.schedules import list_schedules
 from quorate.app.admin.state import Document, Inspector, address_of, find_address
 from quorate.app.admin.status import read_health, read_status, read_traffic, slots_of
-from quorate.app.health.status import STATUSES
+from quorate.app.health.status import STATUSES, Reason
 from quorate.app.jobs import Record
 from quorate.app.limits.records import PREFIX
 from quorate.app.placement.history import History
@@ -104,7 +104,7 @@ class Apps:
         async def read() -> Document:
             source = (await self.get(name)).source
             health: Document = (await read_health(source.admin, REPORT_SECONDS, store=source.store))["health"]
-            return health
+            return health | {"reasons": _order_reasons(health["reasons"])}
 
         def has_bad_news() -> bool:
             return reading.age < RECENT_SECONDS and (reading.value is None or reading.value["status"] != "healthy")
@@ -195,6 +195,7 @@ class AppView:
         return queues | {
             "status": status, "failures": group_failures(failing), "traffic": traffic, "charts": charts,
             "colors": self._assign_colors(), "reasons": select_reasons(status, has_tasks=bool(tasks)),
+            "methods": order_methods(traffic["methods"]),
         }  # fmt: skip
 
     async def slots(self) -> Document:
@@ -293,14 +294,31 @@ def select_reasons(status: Document, *, has_tasks: bool) -> list[Document]:
     """Return the reasons that the app's page shows, the most telling first. It has room for only a few."""
     reasons: list[Document] = status["health"]["reasons"]
     if not has_tasks:
-        return reasons
+        return _order_reasons(reasons)
     if not status["workers"]:  # one banner reports that, in place of a reason for each task and queue
-        return [reason for reason in reasons if reason["kind"] not in ("no_owner", "no_worker", "queue_no_worker")]
+        reasons = [reason for reason in reasons if reason["kind"] not in ("no_owner", "no_worker", "queue_no_worker")]
     repeated = {("steps_failing", reason["component"]) for reason in reasons if reason["kind"] == "runs_failing"}
-    return sorted(
-        (_reword(reason) for reason in reasons if (reason["kind"], reason["component"]) not in repeated),
-        key=lambda reason: 0 if reason["kind"] == "store_down" else 1 if reason["kind"].startswith("queue_") else 2,
+    return _order_reasons(
+        [_reword(reason) for reason in reasons if (reason["kind"], reason["component"]) not in repeated]
     )
+
+
+def _order_reasons(reasons: list[Document]) -> list[Document]:
+    """Let the kinds of reasons take turns, the worst first, so that many reasons of one kind hide no other kind."""
+
+    def rank(reason: Document) -> tuple[int, bool, bool]:
+        kind = reason["kind"]
+        return STATUSES.index(Reason(**reason).status), kind != "store_down", not kind.startswith("queue_")
+
+    by_kind: dict[str, list[Document]] = {}
+    for reason in sorted(reasons, key=rank):
+        by_kind.setdefault(reason["kind"], []).append(reason)
+    return [reason for turn in itertools.zip_longest(*by_kind.values()) for reason in turn if reason is not None]
+
+
+def order_methods(methods: Mapping[str, Document]) -> list[str]:
+    """Return the names of methods: the failing ones first, and then the busiest."""
+    return sorted(methods, key=lambda name: (-methods[name]["errors"], -methods[name]["calls"]))
 
 
 def _reword(reason: Document) -> Document:

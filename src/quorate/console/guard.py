@@ -15,8 +15,10 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, RedirectResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-__all__ = ["LOOPBACK", "Guard"]
+__all__ = ["FIRST_VISIT", "LOOPBACK", "Guard"]
 
+FIRST_VISIT: Final = "first_visit"
+"""The printed link leads to ``/`` with this parameter, which lets the server choose the first page."""
 LOOPBACK: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:(?P<port>\d{1,5}))?", re.IGNORECASE | re.ASCII)
 """Any port is fine, because a tunnel or a container may map it."""
 HEADERS: Final = {
@@ -57,7 +59,10 @@ class Guard:
             return PlainTextResponse("The console takes requests only from its own pages.", 403)
         cookie = f"quorate-console-{host['port'] or 80}"  # browsers share cookies between ports
         if self._is_token(request.query_params.get("token", "")):
-            response = RedirectResponse(request.url.remove_query_params("token"), 303)
+            url = request.url.remove_query_params("token")
+            if url.path == "/" and not url.query:
+                url = url.replace(query=FIRST_VISIT)
+            response = RedirectResponse(url, 303)
             response.set_cookie(cookie, self._token, httponly=True, samesite="lax")
             return response
         if not self._is_token(request.cookies.get(cookie, "")):

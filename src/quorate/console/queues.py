@@ -20,7 +20,7 @@ from quorate.console.readings import Reading
 from quorate.console.source import Source
 from quorate.errors import InvalidArgument, NoSuchRun, QuorateError
 
-__all__ = ["QueuePages"]
+__all__ = ["QueuePages", "rank_queue", "rank_task"]
 
 WAIT_SECONDS: Final = 1.0
 """How long a page waits for a read that has no earlier outcome. It then says that the read is under way."""
@@ -67,7 +67,7 @@ class QueuePages:
             return {"queues": [], "attempts": [], "notes": [note], "age": None}
         age = None if figures["age"] is None else figures["age"] + self._figures.age
         queues = [queue | _describe(queue) for queue in figures["queues"]]
-        return figures | {"queues": sorted(queues, key=lambda queue: not queue["states"]), "age": age}
+        return figures | {"queues": sorted(queues, key=rank_queue), "age": age}
 
     async def overview(self) -> Document:
         """Return the figures, the groups of failures, and the longest attempts with their runs."""
@@ -127,7 +127,7 @@ class QueuePages:
         if "paused" in query:
             tasks = [task for task in tasks if task["is_paused"]]
         is_descending = (column not in ("name", "queue")) != ("reverse" in query)
-        tasks.sort(key=lambda task: (-sum(task[field] for field in COUNTED), task["name"]))
+        tasks.sort(key=rank_task)
         tasks.sort(key=lambda task: task[column], reverse=is_descending)
         start = query.integer("skip") if "skip" in query else 0
         end = start + PAGE_TASKS
@@ -135,6 +135,24 @@ class QueuePages:
             "figures": figures, "tasks": tasks[start:end], "total": len(tasks), "columns": COLUMNS, "column": column,
             "is_descending": is_descending, "next": end if end < len(tasks) else None,
         }  # fmt: skip
+
+
+def rank_queue(queue: Document) -> tuple[int, ...]:
+    """Return a sort key that puts the queues that need attention first, because only a few fit on the screen.
+
+    A pause or a missing worker harms nobody while a queue is empty, so such a queue follows the busy ones.
+    """
+    is_in_trouble = queue["is_held_up"] or (queue["states"] and queue["depth"])
+    return (
+        not is_in_trouble, not queue["stuck"], -queue["depth"], not (queue["states"] or queue["paused_tasks"]),
+        -queue["failed"] - queue["retrying"], not queue["executing"], not queue["delayed"],
+    )  # fmt: skip
+
+
+def rank_task(task: Document) -> tuple[int | str, ...]:
+    """Return a sort key for tasks that are equal in the chosen column. Those that need attention come first."""
+    active = sum(task[field] for field in COUNTED) - task["delayed"]
+    return not task["stuck"], not task["is_paused"], -active, -task["delayed"], task["name"]
 
 
 def _is_of_django(task: Document, queue: Document) -> bool:

@@ -35,7 +35,7 @@ from quorate.console.coordination import read_coordination
 from quorate.console.display import FILTERS, link, text
 from quorate.console.filters import conditions_of
 from quorate.console.folding import is_troubled, tally
-from quorate.console.guard import Guard
+from quorate.console.guard import FIRST_VISIT, Guard
 from quorate.console.query import Query
 from quorate.errors import AccessDenied, InvalidArgument, NoQuorum, QuorateError
 
@@ -122,7 +122,17 @@ class Console:
         code = 403 if isinstance(error, AccessDenied) else 400 if isinstance(error, InvalidArgument) else 503
         return self._render("error", page, query, code, error=str(error), **content)
 
+    async def _choose_first_page(self) -> str:
+        """Return the link to the only app, or else to the cluster."""
+        if self._monitor.outage is None:
+            with contextlib.suppress(QuorateError):  # the cluster's page says what is wrong
+                if len(names := await app_names(self._client)) == 1:
+                    return link("app", app=names[0])
+        return "/"
+
     async def _cluster(self, request: Request) -> Response:
+        if FIRST_VISIT in request.query_params:
+            return RedirectResponse(await self._choose_first_page(), 303)
         verdicts: list[Document] | str = []
         is_confirmed = True
         if self._monitor.outage is None:
