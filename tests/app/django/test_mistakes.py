@@ -20,6 +20,11 @@ class Cart(q.Component[str]):
     @q.call
     def add(self, buyer: User): ...
 
+@app.sharded
+class Shelf(q.Component[str]):
+    @q.call
+    def fill(self, books: "list of ids"): ...
+
 @app.workflow
 class Flow(q.Workflow[int, None]):
     @q.step
@@ -36,8 +41,8 @@ from shop.tasks import app, greet, label
 
 class Test(TestCase):
     def test_check(self):
-        names = [one.msg.partition("(")[0] for one in checks.run_checks() if one.id == "quorate.W005"]
-        self.assertCountEqual(names, ["greet.start", "Cart.add", "Flow.pay"])
+        names = [one.msg.split()[0].partition("(")[0] for one in checks.run_checks() if one.id == "quorate.W005"]
+        self.assertCountEqual(names, ["greet.start", "Cart.add", "Shelf", "Flow.pay"])
 
     def test_on_commit(self):
         with capture(app) as tasks, self.captureOnCommitCallbacks(execute=True):

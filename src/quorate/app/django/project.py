@@ -109,6 +109,8 @@ def _type_problems(app: App) -> list[str]:
                 functions += [method._types for method in definition.methods.values()]
         except ConfigError as error:  # noqa: PERF203
             problems.append(str(error))
+        except Exception as error:  # evaluating an annotation may raise anything
+            problems.append(f"{definition.name} has an annotation that cannot be resolved: {error}")
     return problems + [problem for types in functions for problem in types.find_problems()]
 
 
