@@ -5,7 +5,8 @@ import datetime
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Callable, Iterable
+from collections import UserString
+from collections.abc import Callable, Hashable, Iterable
 from fractions import Fraction
 from pathlib import Path
 from typing import Any, Literal
@@ -45,7 +46,7 @@ def function_with(annotation, *default):
     [
         (list[str], None), ("list[str]", None), (int, None), (User, None), (User | int, None), (Fraction, None),
         (int, 0.5), (int, ""), (str, 0), (str, False), (bool, 0), (Literal["a"], ""), (Literal["a"], 0),
-        (int | None, ""), (dict[str, int], ()), (list[int], [None]), (UUID, ""), (str, Path("a")), (int, MISSING),
+        (int | None, ""), (dict[str, int], ()), (list[int], [None]), (UUID, ""), (int, MISSING),
         (int, ...), (User, MISSING),
     ],
 )  # fmt: skip
@@ -60,6 +61,44 @@ def test_task_takes_its_default_and_still_refuses_other_values(annotation, defau
             task.enqueue({"name": []})
     assert [repr(one.arguments["value"]) for one in tasks] == [repr(default)] * 2
     assert not caplog.text + "".join(task._types.find_problems())
+
+
+@pytest.mark.parametrize(
+    ("annotation", "default", "value"),
+    [
+        (str, UserString("Hi"), "Hi"),  # as with a lazy translation
+        (pydantic.RootModel[int | None], None, pydantic.RootModel[int | None](None)),
+        (Hashable, MISSING, None),
+    ],
+)
+def test_valid_argument_is_not_taken_for_the_default(annotation, default, value):
+    app = q.App("shop")
+    with capture(app) as tasks:
+        app.task(function_with(annotation, default)).enqueue(value)
+    assert type(tasks[0].arguments["value"]) is type(value)
+
+
+def test_default_is_sent_with_a_codec_that_is_declared_later():
+    app = q.App("shop")
+    task = app.task(function_with(dict[str, Any], {"folder": Path("a")}))
+    app.codec(Path, encode=str, decode=Path)
+    with capture(app) as tasks:
+        task.enqueue()
+    assert tasks[0].arguments == {"value": {"folder": "a"}}
+
+
+@in_event_loop
+async def test_method_does_not_receive_the_placeholder_of_a_resource():
+    app = q.App("shop")
+
+    @app.sharded(slots=1)
+    class Cart(q.Component[str]):
+        @q.call
+        async def pay(self, token: str = q.resource()) -> None: ...
+
+    async with run_app(app):
+        with pytest.raises(InvalidArgument, match="cannot be encoded"):
+            await Cart.at("anna").pay()
 
 
 @pytest.mark.parametrize("default", [None, 0.5, MISSING])
@@ -144,7 +183,12 @@ def test_declaration_is_silent_about_usable_and_incomplete_types(caplog):
 
 
 @pytest.mark.parametrize(
-    ("parameter", "problem"), [((list[Post],), "Post.tags refuses its default"), ((Any, Path()), "cannot be sent")]
+    ("parameter", "problem"),
+    [
+        ((list[Post],), "Post.tags refuses its default"),
+        ((Any, Path()), "cannot be sent"),
+        ((str, Path()), "cannot be sent"),
+    ],
 )
 def test_worker_warns_of_other_defaults_that_cannot_be_sent(parameter, problem, caplog):
     q.App("shop").task(function_with(*parameter))._types.check()

@@ -1,14 +1,14 @@
 """Lets a parameter take its own default, as Python does, even if its annotation refuses that value.
 
 Callers send all arguments, also the defaults. So ``tags: list[str] = None`` is read as ``list[str] | None``, and
-``pause: int = 0.5`` as ``int | float``. If no union can carry a default, such as ``object()``, None is sent in its
-place, and the worker puts the default back. A default that fits its annotation changes nothing.
+``pause: int = 0.5`` as ``int | float``. For a sentinel such as ``object()``, or if msgspec lacks the union, None is
+sent instead, and the worker puts the default back. A default that fits its annotation changes nothing.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from types import NoneType
 from typing import Any, Final, Literal, TypeVar, Union, get_args
 
@@ -34,6 +34,7 @@ def admit_default(parameter: Field, codec: Codec) -> Field:
             # Only its codec knows what a custom class accepts, and that codec may be declared later.
             if list(custom_classes(codec.adapt(annotation))) or _accepts(annotation, default, codec):
                 return parameter
+            codec.encode(default)  # raises if the default needs a codec, which may also be declared later
             own_type: Any = Literal[default] if type(default) in (int, str) else type(default)
             if _accepts(wider := _union(annotation, own_type), default, codec):
                 return parameter._replace(annotation=wider)
@@ -73,6 +74,8 @@ def _is_sentinel(value: object) -> bool:
 def _accepts_none(annotation: Any) -> bool:
     return any(
         kind in _TYPES_WITH_NONE
+        or class_of(kind) is Hashable
+        or (getattr(kind, "__pydantic_root_model__", False) and _accepts_none(kind.model_fields["root"].annotation))
         or (isinstance(kind, TypeVar) and kind.__bound__ is None)
         or (class_of(kind) is Literal and None in get_args(kind))
         for kind in members(annotation)
