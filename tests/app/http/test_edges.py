@@ -143,3 +143,19 @@ async def test_dict_whose_keys_json_lacks_is_refused_early_or_left_out():
     async with rooms() as web:
         response = await web.post("/Room/1/book", json={"booking": {"guests": 0}})
         assert (problem(response), response.json()["attributes"]) == ((409, "Taken"), {})
+
+
+@in_event_loop
+async def test_default_of_another_type_does_not_change_how_a_query_is_written():
+    hotel, api = q.App("hotel"), FastAPI()
+
+    @hotel.sharded(slots=1)
+    class Desk(q.Component[str]):
+        @q.read
+        async def find(self, floor: int = "", guest: str = ()) -> str:
+            return repr((floor, guest))
+
+    api.include_router(router(hotel, expose=[Desk.find], authorize=allow_all, timeout=60))
+    async with run_app(hotel), serve(api, "") as web:
+        assert (await web.get("/Desk/front/find?floor=5")).json() == "(5, ())"
+        assert (await web.get("/Desk/front/find?guest=anna")).json() == "('', 'anna')"

@@ -16,7 +16,7 @@ from quorate.app.core.records.runs import Stage, Status
 from quorate.app.model.allow import RunRequest
 from quorate.app.model.definition import Definition
 from quorate.app.model.members import members_of
-from quorate.app.model.methods import Kind
+from quorate.app.model.methods import Kind, Method
 from quorate.app.tasks.task import Task, workflow_of
 from quorate.app.values.annotations import Field
 from quorate.app.values.codec import Codec
@@ -190,6 +190,15 @@ def _program_of(definition: Definition) -> Program | None:
     return getattr(definition.cls, "__quorate_program__", None)
 
 
+def _parameters_of(method: Method) -> list[Field]:
+    """Return a method's parameters, without the types that defaults other than None have added to them.
+
+    The type decides whether a query's value is text or JSON, and ``?floor=5`` is a number also for ``floor: int = ""``.
+    """
+    pairs = zip(method._types.written_parameters, method.parameters, strict=True)
+    return [sent if sent.default is None else written for written, sent in pairs]
+
+
 def _operations_of(definition: Definition, member: object) -> Iterator[Operation]:
     program = _program_of(definition)
     if program is None:
@@ -199,7 +208,7 @@ def _operations_of(definition: Definition, member: object) -> Iterator[Operation
                 result = (get_args(result) or (Any,))[0] if method.is_stream else result
                 action: Any = method.kind
                 yield Operation(
-                    definition, action, name, inspect.getdoc(method.function) or "", method.parameters, result,
+                    definition, action, name, inspect.getdoc(method.function) or "", _parameters_of(method), result,
                     takes_idempotency_key=method.is_exactly_once,
                 )  # fmt: skip
     elif workflow_of(member) is program.cls:

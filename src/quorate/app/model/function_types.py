@@ -53,6 +53,7 @@ class FunctionTypes:
         except (AttributeError, NameError, TypeError) as error:
             raise self.unusable(error) from error
         written = [_to_field(one, position, hints.get(one.name, Any)) for position, one in enumerate(sent)]
+        self.written_parameters: Final = written
         self.parameters = written
         result = hints.get("return", Any)
         self.result: Final[Any] = (get_args(result) or (Any,))[0] if is_stream else result
