@@ -38,7 +38,7 @@ def admit_default(parameter: Field, codec: Codec) -> Field:
             own_type: Any = Literal[default] if type(default) in (int, str) else type(default)
             if _accepts(wider := _union(annotation, own_type), default, codec):
                 return parameter._replace(annotation=wider)
-        if not _accepts_none(annotation):
+        if not _accepts_none(annotation) and not _codec_uses_none(annotation, codec):
             codec.decoder_for(wider := _union(annotation, None))  # raises if msgspec lacks this union
             return parameter._replace(annotation=wider, default=None)
     return parameter
@@ -52,6 +52,8 @@ def refused_defaults(parameter: Field, codec: Codec, *, is_early: bool) -> Itera
     annotation, default = parameter.annotation, parameter.default
     if _is_sentinel(default) or not (is_early or _fits_by_class(parameter) or _accepts(annotation, default, codec)):
         yield "its default cannot be sent, so callers must pass a value: use None or a value of the annotated type"
+    if default is None and not _accepts_none(annotation) and _codec_uses_none(annotation, codec):
+        yield "its codec turns the default None into an object: add `| None` to its annotation"
     for kinds, is_pydantic in () if is_early else parts(annotation):
         for kind in () if is_pydantic else kinds:
             may_replace_none = hasattr(kind, "__post_init__") or hasattr(kind, "__attrs_attrs__")
@@ -80,6 +82,16 @@ def _accepts_none(annotation: Any) -> bool:
         or (class_of(kind) is Literal and None in get_args(kind))
         for kind in members(annotation)
     )
+
+
+def _codec_uses_none(annotation: Any, codec: Codec) -> bool:
+    """Return whether some value of the type is sent as None, which then cannot also stand for a default."""
+    data = codec.encode(None)
+    try:
+        value = codec.decode(data, annotation)
+        return value is not None and codec.encode(value) == data
+    except Exception:  # a user's codec that does not expect None may raise anything
+        return False
 
 
 def _union(first: Any, second: Any) -> Any:
