@@ -9,6 +9,7 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from app.support.large_apps import declare_tasks
 from app.tasks.test_queues import Shop, stage_of
+from quorate.app.admin import runs
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.failures import group_failures
 from quorate.app.admin.queues import _describe_queue, read_queues
@@ -75,6 +76,23 @@ async def test_killed_attempt_waits_while_no_worker_runs(names):
             assert {row.id: row.stage for row in rows} == dict.fromkeys(ids, "waiting")
         run = (await reader.report("work", "long")).status
         assert (run.stage, run.worker, run.reason, run.since) == ("waiting", None, "no worker runs", run.started)
+
+
+@in_event_loop
+async def test_cancel_of_waiting_tasks_spares_the_attempt_of_an_absent_worker(monkeypatch):
+    """To a command, a frozen worker looks like a killed one, but its attempt goes on."""
+
+    async def lose_the_worker(*_):
+        await rig.kill(rig.workers[0])
+        await until(lambda: not admin.table.workers and reader.is_idle("work"))
+
+    shop = Shop()
+    monkeypatch.setattr(runs, "wait_for_arrivals", lose_the_worker)
+    async with run_app(shop.app, workers=1) as rig, open_admin(rig.client, "shop") as admin, open_runs(admin) as reader:
+        await shop.start("long", "next")
+        await until(lambda: shop.begun == ["long"] and reader.has_index("work", "by_status"))
+        selection = await runs.select_for_cancel(reader, RunFilter("work", stage="waiting"))
+        assert selection.ids_by_workflow() == {"work": ["next"]}
 
 
 @in_event_loop

@@ -94,9 +94,10 @@ async def open_runs(admin: Admin, store: str = CLUSTER) -> AsyncIterator[AppRuns
 class AppRuns:
     """The stored runs of one app. Its methods raise the errors of the store, and IndexNotReady."""
 
-    def __init__(self, admin: Admin, store: Reader) -> None:
+    def __init__(self, admin: Admin, store: Reader, *, assumes_absent_workers_died: bool = True) -> None:
         self.admin: Final = admin
         self.store: Final = store
+        self._assumes_absent_workers_died: Final = assumes_absent_workers_died
         self._index_store: Final = store if isinstance(store, IndexStore) else None
         self._programs = Programs()
         self._programs_at = -1
@@ -313,7 +314,8 @@ class AppRuns:
 
     def _without_lost_attempt(self, workflow: str, record: RunRecord) -> RunRecord:
         """Return a record with the stage "waiting" if it says "executing" although no worker has the task."""
-        if record.stage != "executing" or not is_unattended(self.admin.table, workflow):
+        may_be_lost = record.stage == "executing" and self._assumes_absent_workers_died
+        if not may_be_lost or not is_unattended(self.admin.table, workflow):
             return record
         return msgspec.structs.replace(record, stage="waiting", due=record.due or record.started)
 

@@ -114,6 +114,8 @@ async def select_for_cancel(
     await check_may_change(reader.admin, "cancel")
     if waits:
         await wait_for_arrivals(reader, await reader.select_workflows(filter), on_waiting)
+    # An absent worker may only be frozen. A cancel of the waiting tasks must spare those that it is executing.
+    reader = AppRuns(reader.admin, reader.store, assumes_absent_workers_died=False)
     return await select_runs(reader, filter, skips_canceling=True, on_progress=on_progress)
 
 
