@@ -358,7 +358,7 @@ class Caller(BaseCaller):
             now = time.monotonic()
         if restarts_timeout:
             if claim is None and isinstance(current.get(), StepContext) and not isinstance(refusal, Indeterminate):
-                # Tasks run during the pause after a failover, and would otherwise be repeated because of it.
+                # Components get no owner in the pause after a failover. A timeout would repeat the task.
                 first_deadline = max(first_deadline, self._watcher.paused_until)
             deadline = self._extend(deadline, now + reference.timeout, first_deadline)
         if now >= deadline:

@@ -33,7 +33,7 @@ ANSWER_SECONDS: Final = 1.0
 TOLERANCE_SECONDS: Final = 0.1
 """Clocks that differ by less count as equal."""
 REFERENCE_WORKERS: Final = 3
-"""Each worker compares its clock with this many of the oldest workers. All workers with tasks also compare theirs."""
+"""Each worker compares its clock with this many of the oldest. Workers with tasks also compare with each other."""
 
 _log = logging.getLogger("quorate.app")
 

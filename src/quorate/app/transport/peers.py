@@ -232,7 +232,7 @@ class _Attempt:
             if self.peer.process not in ("", process_id(challenge.stamp)):
                 raise ConnectionError("another worker, or another copy of the app, answers at that address")
         except BaseException as error:
-            self.close()  # a cancellation may arrive together with the challenge
+            self.close()  # the connection may be open even if this task was canceled
             if not isinstance(error, (OSError, asyncio.TimeoutError)):
                 raise
             why = str(error) or f"no answer within {seconds:g} s"

@@ -62,7 +62,7 @@ SELECT current_setting('synchronous_standby_names') <> '' AND current_setting('t
 # Taking a row lock counts as a write, so it waits for the standby. FOR KEY SHARE is the weakest lock, so other
 # transactions are not blocked.
 _CONFIRM: Final = "SELECT FROM {schema}.quorate_apps a, {schema}.quorate_begin() WHERE app = $1 FOR KEY SHARE OF a"
-_FORGET: Final = """
+_DELETE_WRITERS: Final = """
 DELETE FROM {schema}.quorate_writers USING set_config('synchronous_commit', 'off', true) WHERE writer = ANY ($1::text[])
 """
 _SWEEP: Final = f"""
@@ -120,7 +120,7 @@ class Continuity:
         writers, self._acknowledged = list(self._acknowledged), {}
         if writers and self._settled_writes == self._unknown_writes:
             with contextlib.suppress(QuorateError, asyncio.TimeoutError):
-                await asyncio.wait_for(self._database.fetch(_FORGET, writers, may_cancel=False), FORGET_SECONDS)
+                await asyncio.wait_for(self._database.fetch(_DELETE_WRITERS, writers, may_cancel=False), FORGET_SECONDS)
 
     # The server
 

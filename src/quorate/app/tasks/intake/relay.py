@@ -47,8 +47,9 @@ RELAY: Final = "outbox::enqueue"
 TASK_MESSAGES_MAX: Final = 1024
 """How many starts of one task may wait as messages. Further starts that fail stay rows, and are passed over."""
 REST_SECONDS: Final = 1.0
+"""A row that was passed over *rests*: the relay skips it for up to this long."""
 RESTING_MAX: Final = 10_000
-"""A row that was passed over *rests*: it is skipped for ``REST_SECONDS``, unless more than ``RESTING_MAX`` rest."""
+"""If more rows than this are resting, the relay tries them all again."""
 DELETIONS_AT_ONCE: Final = 4
 """How many transactions share one timeout. Consul needs 14 for a page, and commits them one after another."""
 WAIT_SECONDS: Final = 0.05
