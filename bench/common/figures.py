@@ -44,7 +44,7 @@ FIGURES = {
     "size-backends": [f"{USUAL_APP} --on {BACKENDS}"],
     "ring-peers": ["-m bench ring-peers"],
     "backlog": [
-        f"-m bench size --traffic groups --backlog {tasks} --on zookeeper-3.8 consul-1.8" for tasks in (2000, 100_000)
+        f"-m bench size --traffic drain --backlog {tasks} --on zookeeper-3.8 consul-1.8" for tasks in (2000, 100_000)
     ],
     "components": ["bench/app.py --ray", "bench/app.py --distance 0.06"],
     "call-cost": ["bench/call_cost.py"],

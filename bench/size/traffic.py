@@ -4,99 +4,173 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
+import socketserver
 import sys
+import threading
 import time
-from collections.abc import AsyncIterator
-from typing import Final
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+from unittest import mock
 from urllib.parse import urlsplit
 
 import quorate.aio
 import quorate.app as q
-from quorate.app.tasks.intake.rows import INCOMING
+from quorate.app.tasks.intake.relay import IncomingRelay
 from quorate.client.keys import prefix_end
 from size.fleet import PATIENCE_SECONDS
 
-TRAFFIC_PARTS: Final = ("state", "enqueued", "groups")
+TRAFFIC_PARTS: Final = ("state", "drain")
 TASKS_PER_GROUP: Final = 100
 GROUPS_MAX: Final = 1000
-STATUS_SECONDS: Final = 3.0
+STATUS_SECONDS: Final = 15.0
+"""How often the queue is counted during a drain, as a dashboard would do."""
 SENDERS: Final = 16
 MEASURED_TASKS: Final = 320
-MEASURED_ENQUEUED_TASKS: Final = 2000
-"""The traffic is that of the first tasks of the drain, while the backlog still has nearly its whole size."""
+"""With the state in the service, only the first tasks are measured, while the backlog has nearly its whole size."""
 LEASE_SECONDS: Final = 30
 
 
-class CountingRelay:
-    """Passes connections on to one server, and counts the bytes that it sends."""
+class CountingProxy(socketserver.ThreadingTCPServer):
+    """Passes connections on to one server, and counts the bytes that it sends.
+
+    It has threads of its own. In the event loop of a busy worker, it would make the server seem silent.
+    """
+
+    daemon_threads = True
+    request_queue_size = 128
 
     def __init__(self, url: str) -> None:
+        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
         self.received_bytes = 0
+        self._counting = threading.Lock()
         self._target = urlsplit(url)
 
-    @contextlib.asynccontextmanager
-    async def serve(self) -> AsyncIterator[str]:
-        """Yield the URL that leads through the relay."""
-        with contextlib.closing(await asyncio.start_server(self._relay, "127.0.0.1", 0)) as server:
-            yield self._target._replace(netloc=f"127.0.0.1:{server.sockets[0].getsockname()[1]}").geturl()
+    @contextlib.contextmanager
+    def serve(self) -> Iterator[str]:
+        """Yield the URL that leads through the proxy."""
+        threading.Thread(target=self.serve_forever, daemon=True).start()
+        try:
+            yield self._target._replace(netloc=f"127.0.0.1:{self.server_address[1]}").geturl()
+        finally:
+            self.shutdown()
+            self.server_close()
 
-    async def _relay(self, from_client: asyncio.StreamReader, to_client: asyncio.StreamWriter) -> None:
-        from_server, to_server = await asyncio.open_connection(self._target.hostname, self._target.port)
-        with contextlib.suppress(asyncio.CancelledError):  # asyncio would log the end of the event loop
-            await asyncio.gather(self._copy(from_client, to_server, False), self._copy(from_server, to_client, True))
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        with socket.create_connection((self._target.hostname, self._target.port or 0)) as server:
+            threading.Thread(target=self._copy, args=(request, server, False), daemon=True).start()
+            self._copy(server, request, True)
 
-    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_counted: bool) -> None:
-        with contextlib.closing(writer), contextlib.suppress(OSError):
-            while data := await reader.read(1 << 18):
-                self.received_bytes += len(data) * is_counted
-                writer.write(data)
-                await writer.drain()
+    def _copy(self, source: socket.socket, target: socket.socket, is_counted: bool) -> None:
+        with contextlib.suppress(OSError):
+            target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while data := source.recv(1 << 16):
+                with self._counting:
+                    self.received_bytes += len(data) * is_counted
+                target.sendall(data)
+        with contextlib.suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
+
+
+class Progress:
+    """The bytes that a service has sent while tasks pass one point of their way."""
+
+    def __init__(self, proxy: CountingProxy) -> None:
+        self.count = 0
+        self.samples: list[tuple[int, int]] = []
+        """The number of tasks so far, and the bytes until then."""
+        self._proxy = proxy
+
+    def add(self, count: int) -> None:
+        self.count += count
+        self.samples.append((self.count, self._proxy.received_bytes))
+
+    def describe_tenths(self) -> str:
+        """Return the bytes for each task in the first and the last tenth. Both are rounded up to whole batches."""
+        return "; ".join(self._describe_tenth(samples) for samples in (self.samples, self.samples[::-1]))
+
+    def _describe_tenth(self, samples: list[tuple[int, int]]) -> str:
+        first_count, first_size = samples[0]
+        for count, size in samples:
+            if abs(count - first_count) >= self.count / 10:
+                return f"{abs((size - first_size) / (count - first_count)):,.0f}"
+        return "too few tasks"
 
 
 async def measure_traffic(part: str, url: str, database: str, count: int) -> dict[str, str]:
     """Return the figures of one of ``TRAFFIC_PARTS``, for ``count`` tasks."""
-    if part == "state":
-        return await _measure_state(url, count)
-    groups = min(max(count // TASKS_PER_GROUP, 1), GROUPS_MAX) if part == "groups" else 1
-    return await _measure_enqueued(url, database, count, groups)
+    proxy = CountingProxy(url)
+    with proxy.serve() as proxy_url:
+        if part == "state":
+            return await _measure_state(proxy, proxy_url, count)
+        return await _measure_drain(proxy, proxy_url, database, count)
 
 
-async def _measure_enqueued(url: str, database: str, count: int, groups: int) -> dict[str, str]:
-    """Enqueue tasks without a worker. A worker with the state in PostgreSQL then begins them, and counts its queue."""
-    app, relay = q.App("shop"), CountingRelay(url)
-    queue, bytes_at_beginnings = app.queue("bulk", concurrency=64), list[int]()
+async def _measure_drain(proxy: CountingProxy, url: str, database: str, count: int) -> dict[str, str]:
+    """Enqueue tasks without a worker. A worker with the state in PostgreSQL then runs all of them to their ends.
+
+    Tasks become runs faster than they are executed. So the tenths of the former show the cost of the backlog, and the
+    last tenth of the latter shows that of the history.
+    """
+    app, groups = q.App("shop"), min(max(count // TASKS_PER_GROUP, 1), GROUPS_MAX)
+    queue, executions, has_executed_all = app.queue("bulk", concurrency=256), Counter[int](), asyncio.Event()
+    relayed, executed, delete_rows = Progress(proxy), Progress(proxy), IncomingRelay._delete_at_once
 
     @app.task(queue=queue)
     async def mail(number: int) -> None:
-        bytes_at_beginnings.append(relay.received_bytes)
+        executions[number] += 1
+        executed.add(1)
+        if len(executions) == count:
+            has_executed_all.set()
 
-    async def count_until_enough_have_begun() -> None:
-        while len(bytes_at_beginnings) < min(count, MEASURED_ENQUEUED_TASKS):
-            try:
-                print(f"{(await queue.status()).incoming:,} tasks are incoming", file=sys.stderr)
-            except quorate.QuorateError as error:
-                print(f"cannot count the queue: {error}", file=sys.stderr)
-            await asyncio.sleep(STATUS_SECONDS)
+    async def delete_and_count_rows(relay: IncomingRelay, names: list[bytes]) -> None:
+        await delete_rows(relay, names)  # asking the service for their number would add to its traffic
+        relayed.add(len(names))
 
     async with app.connect(url):
         for group in range(groups):
             sender = mail.at(group=str(group), timeout=PATIENCE_SECONDS)
             await sender.aenqueue_many((number,) for number in range(group, count, groups))
-    async with relay.serve() as relayed_url, app.run(relayed_url, store=database, ttl=LEASE_SECONDS):
-        await asyncio.wait_for(count_until_enough_have_begun(), PATIENCE_SECONDS)
-    async with app.connect(url) as caller:
-        relayed = count - await caller.client.count(prefix=INCOMING, timeout=PATIENCE_SECONDS)
-    before, after = bytes_at_beginnings[0], relay.received_bytes - bytes_at_beginnings[0]
+    proxy.received_bytes, began = 0, time.process_time()
+    with mock.patch.object(IncomingRelay, "_delete_at_once", delete_and_count_rows):
+        async with app.run(url, store=database, ttl=LEASE_SECONDS):
+            await _wait_until_empty(queue, has_executed_all)
+            received, seconds = proxy.received_bytes, time.process_time() - began
+    if wrong := [number for number in range(count) if executions[number] != 1]:
+        raise RuntimeError(f"{len(wrong):,} tasks did not run once: task {wrong[0]} ran {executions[wrong[0]]} times")
     return {
-        "enqueued tasks; their groups; how many became runs": f"{count:,}; {groups:,}; {relayed:,}",
-        "bytes that the service sends until the first begins, for each enqueued task": f"{before / count:,.0f}",
-        "bytes that it sends from then on, for each run": f"{after / relayed:,.0f}",
+        "enqueued tasks, each of which ran once; their groups": f"{count:,}; {groups:,}",
+        "bytes that the service sends for each task, in all": f"{received / count:,.0f}",
+        "of those, until the first tasks are runs": f"{relayed.samples[0][1] / count:,.0f}",
+        "bytes for each task that becomes a run: first tenth; last tenth": relayed.describe_tenths(),
+        "bytes for each task that is executed: first tenth; last tenth": executed.describe_tenths(),
+        "processor time of the worker and the proxy for each task": f"{1e3 * seconds / count:.1f} ms",
     }
 
 
-async def _measure_state(url: str, count: int) -> dict[str, str]:
+async def _wait_until_empty(queue: q.Queue, has_executed_all: asyncio.Event) -> None:
+    """Wait without a time limit until all tasks have ended. This also returns if some were lost."""
+    while True:
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(has_executed_all.wait(), STATUS_SECONDS)
+            await asyncio.sleep(1.0)
+        try:
+            status = await queue.status()
+        except quorate.QuorateError as error:
+            print(f"cannot count the queue: {error}", file=sys.stderr)
+            continue
+        if status.failed or status.stuck:
+            raise RuntimeError(f"{status.failed:,} tasks have failed, and {status.stuck:,} are stuck")
+        runs = status.delayed + status.waiting + status.executing + status.retrying
+        print(f"{status.incoming:,} tasks are incoming, and {runs:,} runs have not ended", file=sys.stderr)
+        if not (status.incoming or runs):
+            return
+
+
+async def _measure_state(proxy: CountingProxy, url: str, count: int) -> dict[str, str]:
     """Store a backlog of one task in the service with one worker, and begin to drain it."""
-    app, relay, has_drained_enough = q.App("shop"), CountingRelay(url), asyncio.Event()
+    app, has_drained_enough = q.App("shop"), asyncio.Event()
     queue, numbers, begun = app.queue("bulk"), iter(range(count)), list[int]()
 
     @app.task(queue=queue)
@@ -109,14 +183,14 @@ async def _measure_state(url: str, count: int) -> dict[str, str]:
         for number in numbers:
             await mail.at(timeout=PATIENCE_SECONDS).start(number)
 
-    async with relay.serve() as relayed_url, app.run(relayed_url, ttl=LEASE_SECONDS) as worker:
+    async with app.run(url, ttl=LEASE_SECONDS) as worker:
         await queue.pause()
         await asyncio.gather(*(send() for _ in range(SENDERS)))
         keys, size = await _measure_rows(worker.client, b"state/mail/", b"search/mail/")
-        before, began = relay.received_bytes, time.process_time()
+        before, began = proxy.received_bytes, time.process_time()
         await queue.resume()
         await asyncio.wait_for(has_drained_enough.wait(), PATIENCE_SECONDS)
-        received = (relay.received_bytes - before) / len(begun)
+        received = (proxy.received_bytes - before) / len(begun)
         seconds = (time.process_time() - began) / len(begun)
         await queue.pause()
     return {
