@@ -15,14 +15,15 @@ from quorate.backends.sessions import Sessions
 from quorate.client.backend import Events
 from quorate.client.flow import Flow
 from quorate.engine.slot import Turn
-from quorate.errors import Unsupported
+from quorate.errors import RequestTimeout, Unsupported
 
 __all__ = ["Watches"]
 
 FIRST_STATE_SECONDS: Final = 5.0
 """The minimum time that a request for changes waits for the first state of its range."""
 LOAD_SECONDS: Final = 60.0
-"""The minimum wait if the service is reachable but needs one request for each key."""
+CHECK_SECONDS: Final = 0.25
+"""The minimum wait while a service answers but needs many requests for a range, and how often that is checked."""
 IDLE_SECONDS: Final = 120.0
 """How long a range is followed after the last request for its changes."""
 
@@ -60,7 +61,7 @@ class Watches:
             return None
         fresh: Found = yield from self._read(lambda session: session.get((), fresh=True), timeout)
         mirror = self._follow((yield from self._read(settled, timeout)), target, 0)
-        yield mirror.ready.within(max(timeout, LOAD_SECONDS))
+        yield from self._wait_for_state(mirror, timeout)
         state = mirror.state()
         return state if not mirror.has_ended and state.revision >= fresh.revision else None
 
@@ -74,10 +75,20 @@ class Watches:
             # A watch that begins now does not wait, and must not get a deletion for a key that may never have existed.
             is_new = not timeout and link.service.capabilities.watch == "latest"
             mirror = self._follow(session, target, 0 if is_new else after)
-        is_loading = link.service.page_rows and link.is_reachable
-        yield mirror.ready.within(max(timeout, LOAD_SECONDS if is_loading else FIRST_STATE_SECONDS))
+        yield from self._wait_for_state(mirror, max(timeout, FIRST_STATE_SECONDS))
         events: Events = yield mirror.ask(after, timeout)
         return events
+
+    def _wait_for_state(self, mirror: Mirror, timeout: float) -> Flow[None]:
+        """Wait for the first state. As with the pages of a range, the timeout holds for each answer of the service."""
+        is_loading = self._link.service.page_rows and self._link.is_reachable
+        last_wait_at = time.monotonic() + LOAD_SECONDS - timeout
+        while is_loading and not mirror.ready.done and time.monotonic() < last_wait_at:
+            try:
+                yield mirror.ready.within(CHECK_SECONDS)
+            except RequestTimeout:  # noqa: PERF203
+                yield from self._read(lambda session: session.get((), fresh=True), timeout)
+        yield mirror.ready.within(timeout)
 
     def _live_mirror(self, target: _Target) -> Mirror | None:
         mirror, _ = self._mirrors.get(target, (None, None))

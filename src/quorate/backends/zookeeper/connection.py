@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import math
 import socket
 import threading
 import time
@@ -44,6 +45,8 @@ MARGIN_SHARE: Final = 1 / 3
 SILENCE_SHARE: Final = 1 / 6
 SILENCE_SECONDS: Final = 0.2
 """The time that a server may be silent, as a share of the timeout and as a minimum."""
+LARGE_SILENCE_SHARE: Final = 1 / 3
+"""The same while it builds a large answer. The next server would need as long, and the deadline is still ahead."""
 PROBE_SHARE: Final = 1 / 4
 """The longest time for which a silent server is skipped, as a share of the timeout."""
 COMMAND_SECONDS: Final = 2.0
@@ -137,7 +140,8 @@ class SessionConnection:
         self._authenticate = self.client._connection._authenticate_with_sasl
         self.client._connection._authenticate_with_sasl = self._log_in
         self._denial_message = "ZooKeeper refused the user or password"
-        self._last_answer_at = 0.0  # when the last answer arrived
+        self._last_answer_at = 0.0  # when the last answer or event was handled; infinite while that goes on
+        self._large_reads: set[Reply[Any]] = set()
         self._last_event: WatchedEvent | None = None
         self._may_have_unused_watches = False
         self.client.add_listener(self._handle_state)
@@ -197,11 +201,13 @@ class SessionConnection:
 
     def _read_answer(self, *arguments: Any) -> Any:
         """Connect again when an answer is missing. kazoo raises RuntimeError, which would end its thread."""
-        self._last_answer_at = time.monotonic()
+        self._last_answer_at = math.inf
         try:
             return self._read_response(*arguments)
         except RuntimeError as error:
             raise ConnectionDropped(str(error)) from error
+        finally:
+            self._last_answer_at = time.monotonic()
 
     def _resolve(self) -> Any:
         """Look up the addresses of the servers. Store the error if there are none, which kazoo only logs."""
@@ -274,7 +280,7 @@ class SessionConnection:
         if self.is_over or not self.client.connected:
             self._renewing_since = None
             self._handler.make_calls()  # they were waiting for a connection
-        elif self._renewing_since is None:
+        elif (since := self._renewing_since) is None:
             self._renewing_since = time.monotonic()
             # The reads of a watch that has stopped are answered before this renewal, so kazoo then knows its nodes.
             may_have_unused, self._may_have_unused_watches = self._may_have_unused_watches, False
@@ -282,15 +288,23 @@ class SessionConnection:
             renewal.then(self._renewed)
             if may_have_unused:
                 renewal.then(lambda _: self.soon(self._remove_unused_watches))
-        elif time.monotonic() - max(self._renewing_since, self._heard_at()) > max(
-            self.ttl * SILENCE_SHARE, SILENCE_SECONDS
-        ):
+        elif self._is_server_silent(since):
             self._renewing_since = None
             with contextlib.suppress(OSError, AttributeError):  # it is being closed
                 self.client._connection._socket.shutdown(socket.SHUT_RDWR)
 
-    def _heard_at(self) -> float:
-        return max(self._last_answer_at, getattr(self.client._connection._socket, "received_at", 0.0))
+    def _is_server_silent(self, since: float) -> bool:
+        """Return whether the server is to blame for a late renewal.
+
+        If this process is late, a new connection would only add to its work: all watches would read their keys again.
+        """
+        now, current = time.monotonic(), self.client._connection._socket
+        with contextlib.suppress(ValueError, AttributeError):  # it is being closed
+            if current.has_unread_bytes():
+                return False
+        heard_at = max(since, getattr(current, "received_at", 0.0), self._last_answer_at)
+        share = LARGE_SILENCE_SHARE if self._large_reads else SILENCE_SHARE
+        return now - heard_at > max(self.ttl * share, SILENCE_SECONDS)
 
     def _renewed(self, answered: Reply[Any]) -> None:
         self._renewing_since = None
@@ -304,6 +318,12 @@ class SessionConnection:
     def read(self, request: Any) -> Reply[Any]:
         """Like :meth:`call`, for a request of `wire.py` that writes nothing."""
         return self._refusal() or self.send(request, is_write=False)
+
+    def read_large(self, request: Any) -> Reply[Any]:
+        """Like :meth:`read`, for an answer that may have megabytes."""
+        self._large_reads.add(reply := self.read(request))
+        reply.then(self._large_reads.discard)
+        return reply
 
     def _refusal(self) -> Reply[Any] | None:
         if self.is_over:
@@ -385,8 +405,13 @@ class SessionConnection:
 
     def _read_events(self, buffer: bytes, offset: int) -> None:
         """Deliver events in place of kazoo, which would drop those of persistent watches."""
-        events = [decode_event(buffer, offset), *self.client._connection._socket.take_events()]
-        self._last_answer_at = time.monotonic()
+        self._last_answer_at = math.inf
+        try:
+            self._deliver_events([decode_event(buffer, offset), *self.client._connection._socket.take_events()])
+        finally:
+            self._last_answer_at = time.monotonic()
+
+    def _deliver_events(self, events: list[WatchedEvent]) -> None:
         for event in events:
             if event.type != EventType.CHILD:
                 self.client._data_watchers.pop(event.path, None)

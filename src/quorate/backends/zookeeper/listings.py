@@ -3,12 +3,14 @@
 They are in one directory, where earlier releases expect them. While it is large, a session lists it once, and a
 persistent watch then reports each new and deleted node. The session does not rely on that watch, which ends with the
 connection. Each read asks for the directory's `cversion`, which counts its changes. If the watch has reported fewer,
-the session lists the directory again.
+the session checks the rows that it has read lately, because a relay deletes those. If that does not explain the
+difference, it lists the directory again.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import string
 import time
 from bisect import bisect_left
@@ -22,29 +24,34 @@ from kazoo.protocol.states import EventType, WatchedEvent, ZnodeStat
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Listing
 from quorate.backends.zookeeper.connection import SessionConnection
-from quorate.backends.zookeeper.names import base_of, children_of, directory_of
+from quorate.backends.zookeeper.names import base_of, children_of, directory_of, path_of
 from quorate.backends.zookeeper.wire import ListNames
 from quorate.client.flow import Flow
 
-__all__ = ["read_kept_keys"]
+__all__ = ["NAMES_MAX", "read_kept_keys"]
 
 FEW_NAMES: Final = 64
 """A directory with at most this many nodes is listed for each read."""
 IDLE_SECONDS: Final = 150.0
 """How long a listing is kept after its last read. Health counts the tasks more often than that."""
+NAMES_MAX: Final = 5000
+"""How many names of a listing are decoded at a time. The session cannot be renewed meanwhile."""
+READ_KEYS_MAX: Final = 4096
+CHECKS_AT_ONCE: Final = 128
+"""How many of the last rows that were read are remembered, and how many of them are checked at a time."""
 
 _PLAIN_BYTES: Final = f"{string.ascii_letters}{string.digits}_.~/-".encode()
 
 
-def read_kept_keys(connection: SessionConnection, start: bytes, end: bytes) -> Flow[Listing | None]:
-    """Return the keys of a range, or None if the caller has to list them."""
+def read_kept_keys(connection: SessionConnection, start: bytes, end: bytes, page_rows: int) -> Flow[Listing | None]:
+    """Return the keys of a range, or None if the caller has to list them. It will read the first ``page_rows``."""
     parts = base_of(start, end)
     if parts[-4:-2] != [b".quorate", b"app"] or parts[-1] != b"incoming":
         return None
     stat = yield connection.call("exists_async", directory_of(parts))
     kept = [watch for watch in list(connection.watchers) if isinstance(watch, KeptListing) and watch.parts == parts]
     if stat is not None and stat.numChildren > FEW_NAMES:
-        return (yield from (kept[0] if kept else KeptListing(connection, parts)).read(stat, start, end))
+        return (yield from (kept[0] if kept else KeptListing(connection, parts)).read(stat, start, end, page_rows))
     for listing in kept:
         listing.end()
     return None
@@ -68,32 +75,85 @@ class KeptListing:
         self._path = directory_of(parts)
         self._listing: Reply[None] | None = None  # all reads share it, so it outlasts the timeout of one
         self._read_at = 0.0
+        self._held_events: list[WatchedEvent] | None = None  # those that arrive while a listing is decoded
         self._clear()
 
     def _clear(self) -> None:
         self._created = self._changes = 0  # the `czxid` and the `cversion` of the directory that has `_keys`
         self._keys: list[bytes] = []  # in order
+        self._read_keys: dict[bytes, None] = {}  # those of them whose rows were read, with the latest at the end
 
-    def read(self, stat: Any, start: bytes, end: bytes) -> Flow[Listing | None]:
+    def read(self, stat: Any, start: bytes, end: bytes, page_rows: int) -> Flow[Listing | None]:
         """See :func:`read_kept_keys`. ``stat`` is the status of the directory, which has just arrived."""
         self._read_at, revision = time.monotonic(), self._connection.client.last_zxid
-        if stat.czxid != self._created or (stat.cversion - self._changes) % 2**32:
+        if self._listing is not None and not self._listing.done:
+            yield self._listing  # it may be older than `stat`
+        if self._count_missed(stat) != 0:
             if self._listing is None or self._listing.done:
-                self._listing = carry(self._list(), no_pause)
+                self._listing = carry(self._catch_up(stat), no_pause)
             yield self._listing
         if not self._created:  # it has ended meanwhile
             return None
-        return Listing(self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)], revision)
+        keys = self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)]
+        for key in keys[:page_rows]:
+            self._read_keys[key] = self._read_keys.pop(key, None)
+        for key in list(itertools.islice(self._read_keys, max(len(self._read_keys) - READ_KEYS_MAX, 0))):
+            del self._read_keys[key]
+        return Listing(keys, revision)
+
+    def _count_missed(self, stat: Any) -> int | None:
+        """Return how many changes the keys lack, or None if they are not those of this directory."""
+        if stat is None or stat.czxid != self._created:
+            return None
+        missed: int = (stat.cversion - self._changes) % 2**32
+        return missed if missed < 2**31 else 0  # the keys may be newer than `stat`
+
+    def _catch_up(self, stat: Any) -> Flow[None]:
+        surplus = len(self._keys) - stat.numChildren
+        has_missed_only_deletions = self._count_missed(stat) == surplus
+        with contextlib.suppress(MarshallingError, UnimplementedError):  # `WatchManagerOptimized` has no such watches
+            yield self._connection.watch_children(self._path, self)
+        if not (has_missed_only_deletions and surplus <= len(self._read_keys) and (yield from self._find_deleted())):
+            yield from self._list()
+
+    def _find_deleted(self) -> Flow[bool]:
+        """Drop the rows that were read and no longer exist. Return whether all changes are known then."""
+        keys = list(reversed(self._read_keys))
+        for first in range(0, len(keys), CHECKS_AT_ONCE):
+            part = keys[first : first + CHECKS_AT_ONCE]
+            for key, reply in [(key, self._connection.call("exists_async", path_of(key))) for key in part]:
+                if (yield reply) is None:
+                    self._apply(key, EventType.DELETED)
+            if self._count_missed((yield self._connection.call("exists_async", self._path))) == 0:
+                return True
+        return False
+
+    def _apply(self, key: bytes, change: str) -> None:
+        at = bisect_left(self._keys, key)
+        is_known = self._keys[at : at + 1] == [key]
+        if change == (EventType.DELETED if is_known else EventType.CREATED):
+            self._keys[at : at + is_known] = [] if is_known else [key]
+            self._read_keys.pop(key, None)
+            self._changes += 1
 
     def _list(self) -> Flow[None]:
         self._clear()
-        with contextlib.suppress(MarshallingError, UnimplementedError):  # `WatchManagerOptimized` has no such watches
-            yield self._connection.watch_children(self._path, self)
         try:
-            names, stat = yield self._connection.read(_ListNamesWithStatus(self._path, None))
+            names, stat = yield self._connection.read_large(_ListNamesWithStatus(self._path, None))
         except NoNodeError:
             return
-        self._created, self._changes, self._keys = stat.czxid, stat.cversion, sorted(self._keys_of(names))
+        keys, self._held_events = list[bytes](), []
+        try:
+            for first in range(0, len(names), NAMES_MAX):
+                if first:  # this renews the session, which would take the listing with it if it expired
+                    yield self._connection.call("sync_async", "/")
+                keys += self._keys_of(names[first : first + NAMES_MAX])
+                keys.sort()
+        finally:
+            events, self._held_events = self._held_events, None
+        self._created, self._changes, self._keys = stat.czxid, stat.cversion, keys
+        for event in events:
+            self.handle_event(event)
 
     def _keys_of(self, names: list[str]) -> list[bytes]:
         """Decode names. The usual ones take a shortcut, because the renewals of the session wait meanwhile."""
@@ -111,13 +171,11 @@ class KeptListing:
             return
         if time.monotonic() > self._read_at + IDLE_SECONDS:
             self.end()
+        elif self._held_events is not None:
+            self._held_events.append(event)
         elif self._created:
             for key in self._keys_of([name]):
-                at = bisect_left(self._keys, key)
-                is_known = self._keys[at : at + 1] == [key]
-                if event.type == (EventType.DELETED if is_known else EventType.CREATED):
-                    self._keys[at : at + is_known] = [] if is_known else [key]
-                    self._changes += 1
+                self._apply(key, event.type)
 
     def paths(self) -> list[str]:
         return [self._path]

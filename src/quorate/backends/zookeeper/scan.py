@@ -25,7 +25,7 @@ from quorate.backends.pages import FIRST_ROWS, next_page_rows
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import DELETE_ROWS, Found, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
-from quorate.backends.zookeeper.listings import read_kept_keys
+from quorate.backends.zookeeper.listings import NAMES_MAX, read_kept_keys
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.wire import ListNames, MultiRead
@@ -48,8 +48,6 @@ READ_OVERHEAD_BYTES: Final = 32
 """Room for the headers of a request, for each of its nodes."""
 PAGE_ROWS: Final = 2500
 """See :attr:`quorate.backends.service.Service.page_rows`."""
-NAMES_MAX: Final = 5000
-"""How many names of a listing are decoded at a time."""
 TAG: Final = make_acl("world", "anyone")
 TALLY: Final = ".t1"
 """The path of a tally is that of its generation node with this suffix."""
@@ -140,7 +138,7 @@ class Scan:
 
     def read(self, limit: int, fresh: bool, keys_only: bool) -> Flow[Found]:
         """See :meth:`quorate.backends.service.Session.range`."""
-        keys = yield from self._keys(fresh)
+        keys = yield from self._keys(fresh, limit)
         if keys_only:
             return Found([KeyRow(key) for key in keys[: limit or None]], self._revision, 0 < limit < len(keys))
         rows: list[KeyRow] = []
@@ -186,11 +184,11 @@ class Scan:
             )
         return Found(rows, self._revision, bool(keys))
 
-    def _keys(self, fresh: bool) -> Flow[list[bytes]]:
-        """List the keys of the range in order."""
+    def _keys(self, fresh: bool, page_rows: int = 0) -> Flow[list[bytes]]:
+        """List the keys of the range in order. The caller is going to read the first ``page_rows``."""
         fresh = fresh or _is_behind(self._connection, self._namespace)
         synced = self._connection.call("sync_async", "/") if fresh else None  # later requests wait for it
-        kept = yield from read_kept_keys(self._connection, self._start, self._end)
+        kept = yield from read_kept_keys(self._connection, self._start, self._end, page_rows)
         directories, keys = ([self._base], []) if kept is None else ([], kept.keys)
         self._revision = 0 if kept is None else kept.revision
         while window := _take(directories, WINDOW):

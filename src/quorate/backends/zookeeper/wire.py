@@ -133,6 +133,12 @@ class _Socket:
         """Return the number of buffered bytes. kazoo and :meth:`Handler.select` need it."""
         return len(self._received) or self._decrypted()
 
+    def has_unread_bytes(self) -> bool:
+        """Return whether the server has sent something that waits for the connection's thread. Any thread may ask."""
+        poll = select.poll()
+        poll.register(self, select.POLLIN)
+        return bool(poll.poll(0) or self._received)
+
     def __getattr__(self, name: str) -> Any:
         return getattr(self._connected, name)
 
