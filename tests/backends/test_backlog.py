@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import socket
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,8 +14,9 @@ from app.tasks.test_queues import Shop
 from backends.servers import CONSUL
 from backends.setups import PATIENCE, POSTGRES, ask
 from quorate.api.core import Core
+from quorate.app.admin import arrivals
 from quorate.app.admin.incoming import dump_incoming
-from quorate.app.placement.table import HAS_INCOMING
+from quorate.app.placement.table import HAS_INCOMING, Table
 from quorate.app.tasks.intake import listing
 from quorate.app.tasks.intake.enqueuing import store_with_client
 from quorate.app.tasks.intake.lookups import count_enqueued, has_enqueued_rows
@@ -34,6 +36,7 @@ def _small_sizes(monkeypatch):
     monkeypatch.setattr(listing, "FEW_NAMES", 50)
     monkeypatch.setattr(listing, "NAMES_PER_REQUEST", 10)
     monkeypatch.setattr(listing, "SECONDS_PER_NAME", PATIENCE)
+    monkeypatch.setattr("quorate.backends.zookeeper.connection.SILENCE_SECONDS", PATIENCE)
 
 
 class Tap:
@@ -152,6 +155,81 @@ async def test_wait_for_an_id_lists_a_backlog_once(deployments, service):
         await writer.delete_range(prefix=INCOMING)
         assert await earlier.are_gone()
         assert not (await listing.peek_rows(reader, folder_of("mail")))[0]
+
+
+@on_both
+@in_event_loop
+async def test_later_waits_for_ids_do_not_list_the_backlog_again(deployments, service):
+    async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
+        names = await store(writer, LANES["groups"], 99)
+        for name in names[:3]:
+            tap.received.clear()
+            _, revision = await listing.peek_rows(reader, folder_of("mail"))
+            assert not await EarlierRows(reader, "mail", revision).are_gone()
+            await writer.delete(name)
+        assert not tap.mentions(names[-1])
+        assert not (await listing.peek_rows(reader, folder_of("mai")))[0]
+        await writer.delete_range(prefix=INCOMING)
+        await store_with_client(writer, [(name, b"later") for name in names], None)
+        assert await EarlierRows(reader, "mail", revision).are_gone()
+
+
+@on_both
+@in_event_loop
+async def test_bulk_cancel_does_not_list_the_backlog_at_each_poll(deployments, service, monkeypatch):
+    # On Consul, a count that has not been renewed yet is no sign of a stall.
+    monkeypatch.setattr(arrivals, "STALL_SECONDS", 0.0 if service == CONSUL else PATIENCE)
+    async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
+        names, polls = await store(writer, LANES["groups"], 99), []
+        await store(writer, [lane_for("other", 0, "")], 1)
+        runs = SimpleNamespace(admin=SimpleNamespace(name="shop", client=reader, table=Table()), relays=[])
+        waiting = asyncio.create_task(
+            arrivals.wait_for_arrivals(runs, ["mail"], lambda left: polls.append((left, tap.mentions(max(names)))))
+        )
+        await until(lambda: len(polls) >= 3 or waiting.done())
+        await writer.delete_range(prefix=folder_of("mail"))
+        await waiting
+        assert polls[:3] == [(99, 2 if service == CONSUL else 1)] * 3
+
+
+@on_zookeepers
+@pytest.mark.parametrize("also", ["nothing", "an unread row is deleted", "a row is added"])
+@in_event_loop
+async def test_rows_that_were_relayed_around_a_lost_connection_cost_no_listing(deployments, service, also):
+    async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
+        names = await store(writer, LANES["one lane"], 100)
+        await reader.range(prefix=INCOMING, limit=10)
+        [connection] = reader._core.backend.service._connections
+        connection.client._connection._socket.shutdown(socket.SHUT_RDWR)
+        await reader.get(HAS_INCOMING)
+        for position in [0, 50] if also == "an unread row is deleted" else [0, 3]:
+            await writer.delete(names.pop(position))
+        if also == "a row is added":
+            names[:0] = await store(writer, [lane_for("mail", 5, "")], 1)
+        assert await reader.count(prefix=INCOMING) == len(names)
+        await writer.delete(names.pop(70))
+        assert [row.key for row in await reader.range(prefix=INCOMING)] == names
+        assert tap.mentions(names[-1]) == (1 if also == "nothing" else 2)
+
+
+@on_zookeepers
+@in_event_loop
+async def test_session_is_renewed_and_misses_no_change_while_a_listing_is_decoded(deployments, service, monkeypatch):
+    async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
+        names, deadlines = await store(writer, LANES["one lane"], 90), []
+        decode, loop = listings.KeptListing._keys_of, asyncio.get_running_loop()
+
+        def delete_a_row_and_decode(kept, part):
+            if len(part) > 1:
+                deadlines.append(kept._connection.deadline)
+                asyncio.run_coroutine_threadsafe(writer.delete(names.pop(0)), loop).result(PATIENCE)
+            return decode(kept, part)
+
+        monkeypatch.setattr(listings, "NAMES_MAX", 30)
+        monkeypatch.setattr(listings.KeptListing, "_keys_of", delete_a_row_and_decode)
+        await reader.count(prefix=INCOMING)
+        assert deadlines[0] < deadlines[1] < deadlines[2]
+        assert (await reader.count(prefix=INCOMING), tap.mentions(names[-1])) == (87, 1)
 
 
 @in_event_loop

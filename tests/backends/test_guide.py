@@ -45,8 +45,9 @@ async def test_health_gives_the_command_that_moves_a_crowded_state(deployments, 
     monkeypatch.setattr(crowding, "SAMPLE_SECONDS", 0.2)
     monkeypatch.setattr(crowding, "KEYS_MAX", 5)
     app, url = q.App("clinic"), f"{deployments.new(service, 'plain').url}?timeout={PATIENCE}"
+    lab = app.queue("lab")
 
-    @app.task(queue=app.queue("lab"), slots=1)
+    @app.task(queue=lab, slots=1)
     async def double(number: int) -> int:
         return 2 * number
 
@@ -56,6 +57,8 @@ async def test_health_gives_the_command_that_moves_a_crowded_state(deployments, 
             for number in range(6):
                 await double.at(str(number), timeout=PATIENCE).execute(number)
             [reason] = (await health_with(client, "store_crowded"))["health"]["reasons"]
+            await lab.pause()
+            await double.at("7", timeout=PATIENCE).start(7)
         assert "quorate app migrate clinic" in caplog.text
         async with app.connect(client):
             await double.at("6").aenqueue(6)
@@ -64,6 +67,7 @@ async def test_health_gives_the_command_that_moves_a_crowded_state(deployments, 
         await asyncio.to_thread(subprocess.run, [sys.executable, "-m", *command.split()], check=True)
         monkeypatch.setenv("QUORATE_APP_STORE", database)
         async with app.run(client, ttl=30) as worker:
+            await lab.resume()
             await until(lambda: worker.client.count(prefix="incoming/"), 0)
             await health_with(client)
-            assert [await double.at(id).run.result(timeout=PATIENCE) for id in "156"] == [2, 10, 12]
+            assert [await double.at(id).run.result(timeout=PATIENCE) for id in "1567"] == [2, 10, 12, 14]

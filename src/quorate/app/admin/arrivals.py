@@ -25,11 +25,10 @@ from quorate.app.delivery.row_starts import RELAY_PREFIX
 from quorate.app.model.definition import Declarer
 from quorate.app.model.extensions import Extensions
 from quorate.app.state.scan import PacedScan
-from quorate.app.tasks.intake.listing import open_rows, peek_rows
+from quorate.app.tasks.intake.listing import estimate_rows, find_folders, listed_rows_of, peek_rows
 from quorate.app.tasks.intake.pending import EarlierRows
 from quorate.app.tasks.intake.relay import RELAY
-from quorate.app.tasks.intake.rows import INCOMING, folder_of, task_of
-from quorate.client.keys import prefix_end
+from quorate.app.tasks.intake.rows import INCOMING, task_of
 from quorate.errors import NoSuchRun, Unreachable, Unsupported
 
 __all__ = ["describe_omissions", "wait_for_arrivals", "wait_for_id"]
@@ -57,10 +56,8 @@ async def wait_for_arrivals(
 
     async def count_rows() -> int:
         counts = [await _ask_outbox(admin, relay, "count_rows", rows) for relay, rows in last_rows.items() if rows]
-        counts += [
-            await admin.client.count(prefix=folder) for folder, rows in enqueued.items() if not await rows.are_gone()
-        ]
-        return int(sum(counts))
+        folders = [folder for folder, rows in enqueued.items() if not await rows.are_gone()]
+        return int(sum(counts)) + max(await estimate_rows(admin.client, folders), len(folders))
 
     await _wait_for_none(admin, count_rows, on_progress)
     earlier = await _find_undelivered(reader, relays, names)
@@ -107,7 +104,7 @@ async def _describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
         folders = await _find_folders(admin, workflows or [filter.workflow])
     else:  # this includes tasks that no worker has declared yet
         folders = [INCOMING]
-    count = sum([await admin.client.count(prefix=folder) for folder in folders])
+    count = await estimate_rows(admin.client, folders)
     relays = [] if admin.table.workers else reader.relays
     count += len(await _find_undelivered(reader, relays, workflows))
     has_outbox = any(relay != RELAY for relay in relays)
@@ -121,14 +118,14 @@ async def _describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
 async def _wait_for_none(
     admin: Admin, count: Callable[[], Awaitable[int]], on_progress: Callable[[int], None] | None
 ) -> None:
-    former, changed_at = 0, time.monotonic()
+    former, changed_at, listed = 0, time.monotonic(), listed_rows_of(admin.client)
     while True:
         began = time.monotonic()
         if not (left := await count()):
             return
         if left != former:
             former, changed_at = left, time.monotonic()
-        elif time.monotonic() - changed_at >= STALL_SECONDS:
+        elif time.monotonic() - changed_at >= STALL_SECONDS + (listed.delay_seconds if listed else 0.0):
             raise Unreachable(
                 f"nothing was canceled, because earlier tasks have no runs yet, and none has arrived for "
                 f"{STALL_SECONDS:g} s ({left:,} left): `quorate app status {admin.name}` says why; --no-wait leaves "
@@ -141,12 +138,7 @@ async def _wait_for_none(
 
 async def _find_folders(admin: Admin, workflows: Collection[str]) -> list[bytes]:
     """Return the folders of those tasks that have rows of ``enqueue``."""
-    reader, folders, start = await open_rows(admin.client), [], INCOMING
-    while rows := await reader.range(start, prefix_end(INCOMING), limit=1):
-        folder = folder_of(task := task_of(rows[0].key))
-        folders += [folder] * (task in workflows)
-        start = max(prefix_end(folder), rows[0].key + b"\0")
-    return folders
+    return [folder for folder in await find_folders(admin.client) if task_of(folder) in workflows]
 
 
 async def _read_last_rows(admin: Admin, relay: str, workflows: Collection[str]) -> dict[str, int]:

@@ -18,14 +18,17 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast, final
 
 from quorate.aio import Client
 from quorate.api.core import Found
-from quorate.app.tasks.intake.rows import INCOMING
+from quorate.app.tasks.intake.rows import INCOMING, folder_of, task_of, time_of
 from quorate.client.keys import prefix_end
 from quorate.store import KeyValue
 
 if TYPE_CHECKING:
     from quorate.backends.backend import ServiceBackend
 
-__all__ = ["ListedRows", "RowReader", "listed_rows_of", "open_rows", "peek_rows", "unwatch_rows"]
+__all__ = [
+    "ListedRows", "RowReader", "estimate_rows", "find_folders", "listed_rows_of", "open_rows", "peek_rows",
+    "unwatch_rows",
+]  # fmt: skip
 
 FEW_NAMES: Final = 500
 """Up to this many rows or lanes are listed at each refresh."""
@@ -34,6 +37,7 @@ SECONDS_PER_NAME: Final = 0.001
 NAMES_PER_REQUEST: Final = 100
 """A request for one lane takes about as long as this many names in a listing of all rows."""
 READ_ROWS_MAX: Final = 256
+SAMPLE_NAMES: Final = 16
 LANE_END: Final = b"/0"
 """The end of a lane's prefix in both forms of names, with the first digit of any time before the year 2112."""
 
@@ -54,6 +58,10 @@ class ListedRows:
         self._revision = 0
         """The revision of the last listing of all rows."""
         self._rows_due_at = self._lanes_due_at = 0.0
+        self._samples: dict[bytes, list[bytes]] = {}
+        """A few names of each large folder that :func:`open_rows` has listed, with the oldest first."""
+        self.delay_seconds = 0.0
+        """How long a change may stay unknown in spite of refreshes."""
 
     async def refresh(self) -> None:
         """Learn at least the first rows of each lane. Raises the errors of the cluster."""
@@ -66,6 +74,7 @@ class ListedRows:
     async def _list_rows(self) -> None:
         self._names, self._revision = await self._list(self._folder)
         self._rows_due_at = _next_listing_at(self._names)
+        self.delay_seconds = 2 * max(self._rows_due_at - time.monotonic(), 0.0)  # the lanes have to be due as well
 
     async def _list_lanes(self) -> None:
         lanes, revision = await self._list(self._folder, LANE_END)
@@ -118,6 +127,16 @@ class ListedRows:
         has_more = len(rows) > limit or bool(self.names(start, end, 1))
         return Found(rows[:limit], more=has_more, revision=revision)
 
+    async def knows_earlier_row(self, folder: bytes, revision: int) -> bool:
+        """Return whether a sample proves that a folder still has a row that was stored up to a revision."""
+        sample = self._samples.get(folder, [])
+        while oldest := sample[:1]:
+            if rows := await self._read(oldest):
+                return rows[0].create_revision <= revision
+            if sample[:1] == oldest:  # another request may have been faster
+                del sample[0]
+        return False
+
     async def _read(self, names: Sequence[bytes]) -> list[KeyValue]:
         reading = self._backend.get_listed([self._prefix + name for name in names], self._client._core.seconds(None))
         return [row.without(len(self._prefix)) for row in await self._client._runner.run(reading)]
@@ -140,11 +159,33 @@ def listed_rows_of(client: Client) -> ListedRows | None:
 
 async def open_rows(client: Client, folder: bytes = INCOMING) -> RowReader:
     """Return a reader for many pages. It has all rows that a folder has now, and may lack later ones."""
-    if listed_rows_of(client) is None:
+    if (listed := listed_rows_of(client)) is None:
         return client
     rows = ListedRows(client, folder)
     await rows.refresh()
+    if len(rows._names) > FEW_NAMES:
+        sample = rows._names[:: -(len(rows._names) // SAMPLE_NAMES + 1)]
+        listed._samples[folder] = sorted(sample, key=lambda name: time_of(name) or 0.0)
     return rows
+
+
+async def estimate_rows(client: Client, folders: Sequence[bytes]) -> int:
+    """Return the number of rows in some folders. On Consul, it may be :attr:`ListedRows.delay_seconds` old."""
+    if (listed := listed_rows_of(client)) is not None and folders:
+        await listed.refresh()
+    return sum([await (listed or client).count(folder, prefix_end(folder)) for folder in folders])
+
+
+async def find_folders(client: Client) -> list[bytes]:
+    """Return the folders that have rows."""
+    if (listed := listed_rows_of(client)) is not None:
+        names, _ = await listed._list(INCOMING, b"/")
+        return list(dict.fromkeys(folder_of(task_of(name)) for name in names))
+    folders, start = [], INCOMING
+    while rows := await client.range(start, prefix_end(INCOMING), limit=1):
+        folders.append(folder_of(task_of(rows[0].key)))
+        start = max(prefix_end(folders[-1]), rows[0].key + b"\0")
+    return folders
 
 
 async def peek_rows(client: Client, folder: bytes) -> tuple[bool, int]:
@@ -152,9 +193,8 @@ async def peek_rows(client: Client, folder: bytes) -> tuple[bool, int]:
     if (listed := listed_rows_of(client)) is None:
         rows = await client.range(folder, prefix_end(folder), limit=1)
         return bool(rows), rows.revision
-    # Each name has a zero early on: in its time, if not before.
-    beginnings, revision = await listed._list(folder, b"0")
-    return bool(beginnings), revision
+    names, revision = await listed._list(folder.removesuffix(b"/"), b"/")
+    return any(name.startswith(folder) for name in names), revision
 
 
 def unwatch_rows(client: Client) -> None:

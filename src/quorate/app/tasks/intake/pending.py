@@ -18,7 +18,7 @@ from quorate.app.calling.arrival import Arrival
 from quorate.app.delivery.row_starts import RowSources
 from quorate.app.model.retry import backoff
 from quorate.app.placement.table import COMPONENTS, Table
-from quorate.app.tasks.intake.listing import RowReader, open_rows, peek_rows
+from quorate.app.tasks.intake.listing import RowReader, listed_rows_of, open_rows, peek_rows
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import folder_of
 from quorate.client.keys import prefix_end
@@ -50,6 +50,9 @@ class EarlierRows:
 
     async def are_gone(self, deadline: float = math.inf) -> bool:
         """Return whether all are deleted. Returns False if that is still unknown at the ``deadline``."""
+        listed = listed_rows_of(self._client) if self._reader is None else None
+        if listed is not None and await listed.knows_earlier_row(self._start, self.revision):
+            return False  # Consul would send all names to open the reader
         self._reader, limit = self._reader or await open_rows(self._client, self._start), 1
         while rows := await self._reader.range(self._start, self._end, limit=limit):
             for row in rows:
