@@ -43,6 +43,10 @@ FIGURES = {
     ],
     "size-backends": [f"{USUAL_APP} --on {BACKENDS}"],
     "ring-peers": ["-m bench ring-peers"],
+    "crowding": [
+        f"-m bench size --traffic {part} --backlog {tasks} --on {BACKENDS}"
+        for part, tasks in [("state", 320), ("state", 1000), ("state", 4000), ("history", 4000)]
+    ],
     "backlog": [
         f"-m bench size --traffic drain --backlog {tasks} --on zookeeper-3.8 consul-1.8" for tasks in (2000, 100_000)
     ],

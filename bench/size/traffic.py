@@ -21,7 +21,7 @@ from quorate.app.tasks.intake.relay import IncomingRelay
 from quorate.client.keys import prefix_end
 from size.fleet import PATIENCE_SECONDS
 
-TRAFFIC_PARTS: Final = ("state", "drain")
+TRAFFIC_PARTS: Final = ("state", "history", "drain")
 TASKS_PER_GROUP: Final = 100
 GROUPS_MAX: Final = 1000
 STATUS_SECONDS: Final = 15.0
@@ -103,7 +103,9 @@ async def measure_traffic(part: str, url: str, database: str, count: int) -> dic
     proxy = CountingProxy(url)
     with proxy.serve() as proxy_url:
         if part == "state":
-            return await _measure_state(proxy, proxy_url, count)
+            return await _measure_state(proxy, proxy_url, count, ended_count=0)
+        if part == "history":
+            return await _measure_state(proxy, proxy_url, min(count, MEASURED_TASKS), ended_count=count)
         return await _measure_drain(proxy, proxy_url, database, count)
 
 
@@ -168,8 +170,8 @@ async def _wait_until_empty(queue: q.Queue, has_executed_all: asyncio.Event) -> 
             return
 
 
-async def _measure_state(proxy: CountingProxy, url: str, count: int) -> dict[str, str]:
-    """Store a backlog of one task in the service with one worker, and begin to drain it."""
+async def _measure_state(proxy: CountingProxy, url: str, count: int, ended_count: int) -> dict[str, str]:
+    """Store ended runs and a backlog of one task in the service with one worker, and begin to drain the backlog."""
     app, has_drained_enough = q.App("shop"), asyncio.Event()
     queue, numbers, begun = app.queue("bulk"), iter(range(count)), list[int]()
 
@@ -179,11 +181,18 @@ async def _measure_state(proxy: CountingProxy, url: str, count: int) -> dict[str
         if len(begun) == min(MEASURED_TASKS, count):
             has_drained_enough.set()
 
+    async def add_history(numbers: range) -> None:
+        for number in numbers:
+            await mail.at(timeout=PATIENCE_SECONDS).execute(number)
+
     async def send() -> None:
         for number in numbers:
             await mail.at(timeout=PATIENCE_SECONDS).start(number)
 
     async with app.run(url, ttl=LEASE_SECONDS) as worker:
+        await asyncio.gather(*(add_history(range(first, ended_count, SENDERS)) for first in range(SENDERS)))
+        begun.clear()
+        has_drained_enough.clear()
         await queue.pause()
         await asyncio.gather(*(send() for _ in range(SENDERS)))
         keys, size = await _measure_rows(worker.client, b"state/mail/", b"search/mail/")
@@ -193,9 +202,13 @@ async def _measure_state(proxy: CountingProxy, url: str, count: int) -> dict[str
         received = (proxy.received_bytes - before) / len(begun)
         seconds = (time.process_time() - began) / len(begun)
         await queue.pause()
+    sizes = {
+        "keys and bytes of a waiting task, without the service's overhead": f"{keys / count:.0f}, {size / count:,.0f}"
+    }
+    situation = f"after {ended_count:,} have ended" if ended_count else f"while {count:,} wait"
     return {
-        "keys and bytes of a waiting task, without the service's overhead": f"{keys / count:.0f}, {size / count:,.0f}",
-        f"bytes that the service sends for each task, while {count:,} wait": f"{received:,.0f}",
+        **({} if ended_count else sizes),
+        f"bytes that the service sends for each task, {situation}": f"{received:,.0f}",
         "processor time of the worker for each": f"{1e3 * seconds:.1f} ms",
     }
 

@@ -3,6 +3,9 @@
 import asyncio
 import contextlib
 import socket
+import subprocess
+import sys
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -371,3 +374,14 @@ async def test_relay_deletes_a_page_although_consul_commits_only_a_part_within_a
         monkeypatch.setattr(Core, "transact", time_out_behind_four_others)
         worker.incoming.started_rows.extend(names)
         await until(lambda: worker.client.count(prefix=INCOMING), 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("part", "row"), [("state", "while 20 wait"), ("history", "20 have ended"), ("drain", "ran once")]
+)
+def test_benchmark_of_traffic_runs(deployments, part, row):
+    arguments = ["size", f"--traffic={part}", "--backlog=20", f"--on={deployments.new(CONSUL, 'plain').url}"]
+    assert row in subprocess.check_output(
+        [sys.executable, "-m", "bench", *arguments], cwd=Path(__file__).parents[2], text=True
+    )

@@ -12,7 +12,7 @@ from quorate.errors import QuorateError
 __all__ = ["SERVICES", "StoreCrowding"]
 
 KEYS_MAX: Final = 2000
-"""The index rows of 1,000 waiting tasks, or of 2,000 ended runs. bench/results/size-backends.md has their cost."""
+"""The index rows of 1,000 waiting tasks, or of 2,000 ended runs. bench/results/crowding.md has their cost."""
 SAMPLE_SECONDS: Final = 60.0
 SECONDS_PER_KEY: Final = 0.005
 """A count lists the keys too, so the pause after a large one is longer."""
