@@ -2,26 +2,37 @@
 
 Any worker may become the last one, so all slots that it may host have to fit. Earlier releases did not check that. An
 app that they have declared with more slots keeps running, as long as enough workers share those.
+
+On ZooKeeper, a worker spreads too many claims over several sessions; see `backends/zookeeper/companions.py`.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Mapping
-from typing import Final, final
+from typing import TYPE_CHECKING, Final, cast, final
 
-from quorate.aio import Client
-from quorate.app.core.records.slots import Declaration, claim_key
+from quorate.aio import Client, Session
+from quorate.app.core.records.slots import CLAIMS, Declaration, claim_key
 from quorate.app.placement.table import WORKERS, Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.backends.ownership import SessionBound
-from quorate.errors import ConfigError
+from quorate.errors import ConfigError, NoQuorum, RequestTimeout
+
+if TYPE_CHECKING:
+    from quorate.backends.client_session import ServiceSession
+    from quorate.backends.zookeeper.session import ZooKeeperSession
 
 __all__ = ["SessionCapacity"]
 
 SPARE_KEYS: Final = 8
 """Room for the worker's own rows, and for the slots of components that it adds later."""
+COMPANIONS_MAX: Final = 4
+"""The most further sessions of a worker on ZooKeeper. Each takes one of the 60 connections that a host may have."""
+COMPANION_SHARE: Final = 3 / 4
+"""The share of a companion's bound that counts as room. A transaction cannot be split to fill the rest."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -35,19 +46,42 @@ class SessionCapacity:
     ) -> None:
         service, prefix = getattr(client._core.backend, "service", None), client._core.prefix
         self._bound: Final[SessionBound | None] = getattr(service, "session_bound", None)
+        self._client = client
         self._watcher = watcher
         self._sizes: dict[str, int] = {}  # the size of all claims of each component that the worker may host
         self._room = 0
+        self._companion_count = 0
         if self._bound is None:
             return
         size_of, place = self._bound.size_of, worker.name or worker.node
         self._room = self._bound.limit - SPARE_KEYS * size_of(prefix + (WORKERS + place).encode())
         for name, declaration in declarations.items():
-            if watcher.table.may_host(worker, worker.offers[name]):
+            if name in worker.offers and watcher.table.may_host(worker, worker.offers[name]):
                 slots = {place: 1} if declaration.kind.startswith("daemon") else _count_by_length(declaration.slots)
                 self._sizes[name] = sum(
                     count * size_of(prefix + claim_key(name, slot).encode()) for slot, count in slots.items()
                 )
+        if client.capabilities.service == "zookeeper" and (size := sum(self._sizes.values())) > self._room:
+            room_of_each = int(self._bound.limit * COMPANION_SHARE)
+            self._companion_count = min(math.ceil(size / room_of_each), COMPANIONS_MAX)
+            self._room = self._companion_count * room_of_each
+
+    async def open_companions(self, session: Session) -> set[int]:
+        """Give a new session the companions that it needs. Return the ids of the sessions that will own its claims."""
+        if not self._companion_count:
+            return {session.id}
+        core, executor = self._client._core, cast("ServiceSession", session._client_session).executor
+        assert executor is not None, "the session has been opened"
+        companions = cast("ZooKeeperSession", executor.transactions.session).companions
+        opening = companions.open(core.prefix + CLAIMS.encode(), self._companion_count, core.seconds(None))
+        try:
+            await self._client._runner.run(opening)
+        except RequestTimeout:
+            raise NoQuorum(
+                f"the slots of this app need {self._companion_count} more sessions, which ZooKeeper has not opened in "
+                "time; check that it has a leader, and that maxClientCnxns allows this host more connections"
+            ) from None
+        return {connection.id for connection in companions.connections}
 
     def check_new_components(self) -> None:
         """Raise ConfigError if this worker would make the app too large.
@@ -81,7 +115,8 @@ class SessionCapacity:
         assert self._bound is not None, "the app exceeds a bound"
         return (
             f"the app has too many slots for one worker: they need {sum(self._sizes.values()):,} {self._bound.unit}, "
-            f"and {self._bound.describe()}. Give tasks a queue= or slots=8, and components fewer slots; for those that "
+            f"and it has room for {self._room:,}: {self._bound.describe()}. "
+            "Give tasks a queue= or slots=8, and components fewer slots; for those that "
             "have run before, also stop the app and run `quorate app migrate APP --slots NAME=8`. Or "
             f"{self._bound.how_to_raise}"
         )

@@ -171,6 +171,8 @@ class Membership:
         self._session: Session | None = None
         self._row_session: Session | None = None
         """The session of the worker's latest row. Others see that row before the worker has finished joining."""
+        self._claim_sessions: set[int] = set()
+        """The ids of the sessions that own this worker's claims; see ``capacity.py``."""
         self._task: asyncio.Task[None] | None = None
         self._is_stopping = False
         self._stop_deadline = math.inf
@@ -183,7 +185,7 @@ class Membership:
 
     async def start(self) -> None:
         """Join the app. Raises ConfigError if the cluster knows different declarations, or the app is too large."""
-        capacity = SessionCapacity(self._client, self._watcher, self.worker, self._declarations)
+        capacity = self._measure_capacity()
         capacity.check_new_components()
         self._watcher.listen(self._changed.set)
         self._session = await self._join()
@@ -193,6 +195,9 @@ class Membership:
             await self._session.close()
             raise
         self._task = asyncio.get_running_loop().create_task(self._run(), name="quorate.app worker")
+
+    def _measure_capacity(self) -> SessionCapacity:
+        return SessionCapacity(self._client, self._watcher, self.worker, self._declarations)
 
     def _check_declarations(self) -> None:
         for name, declaration in self._declarations.items():
@@ -223,6 +228,7 @@ class Membership:
         session = await self._client.session(self._ttl, label=f"worker {self.worker.name or self.worker.node}")
         try:
             self._pause.exempt(session)
+            self._claim_sessions = await self._measure_capacity().open_companions(session)
             await self._register_name(session)
             await self._check_app()  # again, because an operator looks for workers only after changing the app
         except BaseException:
@@ -505,7 +511,7 @@ class Membership:
             for slot_id, row in rows.items():
                 if row is None:
                     unclaimed.append(slot_id)
-                elif row.session == session.id:
+                elif row.session in self._claim_sessions:
                     self._host.own(slot_id, row.create_revision)
                 else:
                     owned_by_others.append(slot_id)

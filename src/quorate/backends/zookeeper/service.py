@@ -3,7 +3,7 @@
 Each session (`session.py`) has its own connection (`connection.py`), which runs kazoo with the handler of `wire.py`
 and avoids silent servers (`probes.py`).
 `names.py` stores keys as nodes, `scan.py` reads them, `watch.py` follows them, and `writer.py` writes them,
-within the bounds of `limits.py`.
+within the bounds of `limits.py`. A worker with more claims than those allow gets `companions.py`.
 """
 
 from __future__ import annotations
@@ -118,16 +118,20 @@ class ZooKeeper:
     def open(self, ttl: float, label: str, report: Callable[[str], None], use: Use = Use.SHARED) -> Reply[Session]:
         if ttl < TTL_MIN:
             return failed(too_short(ttl, 4.0))
-        connection = SessionConnection(self._new_client(ttl), ttl, report, self._url.shown)
-        self._connections.add(connection)
-        connection.ended.then(lambda _: self._connections.discard(connection))
+        connection = self._connect(ttl, report)
         if self._renewer is None:
             self._renewer = threading.Thread(target=self._renew_sessions, name="quorate-zookeeper", daemon=True)
             self._renewer.start()
-        opening = carry(self._session_of(connection), no_pause)
+        opening = carry(self._session_of(connection, lambda: self._connect(ttl, report)), no_pause)
         self._opening[opening] = connection
         opening.then(self._opening.pop)
         return opening
+
+    def _connect(self, ttl: float, report: Callable[[str], None]) -> SessionConnection:
+        connection = SessionConnection(self._new_client(ttl), ttl, report, self._url.shown)
+        self._connections.add(connection)
+        connection.ended.then(lambda _: self._connections.discard(connection))
+        return connection
 
     def abandon(self, opening: Reply[Session]) -> None:
         """Stop the attempts of :meth:`open`. They would take each connection that the servers have free."""
@@ -135,13 +139,13 @@ class ZooKeeper:
         if connection is not None and connection.opened.fail(SessionLost("the ZooKeeper session has ended")):
             connection.close()
 
-    def _session_of(self, connection: SessionConnection) -> Flow[Session]:
+    def _session_of(self, connection: SessionConnection, connect: Callable[[], SessionConnection]) -> Flow[Session]:
         try:
             yield connection.opened
         except LimitExceeded:
             self.min_ttl = connection.ttl
             raise
-        return ZooKeeperSession(connection, self._namespace, self._acl)
+        return ZooKeeperSession(connection, connect, self._namespace, self._acl)
 
     def _renew_sessions(self) -> None:
         while True:

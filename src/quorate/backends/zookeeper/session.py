@@ -8,28 +8,36 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
-from quorate.backends.reply import Reply
+from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Committed, Feed, Found, KeyRow, Write
+from quorate.backends.zookeeper.companions import Companions
 from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.scan import Scan, read_keys
 from quorate.backends.zookeeper.watch import ZooKeeperWatch
 from quorate.backends.zookeeper.writer import Writer
+from quorate.client.flow import Flow
 
 __all__ = ["ZooKeeperSession"]
 
 
 @final
 class ZooKeeperSession:
-    """See :class:`~quorate.backends.service.Session`. ``acl`` is that of :class:`Writer`."""
+    """See :class:`~quorate.backends.service.Session`. The arguments are those of :class:`Companions`."""
 
-    def __init__(self, connection: SessionConnection, namespace: Namespace, acl: list[Any]) -> None:
+    def __init__(
+        self,
+        connection: SessionConnection,
+        connect: Callable[[], SessionConnection],
+        namespace: Namespace,
+        acl: list[Any],
+    ) -> None:
         self.id: Final = connection.id
         self.soon: Final = connection.soon
-        self.close: Final = connection.close
+        self.companions: Final = Companions(connection, connect, namespace, acl)
         self._connection = connection
         self._namespace = namespace
-        self._writer = Writer(connection, namespace, acl)
+        self._writer = Writer(connection, namespace, acl, connection.id)
 
     @property
     def ttl(self) -> float:
@@ -37,7 +45,15 @@ class ZooKeeperSession:
 
     @property
     def deadline(self) -> float:
-        return self._connection.deadline
+        deadline = self._connection.deadline
+        return min(deadline, self.companions.deadline) if self.companions.connections else deadline
+
+    def close(self) -> Reply[None]:
+        return carry(self._close(), no_pause)
+
+    def _close(self) -> Flow[None]:
+        yield self._connection.close()
+        yield from self.companions.close()
 
     def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:
         return self._connection.run(read_keys(self._connection, self._namespace, keys, fresh=fresh, stamped=stamped))
@@ -54,6 +70,8 @@ class ZooKeeperSession:
     def commit(
         self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
+        if self.companions.accept(writes):
+            return carry(self.companions.commit(expected, writes), no_pause)
         return self._connection.run(self._writer.commit(expected, writes, look))
 
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:

@@ -48,10 +48,12 @@ NEIGHBORS: Final = make_acl("world", "anyone", read=True, create=True)
 class Writer:
     """The writes of one session. Its flows run in the thread of the connection.
 
-    ``acl`` is for new nodes. If it is empty, they inherit that of the namespace's root.
+    ``acl`` is for new nodes. If it is empty, they inherit that of the namespace's root. ``main_id`` is the id of
+    the session that owns the sentinel. Only for a companion is that another one; see `companions.py`.
     """
 
-    def __init__(self, connection: SessionConnection, namespace: Namespace, acl: list[Any]) -> None:
+    def __init__(self, connection: SessionConnection, namespace: Namespace, acl: list[Any], main_id: int) -> None:
+        self._main_id = main_id
         self._connection = connection
         self._namespace = namespace
         self._acl = acl
@@ -178,7 +180,7 @@ class Writer:
                     yield "check", write.key, Delete(path, -1)
                 continue
             exists = not write.owned if before is None else before.exists
-            owner = self._connection.id if write.owned else 0
+            owner = self._main_id if write.owned else 0
             if exists and (before is None or before.session == owner):
                 yield "set", write.key, SetData(path, write.value, version)
                 continue
