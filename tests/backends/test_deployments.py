@@ -15,9 +15,10 @@ import kazoo
 import pytest
 
 import quorate
+import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
-from app.support.large_apps import is_settled
+from app.support.large_apps import declare_tasks, is_settled
 from backends import noting_app
 from backends.servers import CONSUL
 from backends.setups import PATIENCE, cluster_of
@@ -34,6 +35,15 @@ with quorate.connect(sys.argv[1], timeout=60) as client:
         print(lock.token, flush=True)
         sys.stdin.read()
 """
+LARGE_WORKER = """
+import sys
+sys.path.append({tests!r})
+import quorate.app as q
+from app.support.large_apps import declare_tasks
+app = q.App("large")
+declare_tasks(app, {numbers!r})
+"""
+LARGE_SECONDS = 900
 
 
 @pytest.fixture
@@ -106,6 +116,35 @@ async def test_deployment_and_kill_of_the_leader(service, run_python, tmp_path):
             async with tasks_run_once(tmp_path):
                 cluster.leader().kill()
                 await workers.replace_oldest()
+
+
+@pytest.mark.timeout(3 * LARGE_SECONDS)
+def test_app_with_460_tasks_runs_with_default_settings_and_survives_a_kill(service, run_python, tmp_path):
+    """The killed worker owns all slots. In one session, their paths would stop ZooKeeper."""
+    app, numbers = q.App("large"), range(10**15, 10**15 + 460)
+    tasks = declare_tasks(app, numbers)
+    (tmp_path / "large.py").write_text(LARGE_WORKER.format(tests=str(Path(__file__).parents[1]), numbers=numbers))
+
+    async def run_and_kill_a_worker(url, name):
+        async with app.connect(url) as caller:
+            table = caller.watcher.table
+            command = "-m", "quorate", "app", "run", "large:app", "--name", name
+            worker = run_python(sys.executable, *command, env=os.environ | {"QUORATE_URL": url})
+            while not (name in table.workers and is_settled(table, 1)):
+                assert worker.poll() is None
+                await asyncio.sleep(1)  # each check visits 29,440 slots
+            for number in numbers[::51]:
+                run = await tasks[number].at(timeout=PATIENCE).start(1)
+                assert await run.result(timeout=PATIENCE) == number + 1
+            worker.kill()
+
+    with cluster_of(service) as cluster:
+        for name in ("first", "successor"):
+            asyncio.run(asyncio.wait_for(run_and_kill_a_worker(cluster.url, name), LARGE_SECONDS))
+        cluster.members[0].kill()
+        cluster.start()  # it has to read the end of the first worker's sessions from its log
+        with quorate.connect(cluster.url, timeout=PATIENCE) as client:
+            assert client.put("after", b"")
 
 
 @needs_old_release

@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import itertools
+from urllib.parse import urlsplit
 
 import pytest
 
 import quorate
+import quorate.aio
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
@@ -14,13 +16,17 @@ from app.support.large_apps import declare_tasks, is_settled, large_app
 from backends.servers import ETCD
 from backends.setups import PATIENCE, cluster_of, kazoo_of
 from quorate import op
+from quorate.app.admin.stopped import StoppedApp
+from quorate.app.placement import membership
 from quorate.backends.reply import Reply
 from quorate.backends.zookeeper.connection import SessionConnection
+from quorate.backends.zookeeper.limits import session_bound
 from quorate.backends.zookeeper.writer import Writer
-from quorate.errors import ConfigError, ConnectionLost, LimitExceeded
+from quorate.errors import ConfigError, ConnectionLost, LimitExceeded, Rejected, RequestTimeout
 
 ZOOKEEPER = "zookeeper-3.8"
 BUFFER_BYTES = 8192
+SPREAD_BYTES = 12_000
 SMALL = {ZOOKEEPER: f"jute_maxbuffer={BUFFER_BYTES}", ETCD: "session_keys=30"}
 FULL = "the session is full.*several sessions or clients"
 _prefixes = itertools.count()
@@ -173,17 +179,97 @@ def test_zookeeper_serves_and_restarts_after_the_end_of_the_largest_session(name
 @in_event_loop
 async def test_app_that_is_too_large_is_refused_before_it_declares_anything(shared_cluster):
     url, app = new_url(shared_cluster(ZOOKEEPER)), q.App("large")
-    declare_tasks(app, range(10**21, 10**21 + 460))
+    declare_tasks(app, range(10**21, 10**21 + 20), slots=4096)
     with pytest.raises(ConfigError, match=r"too many slots.*slots=8.*jute_maxbuffer="):
         await app.run(url).__aenter__()
     async with app.connect(url) as caller:
         assert await caller.client.count(prefix="live/") == 0
 
 
+@pytest.fixture
+def spread_url(shared_cluster, monkeypatch):
+    """A URL with which the claims of `large_app(4, slots=64)` need several sessions."""
+    monkeypatch.setattr("quorate.app.placement.plan.CLAIMS_MAX", 16)
+    for module in ("service", "writer"):  # a buffer of that size would be too small for the transactions
+        monkeypatch.setattr(
+            f"quorate.backends.zookeeper.{module}.session_bound", lambda _: session_bound(SPREAD_BYTES // 2)
+        )
+    return new_url(shared_cluster(ZOOKEEPER))
+
+
+def connections_of(worker):
+    """Return the connection of a worker's session, followed by those of its companions."""
+    session = worker.membership._session._client_session._session
+    return [session._connection, *session.companions.connections]
+
+
+def owning_sessions(worker):
+    return {claim.session for claims in worker.watcher.table.claims.values() for claim in claims.values()}
+
+
+@in_event_loop
+async def test_claims_are_spread_over_sessions_that_stay_within_the_bound(shared_cluster, spread_url):
+    app, tasks = large_app(4, slots=64)
+    async with app.run(spread_url, ttl=30) as first:
+        await until(lambda: is_settled(first.watcher.table, 1))
+        assert len(owning_sessions(first)) == 2
+        async with app.run(spread_url, ttl=30):
+            await until(lambda: is_settled(first.watcher.table, 2))
+        await until(lambda: is_settled(first.watcher.table, 1))  # in the room that the other worker had freed
+        assert await tasks[3].execute(1) == 4
+        assert max(closing_sizes(shared_cluster(ZOOKEEPER), urlsplit(spread_url).path)) < SPREAD_BYTES
+    assert not closing_sizes(shared_cluster(ZOOKEEPER), f"{urlsplit(spread_url).path}/.quorate/app")
+
+
+@pytest.mark.parametrize("lost", [0, 1], ids=["main", "companion"])
+@in_event_loop
+async def test_loss_of_any_session_of_a_worker_ends_all(spread_url, lost):
+    app, tasks = large_app(4, slots=64)
+    async with app.run(spread_url, ttl=30) as worker:
+        await until(lambda: is_settled(worker.watcher.table, 1))
+        connections, former = connections_of(worker), owning_sessions(worker)
+        await asyncio.to_thread(connections[lost].client.stop)
+        await until(lambda: is_settled(worker.watcher.table, 1) and former.isdisjoint(owning_sessions(worker)))
+        assert all(connection.is_over for connection in connections)
+        assert await tasks[3].execute(1) == 4
+
+
+@in_event_loop
+async def test_worker_stops_serving_at_the_deadline_of_a_companion(spread_url):
+    async with large_app(4, slots=64)[0].run(spread_url, ttl=30) as worker:
+        await until(lambda: is_settled(worker.watcher.table, 1))
+        assert worker.host.is_alive()
+        connections_of(worker)[-1].ttl = 0
+        assert not worker.host.is_alive()
+
+
+@in_event_loop
+async def test_claims_of_a_companion_are_recognized_after_a_timeout(spread_url, monkeypatch):
+    create_claims = membership.create_claims
+
+    async def lose_answer(*arguments):
+        if await create_claims(*arguments):
+            raise RequestTimeout("lost")
+        return 0
+
+    monkeypatch.setattr(membership, "create_claims", lose_answer)
+    async with large_app(4, slots=64)[0].run(spread_url, ttl=30) as worker:
+        await until(lambda: len(worker.host.owned) >= 256)
+
+
+@in_event_loop
+async def test_app_is_not_stopped_while_a_claim_outlasts_its_worker(shared_cluster):
+    async with quorate.aio.connect(new_url(shared_cluster(ZOOKEEPER))) as client:
+        await client.put(".quorate/app/large/live/claims/task_0/0", b"w1")
+        with pytest.raises(Rejected, match=r"stop its workers first \(w1\)"):
+            await StoppedApp.read(client, "large")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("service", "option"), [(ZOOKEEPER, "jute_maxbuffer=40000"), (ETCD, "session_keys=1200")])
 @in_event_loop
-async def test_large_app_that_ran_before_needs_enough_workers(shared_cluster, service, option, caplog):
+async def test_large_app_that_ran_before_needs_enough_workers(shared_cluster, service, option, caplog, monkeypatch):
+    monkeypatch.setattr("quorate.app.placement.capacity.COMPANIONS_MAX", 1)
     unbounded = new_url(shared_cluster(service))
     url, (app, tasks) = f"{unbounded}&{option}", large_app(2, slots=700)
     async with app.run(unbounded, ttl=30):
