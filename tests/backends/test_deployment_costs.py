@@ -1,6 +1,7 @@
 """Following and moving the claims of an app costs what has changed, on ZooKeeper and on Consul."""
 
 import collections
+import random
 import socket
 
 import pytest
@@ -13,6 +14,8 @@ from app.support.large_apps import is_settled, large_app
 from backends.servers import CONSUL
 from backends.setups import PATIENCE, cluster_of, kazoo_of
 from quorate import op
+from quorate.app.core.records.slots import claim_key
+from quorate.app.placement.claims import create_claims, delete_claims, forget_claims, replace_claims
 from quorate.app.placement.watcher import TableWatcher
 from quorate.backends.consul import names
 from quorate.backends.consul.changes import AnswerComparer
@@ -221,22 +224,82 @@ def test_change_below_the_revisions_from_before_a_restore_is_not_overlooked():
     assert asked.wait(0).compacted
 
 
-@pytest.mark.parametrize(("service", "deleted", "created"), [(ZOOKEEPER, 16, 64), (CONSUL, 31, 31)])
+def epochs_of(worker):
+    return {slot_id: owned.epoch for slot_id, owned in worker.host.owned.items()}
+
+
+@pytest.mark.parametrize(("service", "count"), [(ZOOKEEPER, 16), (CONSUL, 21)])
 @in_event_loop
-async def test_hand_over_moves_many_claims_with_each_transaction(deployments, monkeypatch, service, deleted, created):
+async def test_hand_over_replaces_many_claims_with_each_transaction(deployments, monkeypatch, service, count):
     url, (app, _) = deployments.new(service, "plain").url, large_app(1, slots=256)
-    deletions, creations, commit = [], [], Transactions.commit
+    replacements, commit = [], Transactions.commit
 
     def count_and_commit(transactions, expected, writes, *rest):
-        if writes and b"/claims/" in writes[0].key:
-            (deletions if writes[0].value is None else creations).append(len(writes))
+        replacements.append(sum(b"/claims/" in one.key and one.owned and one.before.exists for one in writes))
         return commit(transactions, expected, writes, *rest)
 
     monkeypatch.setattr("quorate.app.placement.plan.RELEASED_SHARE", 1)  # as in a large app
+    monkeypatch.setattr("quorate.app.placement.membership.PLAN_SECONDS", PATIENCE)
     async with app.run(url, ttl=30) as first:
-        await fault_rig.until(lambda: is_settled(first.watcher.table, 1))
+        table = first.watcher.table
+        await fault_rig.until(lambda: is_settled(table, 1) and len(first.host.owned) >= 256)
+        before = epochs_of(first)
         monkeypatch.setattr(Transactions, "commit", count_and_commit)
-        async with app.run(url, ttl=30):
-            await fault_rig.until(lambda: is_settled(first.watcher.table, 2))
-    assert max(deletions) == deleted
-    assert max(creations) >= created
+        async with app.run(url, ttl=30) as second:
+            await fault_rig.until(lambda: is_settled(table, 2) and len(second.host.owned) >= 128)
+            assert all(before[slot] < epoch == table.claim(*slot).epoch for slot, epoch in epochs_of(second).items())
+    assert max(replacements) == count
+
+
+@pytest.mark.parametrize("service", [ZOOKEEPER, CONSUL])
+@in_event_loop
+async def test_claim_is_replaced_only_at_its_epoch_and_then_fences_the_former_owner(deployments, service):
+    async with quorate.aio.connect(deployments.new(service, "plain").url, timeout=PATIENCE) as root:
+        client, slot = root.namespace(".quorate/app/shop/"), ("Cart", 0)
+        old, new = await client.session(30), await client.session(30)
+
+        async def admits(epoch):
+            fence = op.create_revision(claim_key(*slot)) == epoch
+            return bool(await client.transaction().when(fence).then(op.put("state", b"")).commit())
+
+        assert await replace_claims(client, new, {slot: 1}, "new") == {}
+        epoch = await create_claims(client, old, [slot], "old")
+        assert await replace_claims(client, new, {slot: epoch - 1}, "new") == {}
+        assert await admits(epoch)
+        replaced = await replace_claims(client, new, {slot: epoch}, "new")
+        assert not await admits(epoch)
+        assert not await delete_claims(client, old, {slot: epoch})
+        await old.close()
+        assert await admits(replaced[slot])
+        await new.close()
+        assert not await admits(replaced[slot])
+
+
+@in_event_loop
+async def test_claims_move_on_consul_with_one_request(deployments, monkeypatch):
+    async with quorate.aio.connect(deployments.new(CONSUL, "plain").url, timeout=PATIENCE) as root:
+        client, slots = root.namespace(".quorate/app/shop/"), [("Cart", slot) for slot in range(21)]
+        old, new = await client.session(30), await client.session(30)
+        epoch = await create_claims(client, old, slots, "old")
+        requests, ask = [], Agents.ask
+        monkeypatch.setattr(Agents, "ask", lambda *given: requests.append(repr(given)) or ask(*given))
+        assert len(await replace_claims(client, new, dict.fromkeys(slots, epoch), "new")) == 21
+        forget_claims(client, old, slots)
+        await old.close()
+        assert sum("/claims/" in request for request in requests) == 1
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_comparison_in_pieces_finds_exactly_the_changed_rows(seed):
+    choices, comparer, rows = random.Random(seed), AnswerComparer(b"", b""), {}
+    for revision in range(1, 30):
+        before, first = dict(rows), choices.randrange(500)
+        for number in range(first, first + choices.choice([1, 5, 300]), choices.choice([1, 3])):
+            rows[b"%d" % number] = revision
+            if revision % 3 == 0 and len(rows) > 1:
+                del rows[b"%d" % number]
+        answer = b"[%b]" % b",".join(answer_with(*row)[1:-1] for row in sorted(rows.items()))
+        changes = comparer.compare(answer, revision)
+        if before:
+            expected = {key: key in rows for key, _ in before.items() ^ rows.items()}
+            assert {row.key: bool(row.version) for row in changes} == expected

@@ -10,7 +10,7 @@ from typing import Final, final
 
 from quorate.backends.batch import merge_transactions, result_of_part
 from quorate.backends.command import Command, Operation, Part
-from quorate.backends.interpreter import creates_many_keys, decide, deletions, needs_of
+from quorate.backends.interpreter import creates_many_keys, decide, deletions, guess_claims, needs_of
 from quorate.backends.layout import Layout
 from quorate.backends.permits import OPERATIONS, Permits
 from quorate.backends.service import DELETE_ROWS, Committed, Found, KeyRow, Write
@@ -57,14 +57,13 @@ class Executor:
         needs = needs_of(command)
         for attempt in itertools.count():
             # First use a cheaper local read. If a row has changed elsewhere, the commit is refused.
-            if attempt or not creates_many_keys(command):
-                fetched = yield from self.transactions.get(needs.keys, until, fresh=attempt > 0)
-            else:  # guessing is cheaper still
-                fetched = Found([KeyRow(key) for key in needs.keys], 0)
+            guessed = {} if attempt else self._guess_rows(command)  # that is cheaper still
+            unknown = [key for key in needs.keys if key not in guessed]
+            fetched = yield from self.transactions.get(unknown, until, fresh=attempt > 0)
             ranges: dict[Part, Found] = {}
             for part in needs.ranges:
                 ranges[part] = yield from self._rows_of(part, until)
-            plan = decide(command, {row.key: row for row in fetched.rows}, ranges)
+            plan = decide(command, guessed | {row.key: row for row in fetched.rows}, ranges)
             if command.fence is not None:
                 holder = yield from self.permits.holder(*command.fence, until)
                 if holder is None:
@@ -79,6 +78,12 @@ class Executor:
                 # There is nothing to write, and the only row came from a linearizable read.
                 return plan.result(Committed(fetched.revision))
         raise AssertionError("the loop has no end")
+
+    def _guess_rows(self, command: Command) -> dict[bytes, KeyRow]:
+        """Return the rows that need no read, because they follow from the conditions, and the commit checks them."""
+        if creates_many_keys(command):
+            return {key: KeyRow(key) for key in needs_of(command).keys}
+        return guess_claims(command) if hasattr(self.transactions.session, "expects_by_revision") else {}
 
     def _delete_range(self, command: Command, until: float) -> Flow[Result]:
         """Delete keys in as many transactions as necessary.

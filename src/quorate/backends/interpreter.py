@@ -7,6 +7,7 @@ as in `store/keys.pxi`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -14,9 +15,11 @@ from quorate.backends.command import Command, Compare, Operation, Part, body_of
 from quorate.backends.service import MANY_KEYS, Committed, Found, KeyRow, Write
 from quorate.store.views import Result, ResultFlag, Status
 
-__all__ = ["Needs", "Plan", "creates_many_keys", "decide", "deletions", "needs_of"]
+__all__ = ["Needs", "Plan", "creates_many_keys", "decide", "deletions", "guess_claims", "needs_of"]
 
 INT64_END = 1 << 63
+CLAIM_KEY = re.compile(rb"\.quorate/app/[^/]+/live/claims/")
+ANOTHER_SESSION = -1
 
 
 @dataclass(frozen=True)
@@ -73,6 +76,25 @@ def creates_many_keys(command: Command) -> bool:
         and all(compare[1:] == ("version", "==", 0) for compare in command.compares)
         and all(part.operation is Operation.PUT for part in command.then)
     )
+
+
+def guess_claims(command: Command) -> dict[bytes, KeyRow]:
+    """Return the rows that the claims of an app have if a command's conditions on their epochs hold.
+
+    A claim is never changed, so its epoch is also its last revision, and only another worker's session puts it again.
+    """
+    if command.fence is not None or command.otherwise:
+        return {}
+    if any(part.operation not in (Operation.PUT, Operation.DELETE) for part in command.then):
+        return {}
+    return {
+        key: KeyRow(key, b"", epoch, epoch, 1, ANOTHER_SESSION)
+        for key, target, relation, epoch in command.compares
+        if (target, relation) == ("create_revision", "==")
+        and isinstance(epoch, int)
+        and epoch
+        and CLAIM_KEY.search(key)
+    }
 
 
 def decide(command: Command, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found]) -> Plan:

@@ -168,6 +168,8 @@ class Session(Protocol):
     It may have a method ``soon(call)``, which calls back in the thread that receives its answers. Commands then run in
     that thread, which saves a thread switch. Otherwise they start in the background thread of the client.
 
+    If it has the attribute ``expects_by_revision``, the key and ``mod_revision`` of a row are enough to expect it.
+
     It may also have a method ``withholds_grants()``. While that returns true, the service may have forgotten a holder,
     so entries of permits wait even if they are the first. Then it and its service also have ``doubts(row)``, which says
     whether an entry waits in that way, or may have been released in commits that were lost. Such an entry passes no

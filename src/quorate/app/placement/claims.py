@@ -6,16 +6,29 @@ an ``op`` for each would be a third of that work.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final, cast
 
 from quorate.aio import Client, Session
 from quorate.api import op
-from quorate.app.core.batches import guarded_rows_max, in_batches
+from quorate.app.core.batches import ZOOKEEPER_GUARDED_ROWS_MAX, guarded_rows_max, in_batches
 from quorate.app.core.records.slots import SlotId, claim_key
 from quorate.app.stores.reserve import with_reserve
+from quorate.errors import QuorateError
 from quorate.store import KeyValue, commands
 
-__all__ = ["create_claims", "delete_claims", "read_claims"]
+if TYPE_CHECKING:
+    from quorate.backends.client_session import ServiceSession
+    from quorate.backends.consul.session import ConsulSession
+
+__all__ = ["create_claims", "delete_claims", "forget_claims", "read_claims", "replace_claims"]
+
+REPLACED_CLAIMS_MAX: Final = {"zookeeper": ZOOKEEPER_GUARDED_ROWS_MAX, "consul": 21}
+"""How many claims one transaction replaces. On Consul, each takes three of the 64 operations.
+
+Only on these services does a put create a key anew if another session owns it, so that a claim gets a new epoch.
+"""
 
 
 async def create_claims(client: Client, session: Session, slot_ids: Sequence[SlotId], worker: str) -> int:
@@ -30,6 +43,38 @@ async def delete_claims(client: Client, session: Session, epochs: Mapping[SlotId
     keys = dict(zip(_full_keys(client, list(epochs)), epochs.values(), strict=True))
     conditions = [commands.compare(key, "create_revision", "==", epoch) for key, epoch in keys.items()]
     return bool(await _commit(client, session, conditions, [commands.do_delete(key) for key in keys]))
+
+
+async def replace_claims(
+    client: Client, session: Session, epochs: Mapping[SlotId, int], worker: str
+) -> dict[SlotId, int]:
+    """Replace another worker's claims that still have these epochs, if the service can do that in one step.
+
+    Return the new epochs of the claims that were certainly replaced. The caller deletes and creates the others.
+    """
+
+    async def replace(slot_ids: list[SlotId]) -> dict[SlotId, int]:
+        keys = dict(zip(_full_keys(client, slot_ids), slot_ids, strict=True))
+        conditions = [commands.compare(key, "create_revision", "==", epochs[slot_id]) for key, slot_id in keys.items()]
+        writes = [commands.do_put(key, worker.encode(), owned=True) for key in keys]
+        try:
+            epoch = await _commit(client, session, conditions, writes)
+        except QuorateError:
+            return {}
+        return dict.fromkeys(slot_ids, epoch) if epoch else {}
+
+    if (size := REPLACED_CLAIMS_MAX.get(client.capabilities.service)) is None:
+        return {}
+    parts = await asyncio.gather(*map(replace, in_batches(list(epochs), size)))
+    return {slot_id: epoch for part in parts for slot_id, epoch in part.items()}
+
+
+def forget_claims(client: Client, session: Session, slot_ids: Sequence[SlotId]) -> None:
+    """Tell a session that another worker has replaced its claims. On Consul, its end would try to release each."""
+    if client.capabilities.service == "consul":
+        executor = cast("ServiceSession", session._client_session).executor
+        assert executor is not None, "the session has been opened"
+        cast("ConsulSession", executor.transactions.session).forget_keys(_full_keys(client, slot_ids))
 
 
 async def read_claims(client: Client, slot_ids: Sequence[SlotId]) -> dict[SlotId, KeyValue | None]:

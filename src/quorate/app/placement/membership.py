@@ -25,7 +25,7 @@ from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.core.repeats import Repeats
 from quorate.app.placement.capacity import SessionCapacity
-from quorate.app.placement.claims import create_claims, delete_claims, read_claims
+from quorate.app.placement.claims import create_claims, delete_claims, forget_claims, read_claims, replace_claims
 from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.plan import Placer, PlanWrite, has_successor
@@ -586,13 +586,15 @@ class Membership:
             except QuorateError as error:
                 if self._repeats.may_log("hand over"):
                     _log.info("the worker %s does not take slots over directly: %s", worker, error)
-        left = []
+        left, replaced = [], []
         for owned, epoch in zip(slots, itertools.chain(epochs, itertools.repeat(0)), strict=False):
             if epoch > owned.epoch:
                 self._host.disown(owned, Claim(worker, 0, epoch))
                 placer.releasing.discard(owned.slot_id)
+                replaced.append(owned.slot_id)
             else:
                 left.append(owned)
+        forget_claims(self._client, session, replaced)
         for part in in_batches(left, guarded_rows_max(self._client.capabilities)):
             await self._delete_claims(session, part)
             for owned in part:
@@ -609,6 +611,7 @@ class Membership:
                 for slot_id, row in (await read_claims(self._client, list(epochs))).items():
                     if row is None or row.create_revision != epochs[slot_id]:
                         del epochs[slot_id]
+                        forget_claims(self._client, session, [slot_id])
             except SessionLost:  # noqa: PERF203
                 return
             except QuorateError as error:
@@ -635,14 +638,7 @@ class Membership:
                 await self._watcher.change(PLAN_SECONDS)
             if slot_ids := [slot_id for slot_id in epochs if placer.is_expected(slot_id, table)]:
                 placer.claiming.update(slot_ids)
-                claims = [(slot_id, epochs[slot_id]) for slot_id in slot_ids]
-                parts = in_batches(claims, guarded_rows_max(self._client.capabilities))
-                # All transactions are sent at once. The session keeps their order.
-                await asyncio.gather(
-                    *(delete_claims(self._client, session, dict(part)) for part in parts),
-                    self._claim(session, placer, slot_ids),
-                    return_exceptions=True,
-                )
+                await self._replace_claims(session, placer, {slot_id: epochs[slot_id] for slot_id in slot_ids})
         new_epochs = []
         for slot_id, epoch in epochs.items():
             owned = self._host.owned.get(slot_id)
@@ -650,6 +646,23 @@ class Membership:
             new_epochs.append(owned.epoch if owned is not None and owned.epoch > epoch else 0)
         with contextlib.suppress(QuorateError):  # the former owner then deletes what is left of its claims
             answer(Reply(message.id, msgspec.Raw(msgspec.msgpack.encode(new_epochs))))
+
+    async def _replace_claims(self, session: Session, placer: Placer, epochs: dict[SlotId, int]) -> None:
+        replaced = await replace_claims(self._client, session, epochs, self.worker.name)
+        if self._session is not session:
+            return  # the session was lost, and the claims with it
+        for slot_id, epoch in replaced.items():
+            self._host.own(slot_id, epoch)
+            placer.claiming.discard(slot_id)
+            del epochs[slot_id]
+        parts = in_batches(list(epochs.items()), guarded_rows_max(self._client.capabilities))
+        # All transactions are sent at once. The session keeps their order.
+        await asyncio.gather(
+            *(delete_claims(self._client, session, dict(part)) for part in parts),
+            *(self._claim(session, placer, slot_ids) for slot_ids in in_batches(list(epochs), placer.batch_size)),
+            return_exceptions=True,
+        )
+        self._changed.set()
 
     # Leaving
 

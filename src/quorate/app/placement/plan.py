@@ -34,8 +34,8 @@ TRANSACTIONS_MAX: Final = 8
 for the store until they time out, and would delay the worker's other requests."""
 SERIAL_TRANSACTIONS_MAX: Final = 2
 """The same for other services, in which a session commits one transaction at a time."""
-ZOOKEEPER_HAND_OVER_MAX: Final = 64
-"""The most slots of one hand-over on ZooKeeper. Their claims are deleted in parts, and created in one transaction."""
+HAND_OVER_MAX: Final = {"zookeeper": 128, "consul": 126}
+"""The most slots of one hand-over on the services with small transactions, where it takes several; see claims.py."""
 RELEASES_MAX: Final = 16
 RELEASED_SHARE: Final = 1 / 16
 """Highest number of slots that a worker hands over at a time: RELEASES_MAX, or if that is more, this share of the
@@ -212,9 +212,10 @@ class Placer:
         service: Capabilities = QUORATE,
         is_pausable: Callable[[str], bool] = lambda component: True,
     ) -> None:
-        self._batch_size = min(max(service.transaction_operations, guarded_rows_max(service)), CLAIMS_MAX)
+        self.batch_size = min(max(service.transaction_operations, guarded_rows_max(service)), CLAIMS_MAX)
+        """The most slots that one transaction claims."""
         transactions = TRANSACTIONS_MAX if service.service == QUORATE.service else SERIAL_TRANSACTIONS_MAX
-        self._claims_at_once = transactions * self._batch_size
+        self._claims_at_once = transactions * self.batch_size
         self._transactions = transactions
         self._service = service
         self._orphans = {} if orphans is None else orphans
@@ -266,7 +267,7 @@ class Placer:
         movable = self._movable(table, room, decisions, now)
         decisions.releases += itertools.islice(movable, max(room - len(decisions.releases), 0))
         free += [slot_id for slot_id in self._adopt(table, decisions) if not self._is_paused(slot_id[0], now)]
-        decisions.claims = in_batches(free, self._batch_size)
+        decisions.claims = in_batches(free, self.batch_size)
         del decisions.releases[max(room, 0) :]
         if not (decisions.releases or self.releasing):
             self._held_before_moves = 0
@@ -274,8 +275,8 @@ class Placer:
 
     def hand_over_size(self, table: Table) -> int:
         """Return the most slots of one hand-over. A worker of Quorate 0.6 deletes all their claims at once."""
-        if self._service.service == "zookeeper" and not table.older_workers(HOSTING_FORMAT):
-            return ZOOKEEPER_HAND_OVER_MAX
+        if self._service.service in HAND_OVER_MAX and not table.older_workers(HOSTING_FORMAT):
+            return HAND_OVER_MAX[self._service.service]
         return guarded_rows_max(self._service)
 
     def _count_releases_at_once(self, table: Table) -> int:

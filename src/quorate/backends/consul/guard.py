@@ -98,6 +98,11 @@ class Guard:
             elif self._is_new_entry(write):
                 self._has_key = True
 
+    def forget_keys(self, keys: Sequence[bytes]) -> None:
+        """Record that other sessions have taken keys over. Any thread may call this."""
+        for key in keys:
+            self._reserved.pop(key, None)
+
     def _companion_name(self) -> Flow[str]:
         lease = self._lease
         if self._companion is None or self._companion.opened.error:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import base64
 import codecs
+import functools
 import itertools
 import re
 import unicodedata
@@ -35,6 +36,8 @@ def name_of(key: bytes) -> str:
     >>> name_of(b"config/rate"), name_of("caf\\xe9".encode()), name_of(b"100%/\\xff")
     ('config/rate', 'café', '100%25/%FF')
     """
+    if key.isascii():
+        return key.decode().replace("%", "%25")
     text = key.replace(b"%", b"%25").decode("utf-8", "surrogateescape")
     return re.sub("[\\udc80-\\udcff]", lambda match: f"%{ord(match[0]) - 0xDC00:02X}", text)
 
@@ -92,6 +95,7 @@ def path_of(name: str, query: str, is_strict: bool) -> str:
     return f"/v1/kv/{quote(prefix)}?{query}{'&' if query else ''}"
 
 
+@functools.lru_cache(maxsize=256)
 def id_of(session: str) -> int:
     """Return the id of a session as a number."""
     return int(session.replace("-", "")[:16], 16) >> 1 or 1

@@ -44,11 +44,14 @@ def _session_over() -> SessionLost:
 class ConsulSession:
     """See :class:`~quorate.backends.service.Session` and :class:`~quorate.backends.service.MarkingSession`."""
 
+    expects_by_revision: Final = True
+
     def __init__(self, lease: Lease, guard: Guard, agents: Agents, reader: KeyReader) -> None:
         self.id: Final = lease.id
         self.ttl: Final = lease.ttl
         self.soon: Final = agents.soon
         self.close: Final = lease.close
+        self.forget_keys: Final = guard.forget_keys
         self.watches: Final[set[ConsulWatch]] = set()
         self._lease = lease
         self._guard = guard
