@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -75,14 +76,8 @@ def compile_c(source: Path, folder: str | Path) -> Path:
 
 
 def processor_seconds(pid: int) -> float:
-    """Return the processor time of the live threads of a process, to the nanosecond if the kernel counts it."""
-    try:
-        return (
-            sum(int((task / "schedstat").read_text().split()[0]) for task in Path(f"/proc/{pid}/task").iterdir()) / 1e9
-        )
-    except (FileNotFoundError, ProcessLookupError):
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+    """Return the processor time of a process to the nanosecond, including that of its threads that have ended."""
+    return time.clock_gettime(~pid << 3 | 2)  # what clock_getcpuclockid() returns on Linux; Python lacks that function
 
 
 def database_seconds(server: PostgresServer) -> float:

@@ -1,9 +1,12 @@
 """Results describe their machine, and the tables that are copied from them can be read without a calculator."""
 
+import os
 import re
 import runpy
 import subprocess
 import sys
+import threading
+import time
 from argparse import Namespace
 from pathlib import Path
 
@@ -68,3 +71,12 @@ def test_manual_shows_no_median_of_ratios_beside_medians_of_figures():
     page = (TREE / "docs/benchmarks.md").read_text("utf-8")
     titles = {"of the echo", "time over the floor", "over the plain run", "Quorate / best peer", "`enqueue`, in puts"}
     assert titles.isdisjoint(cell for line in page.splitlines() for cell in FIGURES["cells"](line))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux")
+def test_processor_time_includes_threads_that_have_ended():
+    processor_seconds = runpy.run_path(str(BENCH / "common/processes.py"))["processor_seconds"]
+    thread = threading.Thread(target=sum, args=(range(1_000_000),))
+    thread.start()
+    thread.join()
+    assert time.process_time() <= processor_seconds(os.getpid()) <= time.process_time()
