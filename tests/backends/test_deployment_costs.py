@@ -96,6 +96,15 @@ async def test_process_reads_the_table_from_zookeeper_once(zookeeper, requests):
         assert requests == {"GetChildren2": 1, "MultiRead": 3}
 
 
+@pytest.mark.parametrize("folder", [".quorate/app/shop/reminders/", ".quorate/app/shop/search/"])
+def test_rows_that_a_new_owner_surveys_are_read_from_zookeeper_together(zookeeper, requests, folder):
+    with connect(zookeeper.url) as client:
+        client.put_many({f"{folder}{number}": b"1" for number in range(20)})
+        requests.clear()
+        assert len(client.range(prefix=folder)) == 20
+        assert requests == {"ListNames": 1, "MultiRead": 1}
+
+
 @pytest.mark.parametrize("folder", ["files/", ".quorate/queue/jobs/i/", ".quorate/app/shop/entries/"])
 def test_values_that_may_be_large_are_read_from_zookeeper_one_by_one(zookeeper, requests, folder):
     """With multi-reads, six readers of 34 values of 450 kB stop a server that has a heap of 256 MB."""

@@ -25,7 +25,7 @@ WATCH_SECONDS: Final = 60
 PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts while no agent answers."""
 LARGE_BYTES: Final = 128 << 10
-BYTES_PER_SECOND: Final = 4 << 20
+BYTES_PER_SECOND: Final = 2 << 20
 REST_FACTOR: Final = 4.0
 REST_SECONDS_MAX: Final = 2.0
 """Each answer has the whole range. After a large one, the watch rests to keep to this rate, and at least for a multiple

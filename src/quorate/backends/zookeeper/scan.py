@@ -38,7 +38,7 @@ WINDOW: Final = 128
 """The maximum number of nodes that a range or watch reads at once. The renewals of the session wait behind them."""
 READ_NODES_MAX: Final = 32
 """The most nodes in one request."""
-READ_TOGETHER: Final = re.compile(r"/\.quorate/(backend/generations|app/[^/]+/(live|incoming))/")
+READ_TOGETHER: Final = re.compile(r"/\.quorate/(backend/generations|app/[^/]+/(live|incoming|reminders|search))/")
 """The nodes that share requests. They are small, except for incoming rows, whose readers size their pages by bytes.
 
 A server builds the whole answer in its memory, for each reader anew. With large values, a few readers can exhaust its
