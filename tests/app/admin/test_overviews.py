@@ -49,7 +49,9 @@ def test_status_summarizes_the_slots_that_are_in_order(url, shell, capsys):
 
     document["history"] = [{"workflow": f"flow_{day}", "since": f"2026-03-{day}T00:00:00Z"} for day in range(10, 30)]
     assert re.findall(r"^flow_(\d+)", shown(), re.M) == [str(day) for day in range(29, 19, -1)]
-    assert "slots: 0 of 40 owned" in shell.run("status books", code=1).stdout
+    stopped = shell.run("status books", code=1).stdout
+    assert "slots: 0 of 40 owned" in stopped
+    assert stopped.index("no worker runs") < stopped.index("task_")
 
 
 def test_health_names_the_queue_with_the_oldest_wait_first():

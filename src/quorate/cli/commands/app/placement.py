@@ -91,7 +91,8 @@ def _finalized(document: dict[str, Any]) -> str:
 def _reason_lines(reasons: list[dict[str, str]]) -> list[str]:
     """Return the first reasons of each kind. Without workers, each of a thousand tasks has the same one."""
     lines = []
-    for kind in dict.fromkeys(reason["kind"] for reason in reasons):
+    kinds = dict.fromkeys(reason["kind"] for reason in reasons)
+    for kind in sorted(kinds, key=lambda kind: kind != "no_worker"):  # that one is the cause of the others
         texts = [reason["text"] for reason in reasons if reason["kind"] == kind]
         lines += texts[:REASONS_MAX]
         if more := texts[REASONS_MAX:]:
