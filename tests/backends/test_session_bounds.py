@@ -16,9 +16,12 @@ from app.support.large_apps import declare_tasks, is_settled, large_app
 from backends.servers import ETCD
 from backends.setups import PATIENCE, cluster_of, kazoo_of
 from quorate import op
+from quorate.app.admin.connection import open_admin
+from quorate.app.admin.removal import open_removal
 from quorate.app.admin.stopped import StoppedApp
 from quorate.app.placement import membership
 from quorate.backends.reply import Reply
+from quorate.backends.zookeeper.companions import Companions
 from quorate.backends.zookeeper.connection import SessionConnection
 from quorate.backends.zookeeper.limits import session_bound
 from quorate.backends.zookeeper.writer import Writer
@@ -263,6 +266,42 @@ async def test_app_is_not_stopped_while_a_claim_outlasts_its_worker(shared_clust
         await client.put(".quorate/app/large/live/claims/task_0/0", b"w1")
         with pytest.raises(Rejected, match=r"stop its workers first \(w1\)"):
             await StoppedApp.read(client, "large")
+
+
+@pytest.mark.parametrize(("component", "job"), [("task_1", None), (None, "report")])
+@in_event_loop
+async def test_nothing_is_removed_while_its_claim_outlasts_the_worker(shared_cluster, component, job):
+    url = new_url(shared_cluster(ZOOKEEPER))
+    async with large_app(2)[0].run(url, ttl=30):
+        pass
+    async with quorate.aio.connect(url) as client, open_admin(client, "large") as admin:
+        await admin.client.put("live/claims/task_10/0", b"w0")  # that of another component is no obstacle
+        async with open_removal(admin, "", component, job) as removal:
+            await admin.client.put(f"live/claims/{component or 'jobs'}/0", b"w1")
+            with pytest.raises(Rejected, match="the worker w1 still owns slots"):
+                await removal.run()
+
+
+@in_event_loop
+async def test_hand_over_survives_the_lost_answers_of_companions(spread_url, monkeypatch):
+    commit, losses = Companions.commit, itertools.count()
+
+    def lose_answer(*arguments):
+        done = yield from commit(*arguments)
+        if done.revision:
+            raise ConnectionLost(f"answer {next(losses)} was lost")
+        return done
+
+    app, _ = large_app(4, slots=64)
+    async with app.run(spread_url, ttl=30) as first:
+        table = first.watcher.table
+        await until(lambda: is_settled(table, 1))
+        revision = table.revision
+        monkeypatch.setattr(Companions, "commit", lose_answer)
+        async with app.run(spread_url, ttl=30) as second:
+            await until(lambda: is_settled(table, 2) and len(first.host.owned) == len(second.host.owned) == 128)
+            assert all(revision < one.epoch == table.claim(*slot).epoch for slot, one in second.host.owned.items())
+    assert next(losses)
 
 
 @pytest.mark.slow

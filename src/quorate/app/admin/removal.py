@@ -24,6 +24,7 @@ from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.limits.records import PREFIX
+from quorate.app.placement.claims import find_lingering_owner
 from quorate.app.placement.copies import check_store
 from quorate.app.placement.table import (
     FORMAT,
@@ -106,11 +107,19 @@ class Removal:
             self.target = f"the component {component} of {self.target}"
 
     async def check_undeclared(self) -> None:
-        """Raise Rejected while a worker declares the target."""
-        names = [worker.name for worker in await read_workers(self._admin.client) if self._is_declared_by(worker)]
+        """Raise Rejected while a worker declares the target, or a former worker can still commit to it."""
+        workers = await read_workers(self._admin.client)
+        names = [worker.name for worker in workers if self._is_declared_by(worker)]
         if names:
             advice = "stop them" if self._component is None else "delete it from the program and restart them"
             raise Rejected(f"cannot remove {self.target} while workers declare it ({listed(names)}): {advice}")
+        if any(self._component in worker.offers for worker in workers):
+            return  # the target is a job, and its slot stays in use for other jobs
+        if (owner := await find_lingering_owner(self._admin.client, self._component)) is not None:
+            raise Rejected(
+                f"cannot remove {self.target} while the worker {owner} still owns slots: try again in a few seconds, "
+                "when all its sessions have ended"
+            )
 
     def _is_declared_by(self, worker: Worker) -> bool:
         if self._job is not None and worker.format >= FORMAT:  # older workers do not name their jobs

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core.batches import in_batches
-from quorate.app.core.records.slots import CLAIMS, Declaration
+from quorate.app.core.records.slots import Declaration
+from quorate.app.placement.claims import find_lingering_owner
 from quorate.app.placement.table import (
     COMPONENTS,
     FINALIZE,
@@ -84,9 +85,8 @@ class StoppedApp:
             await outlasted
             rows = await self.client.range(prefix=WORKERS)
         workers = [row.key.decode().removeprefix(WORKERS) for row in rows[:10]]
-        if not workers and self.client.capabilities.service == "zookeeper":
-            # A claim admits commits, and may briefly outlast its worker's row; see `zookeeper/companions.py`.
-            workers = [row.value.decode() for row in await self.client.range(prefix=CLAIMS, limit=1)]
+        if not workers and (owner := await find_lingering_owner(self.client)) is not None:
+            workers = [owner]
         if workers:
             raise Rejected(f"the app {self.name} is running: stop its workers first ({', '.join(workers)})")
 

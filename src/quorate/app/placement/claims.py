@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, cast
 from quorate.aio import Client, Session
 from quorate.api import op
 from quorate.app.core.batches import ZOOKEEPER_GUARDED_ROWS_MAX, guarded_rows_max, in_batches
-from quorate.app.core.records.slots import SlotId, claim_key
+from quorate.app.core.records.slots import CLAIMS, SlotId, claim_key
 from quorate.app.stores.reserve import with_reserve
 from quorate.errors import QuorateError
 from quorate.store import KeyValue, commands
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from quorate.backends.client_session import ServiceSession
     from quorate.backends.consul.session import ConsulSession
 
-__all__ = ["create_claims", "delete_claims", "forget_claims", "read_claims", "replace_claims"]
+__all__ = ["create_claims", "delete_claims", "find_lingering_owner", "forget_claims", "read_claims", "replace_claims"]
 
 REPLACED_CLAIMS_MAX: Final = {"zookeeper": ZOOKEEPER_GUARDED_ROWS_MAX, "consul": 21}
 """How many claims one transaction replaces. On Consul, each takes three of the 64 operations.
@@ -84,6 +84,18 @@ async def read_claims(client: Client, slot_ids: Sequence[SlotId]) -> dict[SlotId
         committed = await client.transaction().then(*(op.get(claim_key(*slot_id)) for slot_id in part)).commit()
         rows.update(zip(part, committed.results, strict=True))
     return rows
+
+
+async def find_lingering_owner(client: Client, component: str | None = None) -> str | None:
+    """Return the name in any claim of an app or a component that has no workers, or None if no claim is left.
+
+    Only on ZooKeeper can a claim outlast its worker's row; see `backends/zookeeper/companions.py`. Until it is gone, it
+    admits the commits that the worker had sent.
+    """
+    if client.capabilities.service != "zookeeper":
+        return None
+    rows = await client.range(prefix=CLAIMS if component is None else f"{CLAIMS}{component}/", limit=1)
+    return rows[0].value.decode() if rows else None
 
 
 def _full_keys(client: Client, slot_ids: Sequence[SlotId]) -> list[bytes]:
