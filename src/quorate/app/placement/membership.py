@@ -1,7 +1,8 @@
 """This process as a worker of the app: joins, claims and hands over slots as the placement decides, and leaves.
 
-All claims of a worker belong to its one session. When the session is lost, the worker gives up all slots and joins
-again with a new session. Its attempts at tasks and steps go on meanwhile; see ``own_process.py``.
+All claims of a worker belong to its session, or to that session's companions; see ``capacity.py``. When the session is
+lost, the worker gives up all slots and joins again with a new session. Its attempts at tasks and steps go on meanwhile;
+see ``own_process.py``.
 """
 
 from __future__ import annotations

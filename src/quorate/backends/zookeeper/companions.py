@@ -4,8 +4,9 @@ A *companion* only creates nodes. Its transactions expect and change the sentine
 their order, are applied once, and fail after the main session has ended. All sessions share the earliest deadline, and
 the loss of one ends the others. So the worker has stopped serving before the first of its nodes disappears.
 
-ZooKeeper ends the sessions one by one, and a row shows the id of its companion. Neither matters for claims, because
-each has its own epoch. Users rely on both, so their sessions get no companions.
+ZooKeeper ends the sessions one by one, so a claim may outlast its worker's row. No other worker can claim that slot
+meanwhile, but code that changes state without a claim has to wait too; see `find_lingering_owner`. The sessions of
+users get no companions, because all their keys must disappear together and show the same session id.
 """
 
 from __future__ import annotations
