@@ -128,7 +128,10 @@ async def one_round(url: str, seconds: float) -> dict[str, float]:
 
 
 async def compare(title: str, urls: list[str], options: argparse.Namespace) -> None:
-    rounds = [[await one_round(url, options.seconds) for url in urls] for _ in range(options.rounds)]
+    rounds = []
+    for _ in range(options.rounds):
+        sides = [await one_round(url, options.seconds) for url in urls]
+        rounds.append(sides)
     rows = []
     for name in rounds[0][0]:
         direct, tunnel = (statistics.median(sides[side][name] for sides in rounds) for side in range(2))

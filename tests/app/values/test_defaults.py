@@ -22,6 +22,8 @@ from quorate import ConfigError, InvalidArgument
 from quorate.testing import capture, run_app
 
 MISSING = object()
+KEEPS_HINT = pytest.mark.skipif(sys.version_info < (3, 11), reason="needs Python 3.11")
+"""Python 3.10 itself adds ``| None`` to the annotation of a parameter whose default is None."""
 
 
 class User(pydantic.BaseModel):
@@ -67,7 +69,7 @@ def test_task_takes_its_default_and_still_refuses_other_values(annotation, defau
     ("annotation", "default", "value"),
     [
         (str, UserString("Hi"), "Hi"),  # as with a lazy translation
-        (pydantic.RootModel[int | None], None, pydantic.RootModel[int | None](None)),
+        pytest.param(pydantic.RootModel[int | None], None, pydantic.RootModel[int | None](None), marks=KEEPS_HINT),
         (Hashable, MISSING, None),
     ],
 )
@@ -78,6 +80,7 @@ def test_valid_argument_is_not_taken_for_the_default(annotation, default, value)
     assert type(tasks[0].arguments["value"]) is type(value)
 
 
+@KEEPS_HINT
 def test_value_that_its_codec_encodes_as_none_is_not_taken_for_the_default(caplog):
     class Discount:
         def __init__(self, percent):
