@@ -32,7 +32,7 @@ def test_keys_are_created_without_reads_and_only_if_all_are_missing(client, monk
     assert (refused.succeeded, refused.results[0].value, client.count(prefix="many/")) == (False, b"old", 1)
     client.delete(KEYS[5])
     reads, get = [], Transactions.get
-    monkeypatch.setattr(Transactions, "get", lambda *given, **named: reads.append(given) or get(*given, **named))
+    monkeypatch.setattr(Transactions, "get", lambda *given, **named: reads.extend(given[1]) or get(*given, **named))
     assert create_all(client)
     assert (reads, client.count(prefix="many/")) == ([], len(KEYS))
 
