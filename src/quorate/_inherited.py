@@ -1,6 +1,6 @@
 """Copes with the signal settings and standard streams that a parent or a host program has left to this process.
 
-A process of our own resets them. In a host's process, a change of signals lasts only as long as we need it.
+A process that belongs to Quorate resets these settings. In a host program, Quorate changes them only temporarily.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ __all__ = [
     "occupy_standard_descriptors",
     "reset_process",
     "restoring_signals",
-    "surviving_sigpipe",
+    "suppress_sigpipe",
 ]
 
 
 def reset_process() -> None:
     """Prepare a process that belongs to Quorate. Ignored signals other than SIGCHLD stay ignored, as with nohup."""
     if is_main_thread():
-        if not callable(signal.getsignal(signal.SIGCHLD)):  # a handler is not inherited, so the app has set it
+        if not callable(signal.getsignal(signal.SIGCHLD)):  # handlers are not inherited, so keep the app's own
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the exit codes of children are lost
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
     occupy_standard_descriptors()
@@ -36,7 +36,9 @@ def reset_process() -> None:
 
 
 def occupy_standard_descriptors() -> None:
-    """Open /dev/null for each closed standard stream. A socket with its number would receive all that is printed.
+    """Open /dev/null for each closed standard stream.
+
+    Otherwise a socket could get the stream's descriptor, and would receive everything that is printed.
 
     Child processes do not inherit these descriptors, so they see the streams as our parent has left them.
     """
@@ -74,32 +76,35 @@ def block_sigpipe() -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])
 
 
-class _SigpipeBlocks(threading.local):
+class _SigpipeSuppression(threading.local):
     def __init__(self) -> None:
         self.count = 0
         self.undo: Final = contextlib.ExitStack()
 
 
-_open_blocks: Final = _SigpipeBlocks()
+_suppression: Final = _SigpipeSuppression()
 
 
 @contextlib.contextmanager
-def surviving_sigpipe() -> Iterator[None]:
-    """In a host's thread, make a write to a dead peer raise an error. The last open block restores SIGPIPE."""
+def suppress_sigpipe() -> Iterator[None]:
+    """In a host program's thread, make a write to a dead peer raise an error instead of SIGPIPE.
+
+    These blocks may overlap. The previous setting is restored when the thread leaves the last block.
+    """
     if signal.getsignal(signal.SIGPIPE) is signal.SIG_DFL:
         try:
-            signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # unlike a mask, `subprocess` resets this for programs
-            _open_blocks.undo.callback(signal.signal, signal.SIGPIPE, signal.SIG_DFL)
+            signal.signal(signal.SIGPIPE, signal.SIG_IGN)  # `subprocess` resets this in children, unlike a signal mask
+            _suppression.undo.callback(signal.signal, signal.SIGPIPE, signal.SIG_DFL)
         except ValueError:  # this is not the main thread
             if signal.SIGPIPE not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE]):
-                _open_blocks.undo.callback(_unblock_sigpipe)
-    _open_blocks.count += 1
+                _suppression.undo.callback(_unblock_sigpipe)
+    _suppression.count += 1
     try:
         yield
     finally:
-        _open_blocks.count -= 1
-        if not _open_blocks.count:
-            _open_blocks.undo.close()
+        _suppression.count -= 1
+        if not _suppression.count:
+            _suppression.undo.close()
 
 
 def _unblock_sigpipe() -> None:

@@ -1,4 +1,4 @@
-"""Checks the options that are true or false. Imports only ``errors``."""
+"""Validates boolean options. Imports only ``errors``."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ _WORDS_FOR_FALSE: Final = frozenset({"false", "f", "no", "n", "off", "0", "none"
 def check_switch(name: str, value: object, error: type[QuorateError] = InvalidArgument) -> None:
     """Raise ``error`` for text such as ``"false"``, which would turn the option on.
 
-    Such text usually comes from an environment variable. Values such as 1, None and ``"true"`` do what they say, and
-    programs rely on that.
+    Such text usually comes from an environment variable. Values such as 1, None and ``"true"`` are accepted, because
+    their truth value is the intended one and existing programs pass them.
     """
     if isinstance(value, str) and value.strip().lower() in _WORDS_FOR_FALSE:
         raise error(f"invalid {name}={value!r}: expected True or False, because this text would count as True")

@@ -73,7 +73,10 @@ def lease_clock() -> float:
 
 
 def thread_clock() -> Callable[[], float | None]:
-    """Return a function with which any thread can read the processor time of this one, or None if that is unknown."""
+    """Return a function that reads the current thread's processor time.
+
+    Any thread may call that function. It returns None if the time is unavailable.
+    """
     clock = time.pthread_getcpuclockid(threading.get_ident()) if USES_LINUX else None
 
     def read() -> float | None:
@@ -131,12 +134,12 @@ def raise_descriptor_limit(wanted: int) -> None:
 
 
 def identify_network() -> str:
-    """Return a text that is equal for processes that have the same addresses and ports; empty if that is unknown."""
+    """Return an id of this machine and network namespace, or an empty string if they are unknown."""
     if not USES_LINUX:  # there are no network namespaces
         return socket.gethostname()
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as boot:
-            # The clones of a running virtual machine have the same boot id.
+            # The host name is included because the clones of a running virtual machine have the same boot id.
             return f"{socket.gethostname()} {boot.read().strip()} {os.readlink('/proc/self/ns/net')}"
     except OSError:
         return ""
@@ -230,7 +233,7 @@ after_fork(_leave_guards_to_parent)
 
 
 def may_have_children() -> bool:
-    """Return False if this process certainly has no child. Only Linux can tell that without collecting one."""
+    """Return False if this process certainly has no child. Only Linux can check without reaping a child."""
     try:
         if USES_LINUX:
             os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

@@ -217,7 +217,7 @@ class Canceled(QuorateError):
 class NoSuchRun(InvalidArgument):
     """A workflow has no run with this id: it was never started, or its retention has passed.
 
-    The text says so if a task may still be among the rows of ``enqueue`` that remained after the timeout.
+    If the task may still be waiting as a row of ``enqueue`` when the timeout ends, the message says so.
     """
 
 

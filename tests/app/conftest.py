@@ -139,7 +139,7 @@ def driver_class() -> Iterator[type]:
 @pytest.fixture
 def patient_handshakes(monkeypatch):
     """Give a worker as much time as it needs to greet a caller, and to write its stamp."""
-    for name in "CONNECT_SECONDS", "STAMP_SECONDS":
+    for name in "CONNECT_SECONDS", "STAMP_CHECK_SECONDS":
         monkeypatch.setattr(f"quorate.app.transport.peers.{name}", LONGEST_WAIT)
 
 

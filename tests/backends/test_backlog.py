@@ -25,7 +25,7 @@ from quorate.app.tasks.intake.enqueuing import store_with_client
 from quorate.app.tasks.intake.lookups import count_enqueued, has_enqueued_rows
 from quorate.app.tasks.intake.pending import EarlierRows
 from quorate.app.tasks.intake.rows import INCOMING, folder_of, lane_for
-from quorate.app.tasks.intake.turns import RowTurns
+from quorate.app.tasks.intake.turns import FairRowReader
 from quorate.backends.zookeeper import listings
 
 ZOOKEEPER = "zookeeper-3.8"
@@ -36,7 +36,7 @@ on_zookeepers = pytest.mark.parametrize("service", [ZOOKEEPER, pytest.param("zoo
 @pytest.fixture(autouse=True)
 def _small_sizes(monkeypatch):
     """A hundred rows are many, and a listing does not expire, however slow the machine is."""
-    monkeypatch.setattr(listing, "FEW_NAMES", 50)
+    monkeypatch.setattr(listing, "SMALL_LISTING_MAX", 50)
     monkeypatch.setattr(listing, "NAMES_PER_REQUEST", 10)
     monkeypatch.setattr(listing, "SECONDS_PER_NAME", PATIENCE)
     monkeypatch.setattr("quorate.backends.zookeeper.connection.SILENCE_SECONDS", PATIENCE)
@@ -121,7 +121,7 @@ LANES = {
 async def test_turns_and_counts_list_a_backlog_once_and_still_find_new_rows(deployments, service, lanes, monkeypatch):
     monkeypatch.setattr("quorate.app.tasks.intake.turns.PAGE_ROWS", 16)
     async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
-        names, turns = await store(writer, LANES[lanes], 150), RowTurns(reader, AllRows())
+        names, turns = await store(writer, LANES[lanes], 150), FairRowReader(reader, AllRows())
         assert await counts_of(reader) == {"mail": 150}
         for lane in lane_for("mail", 5, ""), lane_for("mail", 0, "small"), lane_for("other", 0, ""):
             [new] = await store(writer, [lane], 1)
@@ -220,7 +220,7 @@ async def test_rows_that_were_relayed_around_a_lost_connection_cost_no_listing(d
 async def test_session_is_renewed_and_misses_no_change_while_a_listing_is_decoded(deployments, service, monkeypatch):
     async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
         names, deadlines = await store(writer, LANES["one lane"], 90), []
-        decode, loop = listings.KeptListing._keys_of, asyncio.get_running_loop()
+        decode, loop = listings.CachedListing._keys_of, asyncio.get_running_loop()
 
         def delete_a_row_and_decode(kept, part):
             if len(part) > 1:
@@ -228,8 +228,8 @@ async def test_session_is_renewed_and_misses_no_change_while_a_listing_is_decode
                 asyncio.run_coroutine_threadsafe(writer.delete(names.pop(0)), loop).result(PATIENCE)
             return decode(kept, part)
 
-        monkeypatch.setattr(listings, "NAMES_MAX", 30)
-        monkeypatch.setattr(listings.KeptListing, "_keys_of", delete_a_row_and_decode)
+        monkeypatch.setattr(listings, "DECODED_NAMES_MAX", 30)
+        monkeypatch.setattr(listings.CachedListing, "_keys_of", delete_a_row_and_decode)
         await reader.count(prefix=INCOMING)
         assert deadlines[0] < deadlines[1] < deadlines[2]
         assert (await reader.count(prefix=INCOMING), tap.mentions(names[-1])) == (87, 1)

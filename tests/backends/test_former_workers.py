@@ -14,7 +14,7 @@ from quorate.testing import PostgresServer
 @in_event_loop
 async def test_stopped_worker_leaves_no_rows_in_postgres(monkeypatch):
     monkeypatch.setattr(orphans, "IDLE_SECONDS", 0.1)
-    monkeypatch.setattr(continuity, "FORGET_SECONDS", PATIENCE)
+    monkeypatch.setattr(continuity, "DELETE_WRITERS_SECONDS", PATIENCE)
     (app, agent), (same_app, _) = declare(), declare()
 
     def select(query):

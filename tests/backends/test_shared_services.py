@@ -122,17 +122,19 @@ def test_pages_of_etcd_are_one_snapshot(deployments, monkeypatch, compacts):
 
 @pytest.mark.usefixtures("small_pages")
 def test_pages_of_consul_skip_keys_that_were_deleted_after_the_listing(deployments, monkeypatch):
-    url, real = deployments.new(CONSUL, "plain").url, KeyReader._is_large
+    url, real = deployments.new(CONSUL, "plain").url, KeyReader._values_exceed_page
     with connect(url) as client, connect(url) as other:
         other.put_many(dict.fromkeys(KEYS, bytes(1000)))
-        monkeypatch.setattr(KeyReader, "_is_large", lambda *given: (other.delete_range(prefix="k/00"), real(*given))[1])
+        monkeypatch.setattr(
+            KeyReader, "_values_exceed_page", lambda *given: (other.delete_range(prefix="k/00"), real(*given))[1]
+        )
         assert [row.key for row in client.range(prefix="k/", limit=5)] == KEYS[10:15]
 
 
 @pytest.mark.usefixtures("small_pages")
 @pytest.mark.parametrize("changes", [2, 1000])
 def test_pages_of_consul_are_one_snapshot(deployments, monkeypatch, changes):
-    url, real, numbers = deployments.new(CONSUL, "plain").url, KeyReader._read_listed, iter(range(changes + 1))
+    url, real, numbers = deployments.new(CONSUL, "plain").url, KeyReader._read_existing, iter(range(changes + 1))
 
     def change_and_read(*given):
         if (number := next(numbers, None)) is not None:
@@ -141,14 +143,14 @@ def test_pages_of_consul_are_one_snapshot(deployments, monkeypatch, changes):
 
     with connect(url) as client, connect(url) as other:
         other.put_many(dict.fromkeys(KEYS, bytes(1000)))
-        monkeypatch.setattr(KeyReader, "_read_listed", change_and_read)
+        monkeypatch.setattr(KeyReader, "_read_existing", change_and_read)
         rows = client.range(prefix="k/")
     assert [row.key for row in rows] == KEYS
     assert rows[0].value == rows[-1].value != bytes(1000)
 
 
 def test_listing_above_jute_maxbuffer_is_read_and_reported(deployments, caplog, monkeypatch):
-    monkeypatch.setattr("quorate.backends.zookeeper.scan.NAMES_MAX", 70)
+    monkeypatch.setattr("quorate.backends.zookeeper.scan.DECODED_NAMES_MAX", 70)
     keys = [f"k/{number:03}{'x' * 4000}" for number in range(280)]
     with connect(deployments.new(ZOOKEEPER, "plain").url) as client, client.lock("held") as lock:
         client.put_many(dict.fromkeys(keys, b""))

@@ -103,15 +103,15 @@ def test_client_listens_again_after_its_only_connection_has_ended(postgres, alon
         async with quorate.aio.connect(alone, timeout=PATIENCE) as client, client.watch("k") as watch:
             watcher = client._core.backend.service._watcher
 
-            async def is_notified():
+            async def gets_notifications():
                 assert await client.put("k", b"") == (await watch.next(PATIENCE)).revision
                 return watcher._is_notified
 
-            await eventually(is_notified, True)
+            await eventually(gets_notifications, True)
             former = watcher._listener
             postgres.sql(f"SELECT pg_terminate_backend({former.driver.get_server_pid()})")
             await wait(lambda: watcher._listener is not former)
-            await eventually(is_notified, True)
+            await eventually(gets_notifications, True)
 
     postgres.sql(f"ALTER ROLE {role_of(alone)} CONNECTION LIMIT 1")
     asyncio.run(main())

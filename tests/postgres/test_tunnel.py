@@ -134,7 +134,7 @@ def test_health_gives_the_sql_if_the_role_cannot_have_the_tunnel(postgres, close
 
 @in_event_loop
 async def test_status_names_a_lasting_failure_of_the_tunnel(postgres, monkeypatch, caplog):
-    for name in "IDLE_SECONDS", "REFUSAL_SECONDS", "TROUBLE_SECONDS":
+    for name in "IDLE_SECONDS", "REFUSAL_SECONDS", "PERSISTENT_ERROR_SECONDS":
         monkeypatch.setattr(f"quorate.app.tunnel.tunnel.{name}", 0.1)
     (app, _), url = make_app(), postgres.limited_url()
 

@@ -130,9 +130,9 @@ def url(postgres):
 def tunneled(url, monkeypatch):
     monkeypatch.setattr(bounds, "Port", TunnelPort)
     monkeypatch.setattr(TunnelPort, "url", url)
-    monkeypatch.setattr(peers, "TUNNEL_SECONDS", PATIENCE)
+    monkeypatch.setattr(peers, "TUNNEL_CONNECT_SECONDS", PATIENCE)
     monkeypatch.setattr(tunnel, "IDLE_SECONDS", 3600.0)  # polling would hide a missing notification
-    monkeypatch.setattr(signs, "LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(signs, "POLL_SECONDS", 0.02)
 
 
 @pytest.fixture(params=["direct", "pgbouncer", "serializable"])
@@ -408,7 +408,7 @@ async def test_port_is_used_again_without_losing_or_reordering_a_call(port, monk
         receive(receiver, [call for call in calls if call.arguments != b"slow"])
 
     monkeypatch.setattr(bounds.Echo, "receive", record)
-    monkeypatch.setattr(peers, "DIRECT_SECONDS", 0.05)
+    monkeypatch.setattr(peers, "PORT_RETRY_SECONDS", 0.05)
     monkeypatch.setattr(tunnel, "LINGER_SECONDS", 0.0)
     caller, route, count = port.caller(), port.closed_route(), 0
     peer = await caller.connect("worker", route)
@@ -443,7 +443,7 @@ async def test_port_that_has_answered_is_given_up_only_if_its_failure_lasts(port
 
 @with_port
 async def test_wait_for_a_dead_worker_ends_with_its_session(port, monkeypatch):
-    monkeypatch.setattr(peers, "TUNNEL_SECONDS", 3600.0)
+    monkeypatch.setattr(peers, "TUNNEL_CONNECT_SECONDS", 3600.0)
     monkeypatch.setattr(tunnel, "LINGER_SECONDS", 0.0)
     await kill(port.tunnel)
     caller = port.caller()
@@ -480,7 +480,7 @@ async def test_role_without_rights_reads_and_injects_nothing(port, postgres, url
         with pytest.raises(asyncpg.InsufficientPrivilegeError):
             await stranger.fetch(statement.replace("{schema}", schema), *arguments)
     assert await is_echoed(peer, b"1")
-    await stranger.execute(signs.sign_statements("dead"))
+    await stranger.execute(signs.life_sign_sql("dead"))
     assert await port.watch_signs("dead") == ["silent"]
 
 
@@ -529,9 +529,9 @@ async def test_fork_that_outlives_its_worker_gives_no_sign_of_life(port):
 @with_port
 async def test_process_that_freezes_before_a_large_answer_keeps_its_sign(port, postgres, url):
     own = port.stack.enter_context(
-        contextlib.closing(line.TunnelLine(parse_url(f"{url}&timeout=600"), "f0", lambda: None))
+        contextlib.closing(line.TunnelConnection(parse_url(f"{url}&timeout=600"), "f0", lambda: None))
     )
-    while not own.is_notified:
+    while not own.gets_notifications:
         await own.exchange({}, ())
     schema, count = role_of(url), "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE '% f0'"
     postgres.sql(f"INSERT INTO {schema}.quorate_tunnel (receiver, packets) VALUES ('f0', repeat('x', 4000000)::bytea)")
@@ -562,6 +562,6 @@ def test_process_is_alive_if_any_source_says_so(at_port, in_database, reported):
         on_sign(sign)
 
     seen = []
-    both = signs.AnySign(functools.partial(say, at_port), functools.partial(say, in_database))
+    both = signs.CombinedLifeSigns(functools.partial(say, at_port), functools.partial(say, in_database))
     asyncio.run(both.watch(None, seen.append))
     assert seen == reported

@@ -216,7 +216,11 @@ RELAY_BUGS = (
     _plant(
         "relay-takes-no-turns",
         "The rows of a task wait for a burst of another task.",
-        Edit(TURNS, "self._open_names = open_names", "self._open_names, self._position = open_names, INCOMING"),
+        Edit(
+            TURNS,
+            "self._unanswered_names = unanswered_names",
+            "self._unanswered_names, self._position = unanswered_names, INCOMING",
+        ),
         Edit(TURNS, "rows, self._position = [], end_of(last)", "return RowTurn([], False, False, revision)"),
     ),
     _plant(

@@ -127,7 +127,7 @@ class Node:
         if self._socket is not None and data_dir is not None:
             self._sharing = Sharing(self._native, data_dir)
 
-    def _identify_own_directory(self) -> str:
+    def _data_directory_id(self) -> str:
         """Return an id of the data directory; empty if there is none, or if the node is shared or stopped."""
         identity = Identity.of(self._native.data_dir) if self._sharing is None and self.running else None
         return "" if identity is None else f"{identity.incarnation:016x}"

@@ -11,7 +11,7 @@ from quorate._old_names import keep_thread_classes
 from quorate.api.core import Core
 from quorate.client.backend import ClientSession
 from quorate.recipes.context import TaskRunner
-from quorate.recipes.undo import keeping_exit_code
+from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["AsyncSession"]
 
@@ -90,7 +90,7 @@ class AsyncSession(SessionProperties):
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with keeping_exit_code(value):
+        with suppress_node_failed_on_exit(value):
             await self.close()
 
 

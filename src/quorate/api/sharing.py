@@ -59,7 +59,7 @@ class Sharing:
         self._directory: Final = Path(data_dir)
         self._lock = -1
         self._waiting_descriptors: Final[set[int]] = set()
-        """Descriptors that wait for the lock. A fork that kept one would hold that lock after its parent's end."""
+        """Descriptors that wait for the lock. A forked child closes them, or it would keep a dead parent's lock."""
         self._turn = threading.RLock()
         _living.add(self)
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast, final
 import msgspec
 
 from quorate import aio
-from quorate._inherited import occupy_standard_descriptors, surviving_sigpipe
+from quorate._inherited import occupy_standard_descriptors, suppress_sigpipe
 from quorate.api import node as threaded
 from quorate.api import op
 from quorate.api.aio_node import client_of
@@ -65,7 +65,7 @@ from quorate.app.model.threads import ThreadPool
 from quorate.app.model.topics import Subscription, encode_broadcast
 from quorate.app.placement.absences import Absences
 from quorate.app.placement.certificates import load_encryption, uses_secret
-from quorate.app.placement.copies import ClusterStamps, ListedWorker, check_store_workers, listed_in_store
+from quorate.app.placement.copies import ClusterStamps, ListedWorker, check_store_workers, keep_listed_in_store
 from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
@@ -119,8 +119,8 @@ from quorate.app.transport.life_signs import LifeSigns
 from quorate.app.transport.peers import Peer, Peers
 from quorate.app.transport.server import Server
 from quorate.app.transport.stamps import Stamper
-from quorate.app.tunnel.signs import AnySign
-from quorate.app.workflows.attempts.awaited import find_awaited
+from quorate.app.tunnel.signs import CombinedLifeSigns
+from quorate.app.workflows.attempts.awaited import find_awaited_workers
 from quorate.app.workflows.attempts.engine import Engine, programs_of
 from quorate.app.workflows.attempts.inquiries import Inquiries
 from quorate.app.workflows.operations.deadlock import find_deadlocks
@@ -228,7 +228,7 @@ class Running:
     async def __aenter__(self) -> Running:
         async with AsyncExitStack() as stack:
             occupy_standard_descriptors()
-            stack.enter_context(surviving_sigpipe())
+            stack.enter_context(suppress_sigpipe())
             loop = asyncio.get_running_loop()
             shares = len(self.app.definitions) + 1  # one extra share for subscriptions
             count = None if self._options is None else self._options.threads
@@ -388,7 +388,7 @@ class Running:
         has_port = wants_port(options.listen, options.advertise, has_tunnel=peers.tunnel is not None)
         tunnel_service = peers.tunnel and new_tunnel_service(peers.tunnel, self.client, binding)
         signs = LifeSigns(self._target, peers.encryption, is_forwarded=bool(options.advertise) or not has_port)
-        all_signs = signs if tunnel_service is None else AnySign(signs.watch, tunnel_service.signs.watch)
+        all_signs = signs if tunnel_service is None else CombinedLifeSigns(signs.watch, tunnel_service.signs.watch)
         if programs := programs_of(definitions):
             own_id = process_id(stamper.id) if options.frozen_seconds else ""
             read_store = functools.partial(self.store.load, Address(programs[0].name, 0, b"any"))
@@ -431,7 +431,7 @@ class Running:
             monitor.find_held_up = functools.partial(find_held_up, definitions)
         if self.engine is not None:
             monitor.recent_failures = self.engine.recent_failures
-            monitor.find_awaited = functools.partial(find_awaited, self.engine)
+            monitor.find_awaited_workers = functools.partial(find_awaited_workers, self.engine)
             monitor.find_deadlocks = functools.partial(find_deadlocks, self.engine)
         if self.engine is not None and options.worker.version:
             self.deployment = DeploymentCheck(host, self.engine, self.client, table, options.worker.version)
@@ -464,7 +464,7 @@ class Running:
         stack.push_async_callback(server.stop)
         if tunnel_service is not None:
             await tunnel_service.start(server.adopt, has_port=has_port)
-            stack.callback(tasks.repeat(tunnel_service.look_for_callers).cancel)
+            stack.callback(tasks.repeat(tunnel_service.poll_for_callers).cancel)
         offers = {definition.name: definition.offer() for definition in definitions.values()}
         if self.scheduler is not None:
             offers["jobs"] = self.scheduler.offer()
@@ -486,7 +486,7 @@ class Running:
             id=process_id(stamper.id), machine="" if peers.tunnel is None else signs.machine,
         )  # fmt: skip
         listed_worker = ListedWorker(stamper.id, worker.address, worker.encrypted)
-        await stack.enter_async_context(listed_in_store(binding, listed_worker))
+        await stack.enter_async_context(keep_listed_in_store(binding, listed_worker))
         ttl = max(TTL_SECONDS, self.client.capabilities.ttl_range[0]) if options.ttl is None else options.ttl
         own_process = None
         if self.engine is not None and worker.process:
@@ -494,7 +494,7 @@ class Running:
                 worker.process, "", worker.address, ttl, options.frozen_seconds, worker.encrypted, signs.machine
             )
             own_process = OwnProcess(self.client, process, self.engine.detached.forget_all)
-            stack.push_async_callback(own_process.delete)  # for a start that fails, or a stop that is canceled
+            stack.push_async_callback(own_process.delete)  # in case the start fails, or the stop is canceled
 
         def on_lost(worker: Worker) -> Worker:
             if self.engine is not None:
@@ -524,7 +524,7 @@ class Running:
         binding.on_went_back(functools.partial(indexes.went_back, self.membership.rejoin))
         if self.engine is not None:
             stack.push_async_callback(self.engine.absences.close)
-            await self.engine.absences.start(self.membership.measure_contact)
+            await self.engine.absences.start(self.membership.seconds_in_contact)
         await self.membership.start()
         here = peers.here = Peer(self.name, address, self.deadlines)
         here.channel = endpoint = Endpoint(recipients, here.receive)
@@ -555,7 +555,7 @@ class Running:
         known = {"jobs", *definitions, *[RELAY] * has_tasks}
         orphans = OrphanFinder(self.client, self.watcher, self.store, definitions.values())
         if isinstance(self.store, ClusterStore) and self.client.capabilities.service in crowding.SERVICES:
-            counter = monitor.crowding = crowding.StoreCrowding(self.app.name, self.client, table)
+            counter = monitor.crowding = crowding.StoreSizeCheck(self.app.name, self.client, table)
             stack.callback(tasks.repeat(lambda: counter.sample(self.name)).cancel)
         reconsider = self.membership.reconsider
         for task in (
@@ -576,7 +576,7 @@ class Running:
         if tunnel_service is not None:
             sweep = tunnel_service.sweep
             stack.callback(tasks.repeat(lambda: sweep(is_sweeper(table, self.name))).cancel)
-        if not has_port:  # earlier workers could not reach this one
+        if not has_port:  # workers of earlier releases could not reach this worker
             await guard.finalize(HOSTING_FORMAT)
         elif any(queue.concurrency for queue in self.app.queues.values()):
             await guard.finalize(QUEUES_FORMAT)

@@ -58,7 +58,7 @@ class ServiceBackend:
         self.range = reads.range
         self.count = reads.count
         self.list_keys = reads.list_keys
-        self.get_listed = reads.get_listed
+        self.get_existing = reads.get_existing
         self.barrier = reads.barrier
         self.session_view = reads.session_view
         self.permit = reads.permit

@@ -10,7 +10,7 @@ from typing import Final, final
 
 from quorate.backends.batch import merge_transactions, result_of_part
 from quorate.backends.command import Command, Operation, Part
-from quorate.backends.interpreter import creates_many_keys, decide, deletions, guess_claims, needs_of
+from quorate.backends.interpreter import creates_many_keys, decide, deletions, infer_claim_rows, needs_of
 from quorate.backends.layout import Layout
 from quorate.backends.permits import OPERATIONS, Permits
 from quorate.backends.service import DELETE_ROWS, Committed, Found, KeyRow, Write
@@ -57,7 +57,7 @@ class Executor:
         needs = needs_of(command)
         for attempt in itertools.count():
             # First use a cheaper local read. If a row has changed elsewhere, the commit is refused.
-            guessed = {} if attempt else self._guess_rows(command)  # that is cheaper still
+            guessed = {} if attempt else self._guess_rows(command)  # a guess saves the read altogether
             unknown = [key for key in needs.keys if key not in guessed]
             fetched = yield from self.transactions.get(unknown, until, fresh=attempt > 0)
             ranges: dict[Part, Found] = {}
@@ -83,7 +83,7 @@ class Executor:
         """Return the rows that need no read, because they follow from the conditions, and the commit checks them."""
         if creates_many_keys(command):
             return {key: KeyRow(key) for key in needs_of(command).keys}
-        return guess_claims(command) if hasattr(self.transactions.session, "expects_by_revision") else {}
+        return infer_claim_rows(command) if hasattr(self.transactions.session, "expects_by_revision") else {}
 
     def _delete_range(self, command: Command, until: float) -> Flow[Result]:
         """Delete keys in as many transactions as necessary.

@@ -208,7 +208,7 @@ class Mirror:
             before = {row.key: self._rows.pop(row.key) for row in rows if row.key in self._rows}
             after = {row.key: row for row in rows if row.version}
             if self._floor is not None and any(row.mod_revision <= self._floor.revision for row in rows):
-                # The service has gone back, and requests would overlook these changes.
+                # The service's revision has gone backward, so requests would overlook these changes.
                 self._since = revision = self._raise_floor(self._floor)
             # The events of a key depend only on that key, and those of a permit on all its entries.
             others = {} if self._make_events is key_events else self._rows

@@ -15,7 +15,7 @@ from quorate.backends.command import Command, Compare, Operation, Part, body_of
 from quorate.backends.service import MANY_KEYS, Committed, Found, KeyRow, Write
 from quorate.store.views import Result, ResultFlag, Status
 
-__all__ = ["Needs", "Plan", "creates_many_keys", "decide", "deletions", "guess_claims", "needs_of"]
+__all__ = ["Needs", "Plan", "creates_many_keys", "decide", "deletions", "infer_claim_rows", "needs_of"]
 
 INT64_END = 1 << 63
 CLAIM_KEY = re.compile(rb"\.quorate/app/[^/]+/live/claims/")
@@ -78,10 +78,11 @@ def creates_many_keys(command: Command) -> bool:
     )
 
 
-def guess_claims(command: Command) -> dict[bytes, KeyRow]:
+def infer_claim_rows(command: Command) -> dict[bytes, KeyRow]:
     """Return the rows that the claims of an app have if a command's conditions on their epochs hold.
 
-    A claim is never changed, so its epoch is also its last revision, and only another worker's session puts it again.
+    A claim is never modified, so its epoch is also its ``mod_revision``. A worker overwrites only the claims of other
+    workers, so the row belongs to another session.
     """
     if command.fence is not None or command.otherwise:
         return {}

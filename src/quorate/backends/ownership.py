@@ -20,11 +20,11 @@ __all__ = ["OwnedKeys", "SessionBound"]
 
 FUTILE_LISTINGS: Final = 5
 FUTILE_SECONDS: Final = 5.0
-"""A listing can have megabytes, so at most ``FUTILE_LISTINGS`` that find no room are made in ``FUTILE_SECONDS``."""
+"""A listing can take megabytes, so at most ``FUTILE_LISTINGS`` that free no room are allowed per ``FUTILE_SECONDS``."""
 
 
 class SessionBound(NamedTuple):
-    """How much one session may own. ``size_of`` returns the size of a key, and the texts are parts of messages."""
+    """How much one session may own. ``size_of`` returns the size of a key, and the strings go into error messages."""
 
     limit: int
     size_of: Callable[[bytes], int]
@@ -39,7 +39,7 @@ class SessionBound(NamedTuple):
 
 @final
 class OwnedKeys(Generic[AnyStr]):
-    """All keys that a session may own, under the names that its service uses. Only the running commit uses this.
+    """The keys that a session possibly owns, by their names in the service. Only the running commit uses this object.
 
     A key counts from before its write is sent, so a lost answer cannot hide it. The total is too high after a failed
     write, or if another session has deleted a key. So the session lists its keys before it refuses a write. An earlier
@@ -55,7 +55,7 @@ class OwnedKeys(Generic[AnyStr]):
         self._futile_at = deque([-math.inf] * FUTILE_LISTINGS, FUTILE_LISTINGS)
 
     def try_add(self, sizes: Mapping[AnyStr, int]) -> bool:
-        """Count keys that are about to be written, if they certainly fit. Return whether they do."""
+        """Add keys that are about to be written, if they certainly fit. Return whether they were added."""
         total = self._total + sum(size for name, size in sizes.items() if name not in self._sizes)
         if total > self._bound.limit:
             return False
@@ -66,7 +66,10 @@ class OwnedKeys(Generic[AnyStr]):
     def recount_and_add(
         self, sizes: Mapping[AnyStr, int], revision: int, list_owned: Callable[[], Flow[Iterable[AnyStr]]]
     ) -> Flow[None]:
-        """Count keys that :meth:`try_add` has refused, or raise LimitExceeded. ``revision`` is from a fresh read."""
+        """Recount the owned keys, and add those that :meth:`try_add` has refused, or raise LimitExceeded.
+
+        ``revision`` has to come from a fresh read.
+        """
         if revision != self._listed_revision and time.monotonic() - self._futile_at[0] >= FUTILE_SECONDS:
             owned = yield from list_owned()
             self.remove(self._sizes.keys() - owned)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["FIRST_ROWS", "PAGE_BYTES", "next_page_rows"]
+__all__ = ["FIRST_PAGE_ROWS", "PAGE_BYTES", "next_page_rows"]
 
-FIRST_ROWS: Final = 32
+FIRST_PAGE_ROWS: Final = 32
 PAGE_BYTES: Final = 8 << 20
 GROWTH_MAX: Final = 16
 """The factor by which a page may grow. Later values may be larger than the first ones."""
@@ -23,4 +23,4 @@ def next_page_rows(rows: int, size: int, most: int) -> int:
     (512, 8)
     """
     fitting = PAGE_BYTES * rows // size if size else most
-    return max(min(fitting, max(rows * GROWTH_MAX, FIRST_ROWS), most), 1)
+    return max(min(fitting, max(rows * GROWTH_MAX, FIRST_PAGE_ROWS), most), 1)

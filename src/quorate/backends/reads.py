@@ -48,7 +48,8 @@ class Reads:
 
     def count(self, start: bytes, end: bytes, local: bool, timeout: float) -> Flow[int]:
         if self._link.service.capabilities.service == "zookeeper" and b"" < end <= self._layout.own:
-            # The range has no hidden keys. Making a row of each key would hold up the renewals of the session.
+            # The range has no hidden keys, so just count names. Building a row for each key would delay the session's
+            # renewals.
             return int((yield from self._read(lambda one: cast(Any, one).count(start, end, fresh=not local), timeout)))
         return len((yield from self._range(start, end, 0, local, timeout, keys_only=True)).rows)
 
@@ -61,15 +62,15 @@ class Reads:
         return self._layout.visible(read, start, end, limit)
 
     def list_keys(self, prefix: bytes, separator: bytes, timeout: float) -> Flow[Listing]:
-        """See :class:`~quorate.backends.service.ListingSession`, which the service must have."""
+        """See :class:`~quorate.backends.service.ListingSession`, which the service's sessions must implement."""
         floor = self._floor.revision
         listing = yield from self._read(lambda one: cast(ListingSession, one).list_keys(prefix, separator), timeout)
         return Listing(listing.keys, max(listing.revision, floor))
 
-    def get_listed(self, keys: Sequence[bytes], timeout: float) -> Flow[list[KeyValue]]:
-        """Return those of some keys that still exist, by a fresh read. They must fit into a transaction of etcd."""
+    def get_existing(self, keys: Sequence[bytes], timeout: float) -> Flow[list[KeyValue]]:
+        """Return the rows of the keys that exist, by a fresh read. The keys must fit into one transaction of etcd."""
         if self._link.service.capabilities.service == "consul":
-            rows = yield from self._read(lambda session: cast(ListingSession, session).get_listed(keys), timeout)
+            rows = yield from self._read(lambda session: cast(ListingSession, session).get_existing(keys), timeout)
         else:
             rows = (yield from self._read(lambda session: session.get(keys, fresh=True), timeout)).rows
         return [key_value(row) for row in rows if row.exists]

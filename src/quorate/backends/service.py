@@ -168,7 +168,8 @@ class Session(Protocol):
     It may have a method ``soon(call)``, which calls back in the thread that receives its answers. Commands then run in
     that thread, which saves a thread switch. Otherwise they start in the background thread of the client.
 
-    If it has the attribute ``expects_by_revision``, the key and ``mod_revision`` of a row are enough to expect it.
+    If a session has the attribute ``expects_by_revision``, a commit compares only the key and ``mod_revision`` of each
+    expected row.
 
     It may also have a method ``withholds_grants()``. While that returns true, the service may have forgotten a holder,
     so entries of permits wait even if they are the first. Then it and its service also have ``doubts(row)``, which says
@@ -239,13 +240,16 @@ class MarkingSession(Protocol):
 
 
 class ListingSession(Protocol):
-    """A session of a service that has no pages, so that callers list a large prefix once. All reads are fresh."""
+    """A session of a service that cannot paginate, so callers list a large prefix once. All reads are fresh."""
 
     def list_keys(self, prefix: bytes, separator: bytes) -> Reply[Listing]:
-        """List the keys with a prefix. Those that are equal up to a later ``separator`` may appear as that one part."""
+        """List the keys with a prefix.
 
-    def get_listed(self, keys: Sequence[bytes]) -> Reply[list[KeyRow]]:
-        """Read those of the keys that still exist, in order."""
+        Keys that are equal up to the next ``separator`` may be collapsed into that common prefix, like a directory.
+        """
+
+    def get_existing(self, keys: Sequence[bytes]) -> Reply[list[KeyRow]]:
+        """Return the rows of the keys that exist, in order."""
 
 
 class Service(Protocol):

@@ -23,7 +23,7 @@ FIRST_STATE_SECONDS: Final = 5.0
 """The minimum time that a request for changes waits for the first state of its range."""
 LOAD_SECONDS: Final = 60.0
 CHECK_SECONDS: Final = 0.25
-"""The minimum wait while a service answers but needs many requests for a range, and how often that is checked."""
+"""How long to wait at least for a range that takes many requests, and how often to check that the service answers."""
 IDLE_SECONDS: Final = 120.0
 """How long a range is followed after the last request for its changes."""
 
@@ -53,11 +53,11 @@ class Watches:
     def read_and_follow(self, start: bytes, end: bytes, timeout: float) -> Flow[Found | None]:
         """Start to follow a range, and return its rows. Return None if the caller has to read them itself.
 
-        On ZooKeeper, a watch reads all keys anyway. A caller that had read them before would have to do that once more
-        if any had changed in between.
+        On ZooKeeper, a watch reads all keys anyway. A caller that read the keys separately would have to read them
+        again if any changed before the watch began.
         """
         link, target = self._link, _Target(start, end, False)
-        if not link.service.page_rows or self._live_mirror(target) is not None:  # that mirror may be behind
+        if not link.service.page_rows or self._live_mirror(target) is not None:  # an existing mirror may be stale
             return None
         fresh: Found = yield from self._read(lambda session: session.get((), fresh=True), timeout)
         mirror = self._follow((yield from self._read(settled, timeout)), target, 0)
@@ -80,7 +80,7 @@ class Watches:
         return events
 
     def _wait_for_state(self, mirror: Mirror, timeout: float) -> Flow[None]:
-        """Wait for the first state. As with the pages of a range, the timeout holds for each answer of the service."""
+        """Wait until a mirror has loaded its range. The timeout applies to each answer of the service separately."""
         is_loading = self._link.service.page_rows and self._link.is_reachable
         last_wait_at = time.monotonic() + LOAD_SECONDS - timeout
         while is_loading and not mirror.ready.done and time.monotonic() < last_wait_at:

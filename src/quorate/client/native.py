@@ -525,7 +525,7 @@ class NativeBackend(BaseBackend):
         return name if at else ""
 
     def client_bytes(self, timeout: float) -> Flow[int | None]:
-        """Return the bytes of :attr:`client_name`, or None if the node is too old to report them."""
+        """Return how many bytes count toward this client's limit, or None if the node is too old to report that."""
         status = yield from self._read(Kind.STATUS, f"{self.client_name}@".encode(), messages.decode_status, timeout)
         size: int | None = status.get("client", {}).get("bytes")
         return size

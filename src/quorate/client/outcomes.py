@@ -66,7 +66,7 @@ HISTORY_ADVICE: Final = (
     "erase ended runs with `quorate app runs erase APP --status completed`, and set min_retention= on tasks and "
     "workflows"
 )
-"""The remedies for the most common cause of a full store. Any client may be the one whose write is refused."""
+"""The remedies for the most common cause of a full store. Any client needs them, as any write may be refused."""
 
 KINDS: Final = {
     PermitKind.MUTEX: "a lock",

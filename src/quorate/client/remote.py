@@ -43,7 +43,7 @@ class RemoteBackend(NativeBackend):
 
     @property
     def client_name(self) -> str:
-        """See :class:`NativeBackend`. A grant's name comes before any label."""
+        """See :class:`NativeBackend`. A grant's name takes precedence over the label."""
         secret = self.native.secret
         return super().client_name if secret is None or secret.name is None else secret.name
 

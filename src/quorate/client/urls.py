@@ -18,7 +18,7 @@ from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX, MEMBERS_MAX
 
 __all__ = [
     "BOOLEAN_WORDS",
-    "COMMAND_VARIABLE",
+    "COMMAND_URL_VARIABLE",
     "DEFAULT_PORT",
     "VARIABLE",
     "Target",
@@ -39,7 +39,7 @@ DEFAULT_PORT: Final = 7400
 """The port of an address without a port."""
 VARIABLE: Final = "QUORATE_URL"
 """The environment variable that is read where no address is given."""
-COMMAND_VARIABLE: Final = "_QUORATE_URL_FOR_COMMAND"
+COMMAND_URL_VARIABLE: Final = "_QUORATE_URL_FOR_COMMAND"
 """The environment variable with the URL of the cluster that ``quorate up -- COMMAND`` has started for its command."""
 
 URL_EXAMPLE: Final = "quorate://host:7400,host:7400/namespace?timeout=5 or unix:/path/to/socket"

@@ -304,7 +304,7 @@ def select_reasons(status: Document, *, has_tasks: bool) -> list[Document]:
 
 
 def _order_reasons(reasons: list[Document]) -> list[Document]:
-    """Let the kinds of reasons take turns, the worst first, so that many reasons of one kind hide no other kind."""
+    """Interleave the kinds of reasons, the worst first, so that many reasons of one kind hide no other kind."""
 
     def rank(reason: Document) -> tuple[int, bool, bool]:
         kind = reason["kind"]

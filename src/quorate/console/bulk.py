@@ -58,7 +58,7 @@ class BulkAction:
         """How many tasks that were enqueued earlier the count still waits for."""
         self.counted_at = 0.0
         self.omissions: list[str] = []
-        """Notes on the tasks that the count lacks."""
+        """Notes on the tasks that may match, but were not counted."""
         self.outcomes: Final = Counter[str]()
         self.refusals: Final[list[Outcome]] = []
         """The first of the runs that were refused or did not answer."""

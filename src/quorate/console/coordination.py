@@ -28,7 +28,7 @@ OWN: Final = b".quorate/"
 NAMES: Final = OWN + b"names/"
 
 _CONFIDENTIAL: Final = re.compile(rb"\.quorate/app/[^/]+/(secret$|live/certificates/|(state|timed|entries|incoming)/)")
-"""An app's secrets, and the rows with its encoded values. Other pages show those without their hidden parts."""
+"""Matches an app's secrets, and the rows with its encoded values. Other pages show the values with secrets masked."""
 _KINDS: Final = {
     PermitKind.MUTEX: "lock",
     PermitKind.SEMAPHORE: "semaphore",

@@ -11,7 +11,7 @@ from typing import Final, final
 
 import msgspec
 
-from quorate.app.admin.arrivals import wait_for_id
+from quorate.app.admin.arrivals import wait_for_run_with_id
 from quorate.app.admin.offline import known_programs
 from quorate.app.admin.run_reader import open_runs
 from quorate.app.admin.run_rows import RESUMABLE, STAGES, RunFilter, RunRow
@@ -173,7 +173,7 @@ class RunPages:
 
             runs = await read_each(workflows, describe)
             if not any(runs.values()) and self._admin.table.has_incoming:
-                await wait_for_id(reader, workflows, id)
+                await wait_for_run_with_id(reader, workflows, id)
                 runs = await read_each(workflows, describe)
         workflow = next((workflow for workflow in workflows if runs[workflow]), None)
         if workflow is None or (state := runs[workflow]) is None:

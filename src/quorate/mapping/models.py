@@ -41,7 +41,7 @@ _IMMUTABLE: Final = (date, time, timedelta, Decimal, UUID, Enum)
 _ENCODABLE: Final = (*_IMMUTABLE, bytearray)
 
 _EXCLUSIONS: Final = frozenset({"serialization_exclude", "serialization_exclude_if"})
-_building: Final = Turn()
+_build_lock: Final = Turn()
 
 Omit: TypeAlias = Callable[[Any, str], bool]
 
@@ -90,7 +90,7 @@ def _serializer(cls: Any) -> Any:
     schema = _without_exclusions(adapter.core_schema, classes)
     if schema is adapter.core_schema:
         return adapter.serializer
-    with _building.taken():  # pydantic would take the serializer of each complete class instead of its schema
+    with _build_lock.taken():  # pydantic would take the serializer of each complete class instead of its schema
         complete = [one for one in classes if vars(one).get("__pydantic_complete__")]
         try:
             for one in complete:

@@ -1,7 +1,8 @@
 """Recognizes a copy of the data directory of a member that still runs.
 
-The copy has the member's identity, and the addresses of its cluster. It would vote there a second time, and send its
-own clients there. A member that has moved looks the same, except that nothing answers at its former address.
+The copy has the member's identity, and the addresses of its cluster. It would cast a second vote in the original
+cluster, and redirect its own clients to that cluster. A member that has moved looks the same, except that nothing
+answers at its former address.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ ASK_SECONDS: Final = 1.0
 def check_copy(stored: Membership, id: int, address: str, listening: str, secret: Secret | None) -> bool:
     """Return whether a starting node is a copy that can run on its own, once it has recorded its new ``address``.
 
-    That is true of the only member of a cluster. Raises ConfigError for any other copy.
+    Only the copy of a cluster with one member can do so. Raises ConfigError for any other copy.
     """
     own = stored.find(id)
     if own is None or not own.incarnation or own.address in ("", listening):
@@ -40,7 +41,7 @@ def check_copy(stored: Membership, id: int, address: str, listening: str, secret
             if _runs_elsewhere(own, parse_address(listening), secret):
                 has_answered.set()
 
-    thread = threading.Thread(target=ask, name="quorate-original", daemon=True)  # a lookup has no timeout
+    thread = threading.Thread(target=ask, name="quorate-original", daemon=True)  # DNS lookups have no timeout
     thread.start()
     thread.join(ASK_SECONDS)
     if not has_answered.is_set():
@@ -55,7 +56,7 @@ def check_copy(stored: Membership, id: int, address: str, listening: str, secret
 
 def _runs_elsewhere(own: MemberStatus, listening: Address, secret: Secret | None) -> bool:
     recorded = parse_address(own.address)
-    if _leads_to(recorded, listening):  # this node does not answer yet
+    if _is_alias_of(recorded, listening):  # the address is this node's own, and it does not answer yet
         return False
     welcome, result = send_request(recorded, secret, REQUEST_MEMBERS, OWN_VIEW, ASK_SECONDS)
     other = Membership.decode(result).find(welcome.node)
@@ -63,7 +64,7 @@ def _runs_elsewhere(own: MemberStatus, listening: Address, secret: Secret | None
     return other is not None and (other.id, other.incarnation) == (own.id, own.incarnation)
 
 
-def _leads_to(address: Address, listening: Address) -> bool:
+def _is_alias_of(address: Address, listening: Address) -> bool:
     """Return whether an address is another name for the socket on which this node listens."""
     if address.path is not None or address.port != listening.port:
         return False

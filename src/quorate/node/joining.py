@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from quorate._inherited import surviving_sigpipe
+from quorate._inherited import suppress_sigpipe
 from quorate.engine.addresses import Address
 from quorate.errors import AccessDenied, ConfigError, QuorateError
 from quorate.storage._storage import checksum
@@ -157,7 +157,7 @@ def _connect(address: Address, secret: Secret | None, seconds: float) -> Iterato
         opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     else:
         opened = socket.create_connection((address.host, address.port), timeout=seconds)
-    with surviving_sigpipe(), opened as connection:
+    with suppress_sigpipe(), opened as connection:
         if address.path is not None:
             connection.settimeout(seconds)
             connection.connect(address.path)

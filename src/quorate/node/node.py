@@ -158,7 +158,7 @@ class NativeNode:
         self._segment_bytes = segment_bytes
         self._faults = faults
         self._listen = listen
-        self._listening = ""  # the address of the socket, once it has started
+        self._listen_address = ""  # the address of the listening socket, once the node has started
         self._beside = beside
         self._turn = Turn()  # for start() and stop(); a signal handler may stop a node that its thread is starting
         self._stops = 0  # calls of stop()
@@ -191,9 +191,11 @@ class NativeNode:
         run = self._run
         try:
             stored = Membership.decode(run.member_list())
-            is_copy = self._listening and check_copy(stored, self.id, self.address, self._listening, self._secret)
+            is_copy = self._listen_address and check_copy(
+                stored, self.id, self.address, self._listen_address, self._secret
+            )
             run.start(self.name)
-            if is_copy:  # clients would otherwise go on to the original
+            if is_copy:  # clients would otherwise be redirected to the original
                 self.change_address(self.id, self.address, timeout=60.0)
         except BaseException:
             run.stop()
@@ -211,7 +213,7 @@ class NativeNode:
             for descriptor in set(notify):
                 undo.callback(os.close, descriptor)
             listeners = [] if self._listen is None else [undo.enter_context(self._listener())]
-            self._listening = _address_of(listeners[0]) if listeners else ""
+            self._listen_address = _address_of(listeners[0]) if listeners else ""
             if self._beside is not None:
                 listeners.append(undo.enter_context(listen_on(Address("", 0, self._beside))))
             stored = self._cluster

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from quorate.postgres.database import Database
 
-__all__ = ["warn_of_readers", "with_rights_of", "without_public_rights"]
+__all__ = ["copy_rights_sql", "warn_of_readers", "without_public_rights"]
 
 # `grantee` is a column of aclexplode(), where 0 stands for PUBLIC.
 _GRANTEE: Final = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END"
@@ -51,9 +51,9 @@ BEGIN
 END;
 """
 
-# The default privileges of the creator may name roles that have no rights on the model. A creator that may not give the
-# table away stays its owner.
-_WITH_RIGHTS_OF: Final = f"""
+# Revoke first, because the creator's default privileges may name roles that have no rights on the model table. If the
+# creator may not transfer the ownership, it remains the owner.
+_COPY_RIGHTS: Final = f"""
 DECLARE
     _model regclass := '{{schema}}.{{model}}';
     _table regclass := '{{schema}}.{{table}}';
@@ -106,9 +106,9 @@ def without_public_rights(statements: str, tables: Sequence[str]) -> str:
     return _WITHOUT_PUBLIC_RIGHTS.replace("{names}", names).replace("{statements}", statements)
 
 
-def with_rights_of(model: str, table: str) -> str:
+def copy_rights_sql(model: str, table: str) -> str:
     """Return a block of PL/pgSQL that gives a new table the owner and the rights of ``model``, except public ones."""
-    return _WITH_RIGHTS_OF.replace("{model}", model).replace("{table}", table)
+    return _COPY_RIGHTS.replace("{model}", model).replace("{table}", table)
 
 
 async def warn_of_readers(database: Database, tables: Sequence[str]) -> None:

@@ -11,7 +11,7 @@ from quorate.client.keys import Key
 from quorate.errors import QuorateError, Rejected
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.rendezvous import Party, Rendezvous
-from quorate.recipes.undo import keeping_exit_code
+from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["AsyncDoubleBarrier"]
 
@@ -122,7 +122,7 @@ class AsyncDoubleBarrier:
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with keeping_exit_code(value):
+        with suppress_node_failed_on_exit(value):
             await self.leave()
 
     def __repr__(self) -> str:

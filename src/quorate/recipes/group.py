@@ -21,7 +21,7 @@ from quorate.recipes.names import Name, query_seconds
 from quorate.recipes.opening import opening
 from quorate.recipes.options import lease_of
 from quorate.recipes.registration import UNSET, MemberRegistration, Unset, ring_member
-from quorate.recipes.undo import keeping_exit_code
+from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["AsyncGroup", "AsyncGroupWatch", "AsyncMembership"]
 
@@ -114,7 +114,7 @@ class AsyncMembership(MembershipView):
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with keeping_exit_code(value):
+        with suppress_node_failed_on_exit(value):
             await self.leave()
 
 

@@ -10,7 +10,7 @@ from quorate.client.backend import Backend, ClientSession
 from quorate.client.flow import Answer, Flow, Pause
 from quorate.errors import Indeterminate, LimitExceeded, NodeFailed, NotHappened, QuorateError
 
-__all__ = ["FOREVER", "keeping_exit_code", "undo"]
+__all__ = ["FOREVER", "suppress_node_failed_on_exit", "undo"]
 
 FOREVER: Final = 1e9
 """Timeout in seconds of a command that is repeated until it is applied or its session is over."""
@@ -45,10 +45,11 @@ def undo(
         on_end()  # the client is closed, and so is the session
 
 
-def keeping_exit_code(error: BaseException | None) -> AbstractContextManager[None]:
-    """Return a context for an ``__exit__`` method, which ignores NodeFailed if the block has raised SystemExit.
+def suppress_node_failed_on_exit(error: BaseException | None) -> AbstractContextManager[None]:
+    """Return a context manager for ``__exit__`` methods that suppresses NodeFailed if ``error`` is a SystemExit.
 
-    A fork cannot release what its parent holds, and that error must not replace the fork's exit code.
+    A forked child gets NodeFailed if it releases what its parent holds. That error must not replace the child's exit
+    code.
     """
     return suppress(NodeFailed) if isinstance(error, SystemExit) else nullcontext()
 

@@ -161,19 +161,19 @@ def _release_claim(name: Name, client_session: ClientSession, item: bytes, token
 class WorkQueue:
     """What a queue does."""
 
-    __slots__ = ("_numbers", "_producers", "context", "free_from", "lease", "name")
+    __slots__ = ("_numbers", "_producer_tokens", "context", "free_from", "lease", "name")
 
     def __init__(self, context: RecipeContext, name: Key, lease: float) -> None:
         self.context = context
         self.name = Name(context, "queue", name)
         self.lease = lease_of(lease)
-        self._producers: dict[int, bytes] = {}  # by process, or the items of two forks would replace each other
+        self._producer_tokens: dict[int, bytes] = {}  # tokens by pid, so that forks do not overwrite each other's items
         self._numbers = itertools.count(1)
         self.free_from = b""  # consumers worked on all items before this name when one looked last
 
-    def _producer(self) -> bytes:
-        """Return the token of this object in this process."""
-        return self._producers.get(os.getpid()) or self._producers.setdefault(os.getpid(), new_token())
+    def _producer_token(self) -> bytes:
+        """Return the token that identifies this producer in the names of its items. Each process gets its own."""
+        return self._producer_tokens.get(os.getpid()) or self._producer_tokens.setdefault(os.getpid(), new_token())
 
     def _new_item(self, revision: int, producer: bytes) -> bytes:
         """Return the name of a new item, behind all that this object named at this revision or before."""
@@ -183,7 +183,7 @@ class WorkQueue:
         """Put items behind all that were put before, and return their ids."""
         deadline = time.monotonic() + self.context.seconds(timeout)
         revision = yield from self.context.backend.barrier(query_seconds(self.context, deadline))
-        producer = self._producer()
+        producer = self._producer_token()
         items = [self._new_item(revision, producer) for _ in values]
         service = self.context.backend.capabilities
         most_items = min(CHUNK_ITEMS, service.transaction_operations // 2)
@@ -221,7 +221,7 @@ class WorkQueue:
             revision = yield from backend.barrier(query_seconds(context, deadline))
             start, end = self.name.span(b"e/")
             old = yield from backend.range(start, end, 2, True, query_seconds(context, deadline))
-            item = self._new_item(revision, self._producer())
+            item = self._new_item(revision, self._producer_token())
             then = [
                 commands.do_put(self.name.key(b"i/" + item), b"0"),
                 commands.do_put(self.name.key(b"d/" + item), value),

@@ -32,7 +32,7 @@ class Picker:
         self._instances = instances
         # The turn of an instance recurs every 1/weight. First turns are random, so that clients that learn of a change
         # at the same time do not all start with the same instance.
-        generator = Random()  # the global one belongs to the program, which may seed it
+        generator = Random()  # the global generator belongs to the program, which may seed it
         self._turns = [
             (generator.random() / instance.weight, number, instance) for number, instance in enumerate(instances)
         ]

@@ -174,7 +174,7 @@ def _is_component_placed(definition: Definition, workers: Sequence[Running], tab
 
 async def crash_instance(host: Host, activation: Activation) -> None:
     """Discard an instance without calling its ``on_deactivate``, and interrupt its calls."""
-    if activation.owned.definition.is_workflow:  # a crash keeps no attempt
+    if activation.owned.definition.is_workflow:  # a real crash would end the attempts, so do not keep them
         component: Any = activation.component
         for run in list(component.engine.detached.holding_runs.values()):
             if run.activation is activation:
@@ -215,7 +215,7 @@ async def kill_worker(worker: Running) -> None:
         worker.engine.detached.forget_all()
     try:
         if membership._process is not None:
-            await membership._process.delete()  # as the others do, but the port of this process is still open
+            await membership._process.delete()  # other workers would do this, but the port is still open
         if session is not None:
             await session.close()  # as the cluster does when a process on its machine dies
     finally:

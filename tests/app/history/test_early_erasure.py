@@ -163,7 +163,7 @@ async def test_history_that_may_be_erased_counts_as_room_for_outcomes(monkeypatc
 async def test_starts_wait_for_an_erasure_that_is_late(monkeypatch):
     monkeypatch.setattr(brake, "WAIT_SECONDS", PATIENCE)
     mill, is_braking = Mill(min_retention=0), asyncio.Event()
-    count_fitting, erase_batch = brake.StartBrake._count_fitting, early.EarlyErasure._erase_batch
+    count_fitting, erase_batch = brake.StartBrake._count_tasks_that_fit, early.EarlyErasure._erase_batch
 
     async def note_braking(self):
         (is_braking.set if (count := await count_fitting(self)) < 0 else is_braking.clear)()
@@ -173,7 +173,7 @@ async def test_starts_wait_for_an_erasure_that_is_late(monkeypatch):
         await is_braking.wait()
         return await erase_batch(*arguments)
 
-    monkeypatch.setattr(brake.StartBrake, "_count_fitting", note_braking)
+    monkeypatch.setattr(brake.StartBrake, "_count_tasks_that_fit", note_braking)
     monkeypatch.setattr(early.EarlyErasure, "_erase_batch", erase_late)
     async with quorate.aio.local() as client, mill.app.run(client, ttl=PATIENCE):
         await mill.ids()  # waits for the rows that the app itself needs

@@ -172,7 +172,7 @@ async def test_error_says_that_rows_remain_or_cannot_be_read(gate, monkeypatch):
 
 @in_event_loop
 async def test_workflow_outlasts_rows_that_remain(gate, monkeypatch):
-    monkeypatch.setattr(caller, "ARRIVAL_SECONDS", 0.0)
+    monkeypatch.setattr(caller, "RUN_WAIT_SECONDS", 0.0)
     office, gate.opens = Office(), False
     async with quorate.aio.local() as client, office.app.run(client):
         asking = asyncio.create_task(office.askers["workflow"]("result", await office.job.aenqueue()))

@@ -44,13 +44,13 @@ def messages(monkeypatch):
 @pytest.fixture
 def spared(monkeypatch):
     """The keys of the runs whose erasure has had to wait."""
-    keys, find_remaining = set(), RowSources.find_remaining
+    keys, find_unerasable_runs = set(), RowSources.find_unerasable_runs
 
     async def note(*arguments):
-        keys.update(remaining := await find_remaining(*arguments))
+        keys.update(remaining := await find_unerasable_runs(*arguments))
         return remaining
 
-    monkeypatch.setattr(RowSources, "find_remaining", note)
+    monkeypatch.setattr(RowSources, "find_unerasable_runs", note)
     return keys
 
 
@@ -290,7 +290,7 @@ async def stored_lanes():
         return [rows[name] for name in turns.in_fair_order(list(rows))]
 
     async with quorate.aio.local() as client:
-        reader = turns.RowTurns(client, AllRows())
+        reader = turns.FairRowReader(client, AllRows())
         yield add, take_turn
 
 

@@ -168,7 +168,7 @@ async def test_web_server_on_the_same_port_is_no_sign():
 async def test_brief_trouble_is_not_held_against_the_process(trouble, monkeypatch):
     async def disturb(number):
         if trouble == "stall" and number == 1:
-            time.sleep(1.2 * life_signs.FIRST_TRIES * life_signs.TRY_TICKS * life_signs.TICK_SECONDS)
+            time.sleep(1.2 * life_signs.FIRST_TRIES * life_signs.RETRY_TICKS * life_signs.TICK_SECONDS)
         elif trouble == "lost packet" and number in (1, 3, 4):
             await asyncio.Event().wait()
         elif trouble == "no route" and number in (1, 3, 4):

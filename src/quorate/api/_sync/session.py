@@ -10,7 +10,7 @@ from quorate.api.core import Core
 from quorate.api.session import SessionProperties
 from quorate.client.backend import ClientSession
 from quorate.recipes.context import ThreadRunner
-from quorate.recipes.undo import keeping_exit_code
+from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["Session"]
 
@@ -49,5 +49,5 @@ class Session(SessionProperties):
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with keeping_exit_code(value):
+        with suppress_node_failed_on_exit(value):
             self.close()

@@ -25,13 +25,13 @@ from quorate.app.delivery.row_starts import RELAY_PREFIX
 from quorate.app.model.definition import Declarer
 from quorate.app.model.extensions import Extensions
 from quorate.app.state.scan import PacedScan
-from quorate.app.tasks.intake.listing import estimate_rows, find_folders, listed_rows_of, peek_rows
+from quorate.app.tasks.intake.listing import estimate_row_count, find_folders, name_cache_of, peek_rows
 from quorate.app.tasks.intake.pending import EarlierRows
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import INCOMING, task_of
 from quorate.errors import NoSuchRun, Unreachable, Unsupported
 
-__all__ = ["describe_omissions", "wait_for_arrivals", "wait_for_id"]
+__all__ = ["describe_omissions", "wait_for_arrivals", "wait_for_run_with_id"]
 
 POLL_SECONDS: Final = 0.1
 STALL_SECONDS: Final = 30.0
@@ -57,7 +57,7 @@ async def wait_for_arrivals(
     async def count_rows() -> int:
         counts = [await _ask_outbox(admin, relay, "count_rows", rows) for relay, rows in last_rows.items() if rows]
         folders = [folder for folder, rows in enqueued.items() if not await rows.are_gone()]
-        return int(sum(counts)) + max(await estimate_rows(admin.client, folders), len(folders))
+        return int(sum(counts)) + max(await estimate_row_count(admin.client, folders), len(folders))
 
     await _wait_for_none(admin, count_rows, on_progress)
     earlier = await _find_undelivered(reader, relays, names)
@@ -68,8 +68,8 @@ async def wait_for_arrivals(
     await _wait_for_none(admin, count_messages, on_progress)
 
 
-async def wait_for_id(reader: AppRuns, workflows: Collection[str], id: str) -> None:
-    """Wait until one of these workflows has a run with an id, or none can get it from an earlier row of ``enqueue``.
+async def wait_for_run_with_id(reader: AppRuns, workflows: Collection[str], id: str) -> None:
+    """Wait until one of the workflows has a run with this id, or their earlier rows of ``enqueue`` are all gone.
 
     Raises NoSuchRun if such rows remain after the timeout.
     """
@@ -91,7 +91,7 @@ async def wait_for_id(reader: AppRuns, workflows: Collection[str], id: str) -> N
 async def describe_omissions(reader: AppRuns, filter: RunFilter) -> list[str]:
     """Return notes on the tasks that a list or a selection lacks, although they may match its filter."""
     notes = [] if {"queued", "running"}.isdisjoint(filter.statuses) else [await _describe_arrivals(reader, filter)]
-    unreadable = [] if filter.workflow else await reader.find_unreadable()
+    unreadable = [] if filter.workflow else await reader.find_unreadable_workflows()
     if names := [name for name in unreadable if filter.queue in ("", await reader.queue_of(name))]:
         advice = "run a version of the app that does" if reader.is_direct else "pass --store to read them"
         notes.append(f"this leaves out any runs of {list_names(names)}, which no worker declares: {advice}")
@@ -104,7 +104,7 @@ async def _describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
         folders = await _find_folders(admin, workflows or [filter.workflow])
     else:  # this includes tasks that no worker has declared yet
         folders = [INCOMING]
-    count = await estimate_rows(admin.client, folders)
+    count = await estimate_row_count(admin.client, folders)
     relays = [] if admin.table.workers else reader.relays
     count += len(await _find_undelivered(reader, relays, workflows))
     has_outbox = any(relay != RELAY for relay in relays)
@@ -118,14 +118,14 @@ async def _describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
 async def _wait_for_none(
     admin: Admin, count: Callable[[], Awaitable[int]], on_progress: Callable[[int], None] | None
 ) -> None:
-    former, changed_at, listed = 0, time.monotonic(), listed_rows_of(admin.client)
+    former, changed_at, name_cache = 0, time.monotonic(), name_cache_of(admin.client)
     while True:
         began = time.monotonic()
         if not (left := await count()):
             return
         if left != former:
             former, changed_at = left, time.monotonic()
-        elif time.monotonic() - changed_at >= STALL_SECONDS + (listed.delay_seconds if listed else 0.0):
+        elif time.monotonic() - changed_at >= STALL_SECONDS + (name_cache.delay_seconds if name_cache else 0.0):
             raise Unreachable(
                 f"nothing was canceled, because earlier tasks have no runs yet, and none has arrived for "
                 f"{STALL_SECONDS:g} s ({left:,} left): `quorate app status {admin.name}` says why; --no-wait leaves "

@@ -181,7 +181,7 @@ class Admin:
     async def ask(
         self, worker: Worker, request: Request, result: type[T], seconds: float, *, checks_stamp: bool = True
     ) -> T:
-        """Send a request to one worker. Without ``checks_stamp``, it may reach another copy of the app."""
+        """Send a request to one worker. Without ``checks_stamp``, a worker of a copy of the app may answer."""
         if worker.format < FORMAT:
             raise Unsupported(f"the worker {worker.name} runs Quorate 0.1, which cannot do this: upgrade or drain it")
         call = Call(0, ADMIN, b"", 0, 0, seconds, msgspec.msgpack.encode(request))
@@ -206,7 +206,7 @@ class Admin:
             stamps = ClusterStamps(self.client, self.table) if checks_stamp else None
             peers = Peers(self.name, name, self._secret, deadlines, encryption, stamps, self._tunnel)
             self._peers[is_encrypted, checks_stamp] = peers
-            if self._tunnel is not None:  # a caller ends the connections to dead workers, which the tunnel cannot see
+            if self._tunnel is not None:  # the tunnel cannot detect dead workers, but a Caller closes their connections
                 self._callers[peers] = Caller(self.watcher, peers, Extensions())
         elif peers.encryption is not None:
             peers.encryption.update(self.table.certificates)

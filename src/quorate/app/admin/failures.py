@@ -33,8 +33,8 @@ GROUPS_MAX: Final = 20
 READS_AT_ONCE: Final = 16
 STEPS_MAX: Final = 1000
 """A longer journal is not read for its traceback."""
-POSTPONED: Final = "postponed by RetryAfter, or after the loss of a worker"
-"""The title of the tasks that are retrying without an error. Their records do not say which of the two it was."""
+POSTPONED_TITLE: Final = "postponed by RetryAfter, or after the loss of a worker"
+"""The title of the tasks that are retrying without an error. Their records do not distinguish the two causes."""
 
 
 class FailureGroup(msgspec.Struct):
@@ -150,7 +150,7 @@ def _in_state(filter: RunFilter, state: State) -> RunFilter:
 
 def _add(groups: dict[tuple[str, str, State, str], FailureGroup], row: RunRow, state: State) -> None:
     failure, at = failure_of(row.error), row.ended or row.since or row.started
-    title = row.error.partition("\n")[0] or (POSTPONED if state == "retrying" else failure)
+    title = row.error.partition("\n")[0] or (POSTPONED_TITLE if state == "retrying" else failure)
     if (group := groups.get(key := (row.workflow, row.task, state, failure))) is None:
         group = groups[key] = FailureGroup(
             row.task, row.queue, state, failure, title, 0, False, row.workflow, row.id, row.error, row.line, at

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.receipts import Released, release_receipts
-from quorate.app.placement.copies import check_store
+from quorate.app.placement.copies import check_store_owner
 from quorate.app.placement.formats import FormatGuard, markers_up_to
 from quorate.app.placement.table import ERASING_FORMAT
 from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog, store_of
@@ -30,7 +30,7 @@ async def finalize(admin: Admin, url: str) -> Finalized:
     is_database = record.identity != CLUSTER and not record.is_custom
     with open_catalog(admin.name, store_of(admin.client, url) if is_database else CLUSTER) as catalog:
         if catalog is not None:
-            await check_store(admin.client, record, catalog)
+            await check_store_owner(admin.client, record, catalog)
             await record.open_rows(catalog)
         elif is_database:
             raise record.other_store(admin.name)

@@ -264,7 +264,7 @@ async def erase_key(host: Host, owned: OwnedSlot, key: bytes, start_by: float, e
     await refuse_open_run()  # check now too, because between_instances() would interrupt the run's steps
     if eraser is not None and owned.definition.is_workflow:
         await eraser.wait_until_erasable(owned, key, start_by)
-        await refuse_open_run()  # it may have been resumed meanwhile
+        await refuse_open_run()  # the run may have been resumed meanwhile
     await host.between_instances(owned, key, erase, start_by)
 
 

@@ -13,7 +13,7 @@ from quorate.aio import Client
 from quorate.app.placement.table import HAS_INCOMING
 from quorate.app.state.store import Row
 from quorate.app.tasks.intake.enqueuing import store_with_client
-from quorate.app.tasks.intake.listing import open_rows
+from quorate.app.tasks.intake.listing import open_row_reader
 from quorate.app.tasks.intake.rows import INCOMING
 from quorate.client.keys import prefix_end
 
@@ -32,7 +32,7 @@ def is_incoming(row: Row) -> bool:
 
 async def dump_incoming(client: Client) -> AsyncIterator[list[Row]]:
     """Yield the rows in pages. ``client`` is in the app's namespace."""
-    reader, start, limit = await open_rows(client), INCOMING, 1
+    reader, start, limit = await open_row_reader(client), INCOMING, 1
     while page := await reader.range(start, prefix_end(INCOMING), limit=limit):
         yield [Row(COMPONENT, row.key.removeprefix(INCOMING), "head", None, b"", row.value) for row in page]
         start = page[-1].key + b"\0"

@@ -87,16 +87,16 @@ async def read_queues(
 
 
 async def _describe_unreachable_workers(admin: Admin) -> str | None:
-    """Name two workers that have no connection. That concerns all queues, because any worker may own a task."""
+    """Describe a pair of workers that cannot connect, if any. This affects all queues: any worker may own a task."""
     if len(admin.table.workers) > 1 and not admin.watcher.outdated_by:
-        with contextlib.suppress(QuorateError):  # a worker's counts are of use also during an outage
+        with contextlib.suppress(QuorateError):  # still show the workers' counts during an outage
             if pairs := find_unreachable(await read_problems(admin.client), admin.table.workers):
                 return describe_unreachable(*min(pairs.items()))
     return None
 
 
 def _describe_unknown_pauses(admin: Admin, queues: list[QueueStatus]) -> list[str]:
-    """Name the pauses that belong to none of the queues, such as a misspelled one from before the first worker."""
+    """Describe the pauses that match no queue, such as a misspelled name that was paused before any worker ran."""
     known = {pause_name(queue.name, task) for queue in queues for task in (None, *queue.paused_tasks)}
     unknown = sorted(set(admin.table.pauses) - known)
     return [f"the {pause.replace('/', ' ', 1)} is paused, but no worker has declared it" for pause in unknown]
@@ -153,7 +153,8 @@ async def resume_queue(admin: Admin, queue: str, task: str | None = None) -> Non
 async def check_names(admin: Admin, queue: str, task: str | None) -> str:
     """Raise InvalidArgument for a mistyped name.
 
-    Before the first worker and after an import, the real names are not stored. The result is then a warning.
+    Before the first worker and after an import, the real names are not stored. This function then returns a warning
+    instead of an empty string.
     """
     try:
         check_queue_name(queue)

@@ -10,7 +10,7 @@ import msgspec
 
 from quorate.app.admin.connection import Admin, NoWorker
 from quorate.app.admin.requests import Entries, Keys, Load, Read, Scan
-from quorate.app.placement.copies import check_store
+from quorate.app.placement.copies import check_store_owner
 from quorate.app.state.store import Address, BulkStore, Entry, Kind, Listed, Row, StateStore
 from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog, store_of
 from quorate.app.stores.cluster import ClusterRows, ClusterStore
@@ -96,5 +96,5 @@ async def open_rows(admin: Admin, record: StoreRecord, url: str) -> AsyncIterato
     with open_catalog(admin.name, store_of(admin.client, url)) as catalog:
         if catalog is None:
             raise record.other_store(admin.name)
-        await check_store(admin.client, record, catalog)
+        await check_store_owner(admin.client, record, catalog)
         yield await record.open_rows(catalog)

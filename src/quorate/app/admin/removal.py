@@ -25,7 +25,7 @@ from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.limits.records import PREFIX
 from quorate.app.placement.claims import find_lingering_owner
-from quorate.app.placement.copies import check_store
+from quorate.app.placement.copies import check_store_owner
 from quorate.app.placement.table import (
     FORMAT,
     PLACES,
@@ -72,7 +72,7 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
         admin.declaration(component)  # a task that no worker has ever declared has only enqueued rows
     is_database = record.identity not in ("", CLUSTER) and not record.is_custom
     with open_catalog(admin.name, store_of(admin.client, url) if is_database else CLUSTER) as catalog:
-        await check_store(admin.client, record, catalog)
+        await check_store_owner(admin.client, record, catalog)
         removal = Removal(admin, record, catalog, component, job)
         await removal.check_undeclared()
         if is_database and catalog is None:
@@ -107,7 +107,7 @@ class Removal:
             self.target = f"the component {component} of {self.target}"
 
     async def check_undeclared(self) -> None:
-        """Raise Rejected while a worker declares the target, or a former worker can still commit to it."""
+        """Raise Rejected while a worker declares the target, or a former worker can still write the target's state."""
         workers = await read_workers(self._admin.client)
         names = [worker.name for worker in workers if self._is_declared_by(worker)]
         if names:

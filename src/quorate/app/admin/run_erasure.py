@@ -18,7 +18,7 @@ from quorate.errors import Indeterminate, NotHappened, QuorateError, Unreachable
 __all__ = ["erase_runs"]
 
 BATCH_RUNS: Final = 512
-"""How many runs are being erased at a time."""
+"""The maximum number of runs that are erased concurrently."""
 
 
 async def erase_runs(admin: Admin, selection: Selection, on_outcome: Callable[[Outcome], None]) -> list[Outcome]:

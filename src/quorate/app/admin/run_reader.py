@@ -121,7 +121,7 @@ class AppRuns:
 
     # Names
 
-    async def find_unreadable(self) -> list[str]:
+    async def find_unreadable_workflows(self) -> list[str]:
         """Return the workflows and tasks that were deleted from the code, and whose runs this process cannot search."""
         deleted = sorted(filter(self.admin.table.is_undeclared, (await self._read_programs()).entries))
         return [name for name in deleted if not (self.is_direct and self.has_index(name, BY_STATUS))]
@@ -130,7 +130,7 @@ class AppRuns:
         """Return the workflows and tasks that the workers declare, and those in the store."""
         table = self.admin.table
         if table.workers:
-            return sorted((await self._read_programs()).entries.keys() - await self.find_unreadable())
+            return sorted((await self._read_programs()).entries.keys() - await self.find_unreadable_workflows())
         if entries := (await self._read_programs()).entries:
             return sorted(entries)
         # Neither an import nor a worker of Quorate 0.5 stores the names.
@@ -175,7 +175,7 @@ class AppRuns:
                 raise InvalidArgument(f"there is no workflow or task {filter.workflow!r}: expected one of {expected}")
         if not filter.queue:
             return names
-        queues = {name: await self.queue_of(name) for name in (*known, *await self.find_unreadable())}
+        queues = {name: await self.queue_of(name) for name in (*known, *await self.find_unreadable_workflows())}
         if filter.queue not in queues.values():
             expected = list_names(sorted({queue for queue in queues.values() if queue}), like=filter.queue)
             raise InvalidArgument(f"unknown queue {filter.queue!r}: expected one of {expected}")
@@ -297,8 +297,8 @@ class AppRuns:
         rows = []
         for run in runs:
             record = self._without_lost_attempt(run.workflow, run.record)
-            # The counts of queues include a due task among the waiting ones, and so will the next worker's cancel. A
-            # search for retries still finds them, because their errors may be why the workers were stopped.
+            # The counts of queues treat a due task as waiting, and so will the next worker when it cancels tasks. A
+            # search for retrying tasks still finds due tasks, because their errors may be why the workers were stopped.
             if filter.stage in ("delayed", "waiting") and self.is_idle(run.workflow) and _is_due(record):
                 record = msgspec.structs.replace(record, stage="waiting", is_queued=False)
             if not filter.matches_record(record):
@@ -375,7 +375,7 @@ class AppRuns:
         if not self.is_idle(workflow):
             try:
                 return await RunControl(admin.name, admin.caller(), admin.table, admin.timeout).read(workflow, id)
-            except NotHappened:  # the owner may be dead, or belong to the original of this copy
+            except NotHappened:  # the owner may be dead, or this store may be a copy of the owner's
                 if not self.is_direct:
                     raise
         return await self.read_journal(workflow, id), {}

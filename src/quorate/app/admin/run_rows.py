@@ -35,7 +35,7 @@ ARGUMENTS_CHARACTERS_MAX: Final = 80
 
 _ATTEMPTS: Final = re.compile(r"failed after \d+ attempts?")
 _STEP: Final = r"""[^\s:]+(?: (?:b?'.*?'|b?".*?"|[^\s:]+)\.\w+)?"""
-"""The name of a step, or that of a call, as in ``Bill 'order-17'.pay``."""
+"""Matches the name of a step or of a call, such as ``Bill 'order-17'.pay``."""
 _GAVE_UP: Final = re.compile(rf"^(?:{_STEP} {_ATTEMPTS.pattern}:|the compensation {_STEP} raised) ")
 _ADVICE: Final = "; remove the cause, and resume the run"
 _PLACE: Final = re.compile(r"^(?P<step>\S+): (?:a place in )?(?P<where>a free worker|its worker|the limit .*)$")
@@ -154,14 +154,15 @@ class RunFilter:
     def _matches_error(self, error: str, reason: str) -> bool:
         failure, text = failure_of(error), self.reason.casefold()
         has_text = text in error.casefold() or text == failure.casefold()
-        # A reason also names the step and its attempts. Those words count only in a text that quotes them.
+        # A reason wraps the error in standard words, such as "failed after 3 attempts". Search the whole reason only if
+        # the search text contains such words too.
         is_quote = text in reason.casefold() and bool(_ATTEMPTS.search(text) or _GAVE_UP.match(text) or _ADVICE in text)
         return (has_text or is_quote) and self.failure in ("", failure)
 
-    def describe_change(self, run: WorkflowStatus) -> str:
-        """Say why an action has to spare a run that matched when it was counted, or return an empty string.
+    def explain_mismatch(self, run: WorkflowStatus) -> str:
+        """Return why a selected run no longer matches and must be skipped, or an empty string if it still matches.
 
-        A run that has begun meanwhile is still the one that the operator meant, in whichever stage.
+        A run that has only moved on to another stage still matches.
         """
         if self.status in RESUMABLE and run.status != self.status:
             return f"it is {run.stage or run.status} now, and no longer matches"

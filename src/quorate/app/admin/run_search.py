@@ -50,7 +50,7 @@ SPANS_AT_ONCE: Final = 16
 REST_SECONDS_MAX: Final = 0.5
 EXAMPLES_MAX: Final = 100
 ROUNDING_SECONDS: Final = 1e-6
-"""A filter compares the times that a list shows, which are rounded to this unit."""
+"""Lists show times rounded to this unit, and filters compare the rounded times."""
 
 
 class RowPage(NamedTuple):

@@ -44,7 +44,7 @@ CANCELS_MAX: Final = 64
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """What a request to change a run has done. If the ``outcome`` is "unknown", it may have taken effect."""
+    """The result of a request to change a run. If ``outcome`` is "unknown", the request may have taken effect."""
 
     id: str
     outcome: Literal["resumed", "canceled", "erased", "refused", "unknown"]
@@ -114,7 +114,7 @@ async def select_for_cancel(
     await check_may_change(reader.admin, "cancel")
     if waits:
         await wait_for_arrivals(reader, await reader.select_workflows(filter), on_waiting)
-    # An absent worker may only be frozen. A cancel of the waiting tasks must spare those that it is executing.
+    # An absent worker may only be frozen, so its executing tasks must not be canceled as if they were waiting.
     reader = AppRuns(reader.admin, reader.store, assumes_absent_workers_died=False)
     return await select_runs(reader, filter, skips_canceling=True, on_progress=on_progress)
 
@@ -206,7 +206,7 @@ async def _change_each(
                     raise InvalidArgument("another run has this id now: repeat the command if that one should change")
                 if success == "canceled" and status.status in ("completed", "failed"):
                     raise InvalidArgument(f"it has ended as {status.status} since it was counted")
-                if difference := selection.filter.describe_change(status):
+                if difference := selection.filter.explain_mismatch(status):
                     raise InvalidArgument(difference)
                 await change(workflow, id)
                 outcome = Outcome(id, success, "", workflow)

@@ -92,7 +92,9 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
         shown = await admin.store_name()
     answers, queues = await asyncio.gather(_examine(admin, seconds), _read_queue_loads(admin, seconds, store))
     is_django = not admin.table.workers and (await known_programs(admin)).is_django
-    verdict = judge(admin.table, answers, queues, is_django=is_django, stored=await _judge_routes(admin, answers))
+    verdict = judge(
+        admin.table, answers, queues, is_django=is_django, stored=await _read_connection_problems(admin, answers)
+    )
     reports = {name: report for name, report in answers.items() if isinstance(report, Report)}
     probes = {report.is_store_up for report in reports.values()}
     running: list[Document] = [
@@ -124,8 +126,8 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
     }  # fmt: skip
 
 
-async def _judge_routes(admin: Admin, answers: dict[str, Report | str]) -> list[Reason]:
-    """Return what workers have stored about their connections, because their reports need a connection too."""
+async def _read_connection_problems(admin: Admin, answers: dict[str, Report | str]) -> list[Reason]:
+    """Return the connection problems that workers have stored, because an unreachable worker cannot report them."""
     if all(isinstance(answer, Report) and not answer.unreachable for answer in answers.values()):
         return []
     try:
@@ -193,7 +195,10 @@ async def _examine(admin: Admin, seconds: float) -> dict[str, Report | str]:
 
 
 async def _ask_for_report(admin: Admin, worker: Worker, request: Examine, seconds: float) -> Report:
-    """An outage keeps a worker from writing its stamp. So the report of an outage counts without that check."""
+    """Ask a worker for its health report.
+
+    A worker cannot write its stamp during an outage, so a report of an outage is accepted without checking the stamp.
+    """
     try:
         return await admin.ask(worker, request, Report, seconds)
     except Unchecked:

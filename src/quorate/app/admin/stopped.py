@@ -119,7 +119,8 @@ class StoppedApp:
             if before.identity:
                 await self._write_record(before)
             raise
-        # A process that has opened an earlier generation can never join again, so no run must wait for its attempts.
+        # Delete the rows of all processes. They have opened an earlier generation of the store and can never rejoin, so
+        # no run should wait for their attempts.
         await self._write_all([op.delete(row.key) for row in await self.client.range(prefix=PROCESSES)])
         await self.update(**changes)
 

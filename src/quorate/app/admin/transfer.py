@@ -20,7 +20,7 @@ from quorate.app.admin.stopped import StoppedApp
 from quorate.app.core._core import slot_of
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
-from quorate.app.placement.copies import check_store, check_store_workers
+from quorate.app.placement.copies import check_store_owner, check_store_workers
 from quorate.app.placement.table import FORMAT, declarations_for_catalog, without_markers
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, StoreRecord
@@ -66,7 +66,7 @@ class Place:
         if record.is_custom:
             raise Unsupported(f"the app {name} keeps its state in {record.shown}, which this command cannot open")
         if self.catalog is not None:
-            await check_store(self.app.client, record, self.catalog)
+            await check_store_owner(self.app.client, record, self.catalog)
             return await record.open_rows(self.catalog)
         if record.identity != CLUSTER:
             raise record.other_store(name)
@@ -168,7 +168,7 @@ class Transfer:
         self, source: BulkStore | Archive, components: Components, target: Place, origin: StoppedApp | None
     ) -> int:
         app, catalog = target.app, target.catalog
-        await check_store(app.client, app.record, catalog)
+        await check_store_owner(app.client, app.record, catalog)
         if origin is not app:
             app.postpones_expiry = True
             self._check_unbound(app, await target.identity())

@@ -1,7 +1,8 @@
-"""Lets a request that has found no run wait for it, because the task may still be a row of ``enqueue``.
+"""Waits for the run of a task that is still a row of ``enqueue``, after a request has found no run.
 
-The wait is a request of its own, so the usual path pays nothing. The run's owner serves it with
-``tasks/intake/pending.py``: it sees the start without a read, and shares its reads of the rows among all callers.
+The wait is a separate request, so it costs nothing if the run exists. The run's owner serves that request in
+``tasks/intake/pending.py``. The owner notices the start without reading the store, and shares its reads of the enqueued
+rows among all callers.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from quorate.app.model.retry import backoff
 from quorate.app.values.codec import Codec
 from quorate.errors import NoSuchRun, QuorateError, Unsupported
 
-__all__ = ["ARRIVAL", "Arrival", "wait_for_run"]
+__all__ = ["WAIT_FOR_RUN_METHOD", "RunWaitResult", "wait_for_run"]
 
-ARRIVAL: Final = "arrival"
-"""The name of the request. Only the runs of tasks have it."""
+WAIT_FOR_RUN_METHOD: Final = "arrival"
+"""The name of the remote method that waits for a run. Only tasks have this method."""
 REQUEST_SECONDS: Final = 30.0
 """How long one request waits."""
 REPLY_SECONDS: Final = 1.0
@@ -34,21 +35,24 @@ REMAINING_TIME_SHARE: Final = 0.8
 RETRY_SECONDS: Final = (0.05, 2.0)
 
 
-class Arrival(msgspec.Struct, frozen=True):
-    """How a wait has ended. If it is "pending", the next request passes ``revision``, so later rows do not count."""
+class RunWaitResult(msgspec.Struct, frozen=True):
+    """The outcome of one request to wait for a run.
+
+    After "pending", the next request passes ``revision``, so that it ignores the rows that were enqueued later.
+    """
 
     state: Literal["started", "absent", "pending"]
     revision: int | None = None
 
 
 @functools.cache
-def _arrival_method(task: str) -> Method:
+def _wait_method(task: str) -> Method:
     """Return a method that calls the owner's stream as if it were a ``@read``. The stream yields one value."""
 
-    async def arrival(seconds: float, revision: int | None) -> Arrival:
+    async def arrival(seconds: float, revision: int | None) -> RunWaitResult:
         raise NotImplementedError
 
-    return Method(task, ARRIVAL, read(arrival), Codec())
+    return Method(task, WAIT_FOR_RUN_METHOD, read(arrival), Codec())
 
 
 async def wait_for_run(run: Any, deadline: float) -> bool:
@@ -59,13 +63,13 @@ async def wait_for_run(run: Any, deadline: float) -> bool:
     definition, now = run.definition, time.monotonic()
     if (context := current.get()) is not None and context.deadline is not None:
         deadline = min(deadline, now + REMAINING_TIME_SHARE * (context.deadline - now))
-    method, revision, failure_count = _arrival_method(definition.name), None, 0
+    method, revision, failure_count = _wait_method(definition.name), None, 0
     while True:
         seconds = min(max(deadline - time.monotonic(), 0.0), REQUEST_SECONDS)
         timeout = float(max(seconds + REPLY_SECONDS, run.timeout))
         reference = Reference(definition, run.caller, run.key, run.slot, timeout, None)
         try:
-            arrival: Arrival = await run.caller.call(reference, method, (seconds, revision), {})
+            arrival: RunWaitResult = await run.caller.call(reference, method, (seconds, revision), {})
         except Unsupported:  # the owner runs Quorate 0.6.0 or earlier
             return False
         except QuorateError as error:

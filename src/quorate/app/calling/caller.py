@@ -18,7 +18,7 @@ import msgspec
 
 from quorate._forks import after_fork
 from quorate.app.calling import refusals
-from quorate.app.calling.arrival import ARRIVAL, wait_for_run
+from quorate.app.calling.arrival import WAIT_FOR_RUN_METHOD, wait_for_run
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
@@ -65,8 +65,8 @@ MOVED_SECONDS: Final = 0.1
 PUBLISH_SECONDS: Final = 5.0
 FORWARD_SECONDS: Final = 30.0
 """How long a cast waits for the next owner of its slot."""
-ARRIVAL_SECONDS: Final = 30.0
-"""How long one attempt at a call from ``run()`` waits for a task that may be enqueued."""
+RUN_WAIT_SECONDS: Final = 30.0
+"""How long each attempt of a call from a workflow's ``run()`` waits for an enqueued task to get its run."""
 HAND_OVER_SECONDS: Final = 2.0
 """How long the next owner of slots may take to claim them."""
 
@@ -210,16 +210,16 @@ class Caller(BaseCaller):
             await self._wait_for_owner(outgoing)
 
     async def _wait_for_enqueued_task(self, outgoing: Outgoing) -> bool:
-        """If a call from ``run()`` has found no run of a task, wait for it. Return whether it exists now.
+        """Wait for the run of a task that a call from a workflow's ``run()`` did not find. Return whether it exists.
 
-        Such a call has no timeout. So rows that remain raise Unreachable, and the calling run tries again later.
+        Such a call has no timeout. If enqueued rows remain, this raises Unreachable, and the workflow retries later.
         """
         reference, began = outgoing.reference, time.monotonic()
         is_from_run = not outgoing.first_deadline  # for other callers, workflows/handle.py does the waiting
-        if not is_from_run or ARRIVAL not in reference.definition.methods:
+        if not is_from_run or WAIT_FOR_RUN_METHOD not in reference.definition.methods:
             return False
         try:
-            has_run = await wait_for_run(reference, began + ARRIVAL_SECONDS)
+            has_run = await wait_for_run(reference, began + RUN_WAIT_SECONDS)
         except NoSuchRun as error:
             raise Unreachable(str(error)) from None
         outgoing.deadline += time.monotonic() - began
@@ -258,7 +258,7 @@ class Caller(BaseCaller):
             error = refusals.Overloaded(*error.args)
         add_reference(error, reference)
         error.__traceback__ = None  # the framework's own frames would not help the user
-        hide_own_locals(error)  # in its causes
+        hide_own_locals(error)  # the error's causes have tracebacks too
         declared = self._extensions.exceptions.restore(error) if isinstance(error, CallFailed) else None
         if declared is not None:
             raise declared from error
@@ -276,7 +276,7 @@ class Caller(BaseCaller):
         return await self.send_to_worker(owner.worker, calls)
 
     async def send_to_worker(self, worker: str, calls: Sequence[Call]) -> list[msgspec.Raw | QuorateError]:
-        """Do the same as :meth:`send_once` for calls to any slots of one worker. Each has its slot's epoch."""
+        """Like :meth:`send_once`, for calls to several slots of one worker. Each call must carry its slot's epoch."""
         peer = self._peers.by_worker.get(worker) or await self._connect(worker)
         now = time.monotonic()
         futures: list[asyncio.Future[Answer]] = []
@@ -358,7 +358,8 @@ class Caller(BaseCaller):
             now = time.monotonic()
         if restarts_timeout:
             if claim is None and isinstance(current.get(), StepContext) and not isinstance(refusal, Indeterminate):
-                # Components get no owner in the pause after a failover. A timeout would repeat the task.
+                # Components have no owner during the pause after a failover. Wait until the pause ends, because a
+                # timeout would repeat the calling task.
                 first_deadline = max(first_deadline, self._watcher.paused_until)
             deadline = self._extend(deadline, now + reference.timeout, first_deadline)
         if now >= deadline:
@@ -469,7 +470,7 @@ class Caller(BaseCaller):
             raise
         finally:
             peer.forget(call.id)
-            del call, answer, answers  # an error's report would show their encoded values
+            del call, answer, answers  # an error report would show the encoded values in these locals
 
     async def _open_stream(
         self, reference: Reference, method: Method, arguments: bytes, answers: asyncio.Queue[Answer]

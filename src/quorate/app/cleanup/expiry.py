@@ -90,7 +90,7 @@ class ExpiryScan:
     async def start(self) -> None:
         """Enable expiry if no older worker runs, and set the times of the first rounds."""
         for definition in self._definitions:
-            seconds = self._first_pause()
+            seconds = self._first_scan_delay()
             if definition.expire is not None:
                 await self._enable_expiry(definition)
                 seconds = min(lateness(definition.expire), FIRST_EXPIRY_SECONDS)
@@ -98,12 +98,12 @@ class ExpiryScan:
 
     def add_component(self, definition: Definition) -> None:
         """Start the scans of a component that was added after the worker's start. It must not have ``expire=``."""
-        self._schedule(definition, self._first_pause())
+        self._schedule(definition, self._first_scan_delay())
 
-    def _first_pause(self) -> float:
+    def _first_scan_delay(self) -> float:
         """Return the seconds until the first scan of a component that has no ``expire=``.
 
-        It is due by midnight UTC, so there is a daily scan even if no worker lives for ``FIRST_SECONDS``.
+        The scan is due by midnight UTC, so there is a daily scan even if no worker lives for ``FIRST_SECONDS``.
         """
         until_midnight = math.inf if self._clock.is_manual else -self._clock.now() % COMPACT_SECONDS
         return min(FIRST_SECONDS, max(until_midnight, FIRST_EXPIRY_SECONDS))

@@ -15,7 +15,7 @@ T = TypeVar("T")
 READS_AT_ONCE: Final = 8
 ZOOKEEPER_GUARDED_ROWS_MAX: Final = 16
 CONSUL_GUARDED_ROWS_MAX: Final = 31
-"""Each such row takes two of Consul's 64 operations, and the session takes one."""
+"""Each guarded row takes two of the 64 operations in a Consul transaction, and the session takes one."""
 
 
 def guarded_rows_max(service: Capabilities) -> int:

@@ -1,8 +1,8 @@
 """Keeps the tests of a Django project away from its real workers, as Django keeps them away from its real database.
 
-A URL is *real* if the process was configured with it before its tests began. A test may use any other URL, and a real
-one only if the test passes it by itself. A project need not install ``quorate.app.django``, so this is not a part of
-that package, and never imports Django.
+A URL is *real* if the process was configured with it before its tests began. A test may use any other URL, and may use
+a real URL only by passing it explicitly. A project need not install ``quorate.app.django``, so this module is not a
+part of that package, and never imports Django.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import traceback
 from typing import Final
 
 from quorate._switches import check_switch
-from quorate.client.urls import COMMAND_VARIABLE, VARIABLE, parse_url
+from quorate.client.urls import COMMAND_URL_VARIABLE, VARIABLE, parse_url
 from quorate.errors import ConfigError
 
 __all__ = [
@@ -22,7 +22,7 @@ __all__ = [
     "refuse_real_url",
 ]  # fmt: skip
 
-_OPT_OUT: Final = "QUORATE_URL_IN_TESTS"
+_OPT_OUT_SETTING: Final = "QUORATE_URL_IN_TESTS"
 
 _real_urls: Final[dict[str, str]] = {}
 """Maps each real URL to the one string that the settings and ``quorate.app.django.url()`` return for it.
@@ -39,12 +39,12 @@ def is_django_test() -> bool:
 
 def add_real_url(url: str) -> str:
     """Register a URL of the project's configuration as real, and return its string object in ``_real_urls``."""
-    return url if not url or _is_started_for_command(url) else _real_urls.setdefault(url, url)
+    return url if not url or _is_url_of_quorate_up(url) else _real_urls.setdefault(url, url)
 
 
-def _is_started_for_command(url: str) -> bool:
-    """Return whether a URL leads to the cluster of ``quorate up -- COMMAND``. It may add a namespace or options."""
-    if not (started := os.environ.get(COMMAND_VARIABLE)):
+def _is_url_of_quorate_up(url: str) -> bool:
+    """Return whether a URL points to the cluster of ``quorate up -- COMMAND``, ignoring namespace and options."""
+    if not (started := os.environ.get(COMMAND_URL_VARIABLE)):
         return False
     try:
         addresses = {address.replace("localhost:", "127.0.0.1:") for address in parse_url(url).addresses}
@@ -55,7 +55,7 @@ def _is_started_for_command(url: str) -> bool:
 
 @functools.cache
 def note_environment() -> None:
-    """Note QUORATE_URL as real. Only the first call does so, because later a test may have replaced it."""
+    """Register QUORATE_URL as a real URL. Only the first call has an effect, because tests may replace the variable."""
     add_real_url(environment_url())
 
 
@@ -66,7 +66,7 @@ def environment_url() -> str:
 
 
 def inherited_url(target: object) -> str:
-    """Return the URL for the target of a new connection, or an empty string if a test has chosen that target."""
+    """Return the URL that a connection's target inherits from the project, or "" if a test has chosen the target."""
     if not isinstance(target, str):
         return environment_url() if target is None else ""
     return target if not is_django_test() or _real_urls.get(target) is target or _is_importing() else ""
@@ -84,8 +84,8 @@ def is_refused(url: str) -> bool:
 
 
 def _allows_real_urls() -> bool:
-    setting = getattr(sys.modules["django.conf"].settings, _OPT_OUT, False)
-    check_switch(_OPT_OUT, setting, ConfigError)
+    setting = getattr(sys.modules["django.conf"].settings, _OPT_OUT_SETTING, False)
+    check_switch(_OPT_OUT_SETTING, setting, ConfigError)
     return bool(setting)
 
 
@@ -95,5 +95,5 @@ def refuse_real_url(url: str) -> None:
         raise ConfigError(
             "a test of Django cannot use the project's URL, because it leads to the real workers: use "
             "quorate.testing.run_app_sync(app) or run_inline(app). If that URL is meant for tests, add the setting "
-            f"{_OPT_OUT} = True"
+            f"{_OPT_OUT_SETTING} = True"
         )

@@ -28,20 +28,20 @@ _parent_only_sockets: Final[weakref.WeakSet[HasDescriptor]] = weakref.WeakSet()
 
 
 class HasDescriptor(Protocol):
-    """A socket, or its owner."""
+    """A socket, or an object that wraps a socket."""
 
     def fileno(self) -> int:
         """Return the descriptor, or -1 if it is closed."""
 
 
-def close_in_forks(kept: HasDescriptor) -> None:
+def close_in_forks(sock: HasDescriptor) -> None:
     """Close this socket in every fork. A fork's copy would keep it open, and make a dead worker seem frozen."""
-    _parent_only_sockets.add(kept)
+    _parent_only_sockets.add(sock)
 
 
-def _leave_sockets_to_parent() -> None:
+def _close_inherited_sockets() -> None:
     for inherited in list(_parent_only_sockets):
-        # The number stays taken, because the parent's transports still refer to it.
+        # Keep the descriptor's number in use, because the inherited transports still refer to it.
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as placeholder:
             os.dup2(placeholder.fileno(), inherited.fileno(), inheritable=False)
     _parent_only_sockets.clear()
@@ -80,5 +80,5 @@ def _after_fork_in_child() -> None:
         _unblock_signals()
 
 
-after_fork(_leave_sockets_to_parent)
+after_fork(_close_inherited_sockets)
 os.register_at_fork(before=_before_fork, after_in_parent=_unblock_signals, after_in_child=_after_fork_in_child)

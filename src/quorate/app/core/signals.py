@@ -1,4 +1,4 @@
-"""Waits for SIGTERM or SIGINT in a host's event loop, and gives the host its own handlers back."""
+"""Waits for SIGTERM or SIGINT in a host program's event loop, and then restores that program's handlers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 async def wait_for_stop_signal() -> signal.Signals:
-    """Return the next of these signals, even if the process ignores or blocks it. Needs the main thread."""
+    """Wait for SIGTERM or SIGINT and return it, even if the process ignores or blocks it. Needs the main thread."""
     loop = asyncio.get_running_loop()
     received: asyncio.Future[signal.Signals] = loop.create_future()
 
@@ -25,16 +25,16 @@ async def wait_for_stop_signal() -> signal.Signals:
 
     with restoring_signals(STOP_SIGNALS), contextlib.ExitStack() as stack:
         for number in STOP_SIGNALS:
-            if _is_handled_by(loop, number):  # a loop has one callback for each signal, and does not reveal it
+            if _is_handled_by(loop, number):  # the loop's existing callback could not be restored afterward
                 signal.signal(number, lambda number, _: loop.call_soon_threadsafe(receive, number))
             else:
                 loop.add_signal_handler(number, receive, number)
                 stack.callback(loop.remove_signal_handler, number)
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # only now, because one may be pending
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # after the handlers: a signal may be pending
         return await received
 
 
 def _is_handled_by(loop: asyncio.AbstractEventLoop, number: int) -> bool:
     handler = signal.getsignal(number)
-    is_of_uvloop = getattr(handler, "__self__", None) is loop
-    return is_of_uvloop or getattr(handler, "__module__", None) == "asyncio.unix_events"
+    is_uvloop_handler = getattr(handler, "__self__", None) is loop
+    return is_uvloop_handler or getattr(handler, "__module__", None) == "asyncio.unix_events"

@@ -38,7 +38,7 @@ class Breaker:
     def __init__(self, seconds: float, *, is_canceled_first: bool = False) -> None:
         self.has_cut = False
         self.has_borrowed = False
-        """Whether the block has borrowed a connection, even one whose socket the driver has closed already."""
+        """Whether the block has borrowed a connection, even if the driver had already closed its socket."""
         self._task = asyncio.current_task() if is_canceled_first else None
         self._seconds = min(seconds, FOREVER_SECONDS)
         self._attached_at = math.inf
@@ -55,7 +55,7 @@ class Breaker:
 
     def __exit__(self, *exception: object) -> None:
         self._timer.cancel()
-        del self._timer  # its context refers to the task's previous breaker, so a loop would keep them all
+        del self._timer  # the timer's context refers to the task's previous breaker, so breakers would pile up
         self._task = None  # its context refers to this object
         with self._lock:
             self._is_waiting = False
@@ -98,6 +98,6 @@ def watch(connection: Any) -> Any:
             breaker.attach(transport.get_extra_info("socket").fileno())
         elif hasattr(connection, "fileno") and not connection.closed:
             breaker.attach(connection.fileno())
-        elif (own_socket := getattr(connection, "_usock", None)) is not None:  # pg8000 has no public way either
+        elif (own_socket := getattr(connection, "_usock", None)) is not None:  # pg8000 also keeps its socket private
             breaker.attach(own_socket.fileno())
     return connection

@@ -8,7 +8,7 @@ from typing import Final
 from quorate.app.values.exceptions import members_of
 
 __all__ = [
-    "CONFLICTS", "LOCK_TIMEOUT", "MISSING_TABLE", "NO_SAVEPOINT", "NO_TRANSACTION", "is_from_conflict",
+    "CONFLICTS", "LOCK_TIMEOUT", "MISSING_TABLE", "NO_SAVEPOINT", "NO_TRANSACTION", "is_caused_by_conflict",
     "may_be_disconnect", "sqlstate",
 ]  # fmt: skip
 
@@ -19,7 +19,7 @@ NO_SAVEPOINT: Final = "3B001"
 NO_TRANSACTION: Final = "25P01"
 CONFLICTS: Final = ("40001", "40P01", "busy", "locked")
 """A serialization failure, a deadlock, and SQLite's errors for a second writer."""
-_DISCONNECTS: Final = ("08", "57P")
+_DISCONNECT_PREFIXES: Final = ("08", "57P")
 """The prefixes of the codes with which a server or a pooler ends a connection."""
 
 _WRAPPERS: Final = ("sqlalchemy", "django")
@@ -51,7 +51,7 @@ def sqlstate(error: BaseException) -> str:
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or ""
 
 
-def is_from_conflict(error: BaseException, is_deliberate: Callable[[BaseException], bool]) -> bool:
+def is_caused_by_conflict(error: BaseException, is_deliberate: Callable[[BaseException], bool]) -> bool:
     """Return whether an error is one of ``CONFLICTS``, or follows from one.
 
     An error for which ``is_deliberate`` is true is the outcome that a step has chosen, whatever has caused it.
@@ -63,7 +63,8 @@ def is_from_conflict(error: BaseException, is_deliberate: Callable[[BaseExceptio
         if id(link) in seen or is_deliberate(link):
             continue
         seen.add(id(link))
-        # After a conflict, the database refuses the statements of a `finally` block. Other errors there are bugs.
+        # After a conflict, the database also refuses the statements of a `finally` block, so follow the context of a
+        # driver's error. Any other error in such a block is a bug in the step.
         context = link.__context__ if _library_of(link) in _LIBRARIES else None
         errors += [origin for origin in (link.__cause__, context, *members_of(link)) if origin is not None]
     return False
@@ -72,10 +73,11 @@ def is_from_conflict(error: BaseException, is_deliberate: Callable[[BaseExceptio
 def may_be_disconnect(error: BaseException) -> bool:
     """Return whether an error of one of Quorate's own statements may mean that its connection has ended.
 
-    Unless the server's last message has arrived, drivers report that without a code, and with various classes.
+    Unless the server's last message has arrived, drivers report a lost connection without an SQLSTATE, and each uses
+    its own exception classes.
     """
     if state := sqlstate(error):
-        return state.startswith(_DISCONNECTS)
+        return state.startswith(_DISCONNECT_PREFIXES)
     return isinstance(error, ConnectionError) or _library_of(error) in _LIBRARIES
 
 

@@ -24,7 +24,7 @@ from quorate.app.database.errors import (
     LOCK_TIMEOUT,
     NO_SAVEPOINT,
     NO_TRANSACTION,
-    is_from_conflict,
+    is_caused_by_conflict,
     may_be_disconnect,
     sqlstate,
 )
@@ -56,7 +56,7 @@ REMOVAL_DELAY_SECONDS: Final = 0.05
 BATCH_MAX: Final = 1000
 """How many rows of ``quorate_marks`` :meth:`DatabaseMarks.sweep` reads at a time."""
 STALE_CONNECTIONS_MAX: Final = 32
-"""How many closed connections an attempt skips, if its pool has no limit."""
+"""How many closed connections an attempt skips at most, if the pool has no maximum size."""
 
 _INSERT: Final = (
     "INSERT INTO quorate_marks (app, step, workflow, run, entry) VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"
@@ -159,7 +159,7 @@ class DatabaseMarks:
             try:
                 return await self._run_on_live_connection(transaction, code)
             except Exception as error:
-                if not is_from_conflict(error, _is_deliberate):
+                if not is_caused_by_conflict(error, _is_deliberate):
                     raise
                 now = asyncio.get_running_loop().time()
                 if not conflicts:

@@ -289,7 +289,7 @@ class OutboxRelay(Relay):
 
     @read
     async def has_rows(self, rows: list[RowId]) -> list[bool]:
-        """Return whether each row exists, for run owners, which may lack this database. Added in Quorate 0.7."""
+        """Return whether each row exists. Called by run owners, which may lack this database. New in Quorate 0.7."""
         try:
             stored = await self.databases.run(self._name, self._table.find(rows))
         except Exception as error:  # each driver has its own exception classes
@@ -341,7 +341,7 @@ class OutboxRelay(Relay):
                 "a deleted row of quorate_outbox is still there: remove the table's policies and triggers"
             )
         self._undeleted = []
-        if not databases.has_session():  # no commit fences a start, which could overtake the next relay's message
+        if not databases.has_session():  # starts are not fenced, and could overtake the next relay's message
             raise Moved("another worker may relay these rows now")
         await self._relay(
             [self._decode(row, messages[row[:2]]) for row in selection.rows.values() if row[:2] in messages]

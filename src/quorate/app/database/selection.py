@@ -29,7 +29,7 @@ OVERHEAD_BYTES: Final = 128
 
 @final
 class RowSelection:
-    """Selects the rows of the relay's next round. Their messages would fit into one commit.
+    """Selects the rows of the relay's next round. It takes only as many as fit into one commit as messages.
 
     With a sync driver, the selection runs in a thread.
 

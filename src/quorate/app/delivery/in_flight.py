@@ -26,7 +26,7 @@ class InFlight:
         self.starting: Container[tuple[str, bytes]] = ()
         """The components and receivers whose rows have to wait for the answer to a start."""
         self.saturated: Container[str] = ()
-        """The components that have too many such receivers."""
+        """The components that have too many unanswered starts."""
 
     def add(self, component: str, receiver: bytes, count: int) -> None:
         """Add ``count`` new messages, or subtract delivered ones if ``count`` is negative."""
@@ -45,7 +45,7 @@ class InFlight:
         return copy
 
     def is_full(self, component: str) -> bool:
-        """Return whether a component has as many receivers with messages or open starts as it may have."""
+        """Return whether a component has reached its limit of receivers with messages, or of unanswered starts."""
         return len(self.receivers.get(component, ())) >= RECEIVERS_MAX or component in self.saturated
 
     def has_room(self, component: str, receiver: bytes) -> bool:

@@ -148,7 +148,7 @@ class PoisonDetector:
         if has_died and note.is_alone:
             trial.verdict_at = since + (0.0 if self._clock.is_manual else VERDICT_SECONDS)
         self._noted_epochs.add(epoch)
-        if len(self._noted_epochs) > SURVIVED_MAX:  # testify() reports only the latest
+        if len(self._noted_epochs) > SURVIVED_MAX:  # testify() reports only the latest epochs
             self._noted_epochs.remove(min(self._noted_epochs))
         return trial
 

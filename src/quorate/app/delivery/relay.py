@@ -57,13 +57,13 @@ RECOUNT_SECONDS: Final = 1.0
 RECOUNT_ENTRIES: Final = 100
 """How many undelivered messages a relay reads at a time when it counts them."""
 ROUND_SECONDS: Final = 0.1
-"""How long a round waits for the answers to its starts. A later round settles the others."""
+"""How long a round waits for the answers to its starts. A later round handles the answers that arrive late."""
 OPEN_STARTS_MAX: Final = 512
 OPEN_BYTES_MAX: Final = 4 << 20
 """Limits on the unanswered starts of one workflow: their number, and the total size of their arguments."""
 SUSPECT_ROWS: Final = 512
 """After a crash, this many waiting rows become messages. One of their starts may have killed the relay's worker, and
-only a message leaves the notes by which ``poison.py`` finds that out."""
+only a message leaves the notes by which ``poison.py`` detects such a crash."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -97,7 +97,7 @@ class Relay(Component[None]):
         self._stored_value: object = None
         """The singleton's value as this instance has last read or written it."""
         self._undeleted: list[Any] = []
-        """Those of ``RelayState.settled`` that may still exist."""
+        """The ids in ``RelayState.settled`` whose rows may not be deleted yet."""
         self._is_sending, self._suspects_left = False, 0
         # If the previous instance is still registered, it ended without on_deactivate(), so stop it now.
         if (former := relays.get(name)) is not None:
@@ -175,7 +175,7 @@ class Relay(Component[None]):
         await self._key.load()
         if (head := self._key.committed).value != self._stored_value:
             state = RelayState.of(head)
-            self._starts.forget()  # the state may list their rows
+            self._starts.forget()  # the loaded state may have settled the rows of these starts
             self._stored_value, self._undeleted, self._is_sending = head.value, state.settled, state.is_sending
             self._suspects_left = SUSPECT_ROWS if state.is_sending else 0
 
@@ -185,7 +185,10 @@ class Relay(Component[None]):
         return self._starts.counts[workflow] >= OPEN_STARTS_MAX or self._starts.sizes[workflow] >= OPEN_BYTES_MAX
 
     async def _relay(self, rows: Sequence[RelayedRow]) -> None:
-        """Send or store rows whose receivers have no open start, and wait a moment for the answers."""
+        """Send each row as a start or store it as a message, and wait briefly for the answers to the starts.
+
+        No receiver of these rows may have an unanswered start.
+        """
         starts, others = self._find_direct_starts(rows)
         if others:
             await self._store_messages(others)
@@ -222,7 +225,7 @@ class Relay(Component[None]):
             await self._store_messages(failed)
 
     async def _settle_started(self, row_ids: list[Any]) -> None:
-        """Mark rows for deletion whose runs are durable. A former relay fails at this commit, and so deletes none."""
+        """Mark rows for deletion once their runs are durable. If this relay was replaced, the commit fails."""
         await self._commit(row_ids, [], is_sending=True)
 
     async def _finish_sending(self) -> None:

@@ -26,7 +26,7 @@ class RelayState(msgspec.Struct, frozen=True):
         return RelayState(state) if isinstance(state, list) else state
 
     def encode(self) -> bytes:
-        """Return the stored form. Before format 7, that is always the list alone."""
+        """Return the stored form. Before format 7, only the list ``settled`` is stored."""
         return msgspec.msgpack.encode(self if self.is_sending else self.settled)
 
 

@@ -73,7 +73,7 @@ _decode_record: Final = msgspec.msgpack.Decoder(_RecordFields).decode
 
 
 def message_id_of(row: bytes) -> str:
-    """Return the id of a row's start. The ids of the calls that middleware makes for it are derived from this one."""
+    """Return the message id for a row's start. Calls made by middleware derive their ids from this id."""
     return fingerprint(row)[:24]
 
 
@@ -85,7 +85,7 @@ async def read_relay_head(storage: Storage, relay: str) -> Head:
 
 @final
 class RowSources:
-    """Finds out whether rows still exist. ``read`` takes the name of a relay and some rows, and answers for each."""
+    """Checks whether rows still exist. ``read`` takes a relay's name and rows, and returns a boolean for each row."""
 
     def __init__(self, storage: Storage, read: Callable[[str, list[SourceRow]], Awaitable[Sequence[bool]]]) -> None:
         self._storage = storage
@@ -98,13 +98,13 @@ class RowSources:
             await batcher.close()
 
     def has_row(self, workflow: str, row: bytes) -> asyncio.Future[bool]:
-        """Return whether a row exists. The read begins after this call, and serves other calls too."""
+        """Return whether a row exists. Checks share a read, which always begins after this call."""
         source, _, id = row.partition(b"/")
         if source not in self._batchers:
             self._batchers[source] = Batcher(functools.partial(self._read, _relay_of(source)))
         return self._batchers[source].submit(SourceRow(workflow, id))
 
-    async def find_remaining(self, workflow: str, rows: Mapping[bytes, bytes]) -> set[bytes]:
+    async def find_unerasable_runs(self, workflow: str, rows: Mapping[bytes, bytes]) -> set[bytes]:
         """Return the keys of the runs that must not be erased yet. ``rows`` has ``RunRecord.row`` for each key."""
         by_source: dict[bytes, dict[bytes, SourceRow]] = {}
         for key, row in rows.items():
@@ -120,7 +120,7 @@ class RowSources:
         return remaining
 
     async def find_receivers(self, relay: str, workflow: str, keys: list[bytes]) -> list[bytes]:
-        """Return those of the runs for which a relay has an undelivered message."""
+        """Return the keys of the runs for which a relay has an undelivered message."""
         storage, sender = self._storage, Address(relay, 0, b"")
 
         async def has_message(pair: str) -> bool:
@@ -169,7 +169,7 @@ class RowStart(Incoming):
         return check
 
     def _decline_if_closing(self, check: asyncio.Future[bool]) -> None:
-        """Keep a check from holding up a shutdown. Its answer comes from the relay, which may be stopping too."""
+        """Resolve the check with False once the slot closes, because the relay may be stopping and never answer."""
         if check.done():
             return
         owned = self._owned.get((self.method.component, self.call.slot))

@@ -38,17 +38,17 @@ class StartSender:
 
     def __init__(self, outbox: Outbox, tasks: Tasks, on_answer: Callable[[], None]) -> None:
         self.open: Final[dict[tuple[str, bytes], RelayedRow]] = {}
-        """The rows whose answers have not been taken, by the workflow and the key of their runs."""
+        """The sent rows that :meth:`take_answers` has not returned yet, by the workflow and key of their runs."""
         self.counts: Final = Counter[str]()
         self.sizes: Final = Counter[str]()
-        """The number of those rows and the bytes of their arguments, by workflow."""
+        """By workflow: the number of rows in ``open``, and the total bytes of their arguments."""
         self._outbox, self._tasks, self._on_answer = outbox, tasks, on_answer
         self._batches: dict[asyncio.Task[None], None] = {}
         self._started: list[RelayedRow] = []
         self._failed: list[RelayedRow] = []
 
     def send(self, rows: Sequence[RelayedRow]) -> list[asyncio.Task[None]]:
-        """Send rows whose runs have no open start. Each returned task sends those of one owner, in order."""
+        """Send the starts of rows that are not in ``open``. Return the tasks, each of which sends to one owner."""
         definitions, table = self._outbox.definitions, self._outbox.table
         claims: dict[tuple[str, Slot], Claim | None] = {}
         batches: dict[tuple[str, str], tuple[list[RelayedRow], list[Call]]] = {}

@@ -9,7 +9,7 @@ from django.apps import AppConfig
 from django.core import checks
 from django.db.models.signals import post_migrate
 
-from quorate.app.django.connections import note_real_settings
+from quorate.app.django.connections import register_real_settings
 from quorate.app.django.project import check_project, find_url_for_enqueue
 from quorate.app.django.unmigrated import complete_tables
 from quorate.app.tasks.intake.enqueuing import url_finders
@@ -28,7 +28,7 @@ class QuorateConfig(AppConfig):  # type: ignore[misc]
 
         Django registers its checks only when its task API is imported, so this method imports that API.
         """
-        note_real_settings()
+        register_real_settings()
         post_migrate.connect(complete_tables, sender=self)
         url_finders.add(find_url_for_enqueue)
         checks.register(check_project)

@@ -25,7 +25,7 @@ from quorate.errors import ConfigError
 
 __all__ = [
     "OPTION_VARIABLE", "configured_url", "database", "dialect_of", "embedded_node", "manage_connections",
-    "note_real_settings", "url",
+    "register_real_settings", "url",
 ]  # fmt: skip
 
 OPTION_VARIABLE: Final = "_QUORATE_URL_OPTION"
@@ -37,7 +37,7 @@ _DJANGO_ONLY_OPTIONS: Final = (
     "server_side_binding",
 )  # fmt: skip
 
-_real_names: Final[dict[str, object]] = {}
+_real_database_names: Final[dict[str, object]] = {}
 """The ``NAME`` of each database before a test runner has replaced it."""
 
 
@@ -63,7 +63,7 @@ def manage_connections(app: App) -> None:
     """
     if _close_old_connections_around not in app.extensions._thread_middleware:
         app.thread_middleware(_close_old_connections_around)
-        app.extensions.add_observer(_SharedThreadCheck())
+        app.extensions.add_observer(_BrokenConnectionCloser())
 
 
 def _close_old_connections_around(call: CallInfo, proceed: Callable[[], Any]) -> Any:
@@ -77,7 +77,7 @@ def _close_old_connections_around(call: CallInfo, proceed: Callable[[], Any]) ->
 
 
 @final
-class _SharedThreadCheck(Observer):
+class _BrokenConnectionCloser(Observer):
     """After a failure, closes the broken connections of the one thread in which ``async def`` functions use the ORM.
 
     Otherwise all their queries would fail forever after a restart of the database. A connection that is merely old
@@ -123,21 +123,21 @@ def _usable_alias(alias: str) -> str:
 
 
 @functools.cache  # a test that overrides INSTALLED_APPS sets the installed apps up again
-def note_real_settings() -> None:
+def register_real_settings() -> None:
     """Note the URLs and the databases that tests must not reach. Call this while Django is set up."""
     note_environment()
-    add_real_url(environment_url())  # the settings may have loaded a file of variables since
+    add_real_url(environment_url())  # the settings may have loaded a .env file after the first call
     if isinstance(configured := getattr(settings, VARIABLE, None), str):
         setattr(settings, VARIABLE, add_real_url(configured))
-    _real_names.update({alias: entry.get("NAME") for alias, entry in settings.DATABASES.items()})
+    _real_database_names.update({alias: entry.get("NAME") for alias, entry in settings.DATABASES.items()})
 
 
 def _is_real_database(alias: str) -> bool:
     """Return whether a database is not that of a test. A test runner replaces only those that its tests declare."""
     entry = connections[alias].settings_dict
     name = entry["NAME"]
-    has_test_name = name == entry["TEST"]["NAME"] or str(name).startswith("test_")  # a child process starts with it
-    return name == _real_names.get(alias, name) and not has_test_name
+    has_test_name = name == entry["TEST"]["NAME"] or str(name).startswith("test_")  # as in a test's child process
+    return name == _real_database_names.get(alias, name) and not has_test_name
 
 
 def configured_url() -> str:

@@ -49,7 +49,8 @@ def find_configured_app() -> App | None:
 def find_url_for_enqueue(app_name: str) -> str | None:
     """Return the URL of the project's workers if an app is ``QUORATE_APP``, and else None. Raises ConfigError.
 
-    A test gets only a QUORATE_URL, because an open connection would keep Django from dropping the test's database.
+    In a test, only an explicit QUORATE_URL is used. A connection to the test's database would keep Django from dropping
+    that database.
     """
     if (is_django_test() and not configured_url()) or (app := find_configured_app()) is None:
         return None
@@ -99,7 +100,7 @@ def check_project(**kwargs: Any) -> list[Any]:
 
 
 def _type_problems(app: App) -> list[str]:
-    """Describe the annotations of an app that no value can pass. As errors, they would also block ``migrate``."""
+    """Describe the annotations that no value can satisfy. They are warnings, because errors would block ``migrate``."""
     problems, functions = [], [subscription.method._types for subscription in app.subscriptions]
     for definition in list(app.definitions.values()):  # an annotation may import a module that declares more
         try:

@@ -168,7 +168,8 @@ class _History:
     def report_if_ended(self, caller: TaskCaller) -> None:
         """Send ``task_finished`` if the attempt was stopped because an operator has ended its run. Thread-safe.
 
-        Only the run's owner knows that. It may be waiting for this attempt to end, so ask it in the background.
+        Only the run's owner knows why the attempt was stopped. The owner may be waiting for this attempt to end, so the
+        request is sent in the background.
         """
         engine, context = self.attempt.site.engine, current.get()
 

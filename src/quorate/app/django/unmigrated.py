@@ -17,7 +17,7 @@ __all__ = ["complete_tables"]
 
 
 def complete_tables(app_config: Any, using: str, **_: object) -> None:
-    """Receive the signal ``post_migrate``, which ``flush`` sends too."""
+    """Create the missing table and indexes. This receives ``post_migrate``, which ``flush`` sends too."""
     connection, (migrations, _is_explicit) = connections[using], MigrationLoader.migrations_module(app_config.label)
     if migrations is not None or connection.vendor not in ("postgresql", "sqlite"):
         return
@@ -27,5 +27,5 @@ def complete_tables(app_config: Any, using: str, **_: object) -> None:
     with connection.cursor() as cursor:
         for statement in tables.statements(connection.vendor):
             cursor.execute(statement)
-        if connection.vendor == "postgresql":  # those statements leave the rights on the existing outbox alone
+        if connection.vendor == "postgresql":  # the statements above do not change the existing outbox's privileges
             cursor.execute(importlib.import_module("quorate.app.django.migrations.0001_initial").REVOKE)

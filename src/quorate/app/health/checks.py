@@ -115,7 +115,7 @@ class ReachabilityProbe:
         self._suspected_at = 0.0
         self._has_logged = False
         self._published: dict[int, TunnelNote] = {}
-        """The last note, by the session that owns its row."""
+        """The last published note, keyed by the session that owns the note's row."""
 
     async def probe(self, own_name: str) -> float:
         """Try to reach the next worker. Return the seconds until the next check."""
@@ -134,7 +134,7 @@ class ReachabilityProbe:
                 self._suspect, self._has_logged = None, False
                 self._problems.set_unreachable(None)
         if tunnel is not None and (own := self._table.workers.get(own_name)) is not None:
-            await self._publish_note(own.session, TunnelNote(tunneled, tunnel.obstacle or tunnel.trouble))
+            await self._publish_note(own.session, TunnelNote(tunneled, tunnel.obstacle or tunnel.persistent_error))
         return PROBE_SECONDS
 
     def _note_failure(self, own_name: str, neighbor: Worker, error: Unreachable) -> None:

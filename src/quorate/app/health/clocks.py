@@ -1,7 +1,7 @@
 """Compares this worker's wall clock with those of others, for ``placement/clock_offsets.py`` and for health.
 
 An offset changes by slow drift, or because a clock is set. A worker notices that its own clock was set, and compares
-again. Its requests carry its time, so the others then do the same.
+again. Its requests carry its new time, which makes the other workers compare again too.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ TICK_SECONDS: Final = 1.0
 REPEAT_SECONDS: Final = 300.0
 RETRY_SECONDS: Final = 2.0
 ANSWER_SECONDS: Final = 1.0
-"""A slower answer says too little about the other clock."""
+"""The longest round trip that still measures the other clock precisely enough."""
 TOLERANCE_SECONDS: Final = 0.1
 """Clocks that differ by less count as equal."""
 REFERENCE_WORKERS: Final = 3
-"""Each worker compares its clock with this many of the oldest. Workers with tasks also compare with each other."""
+"""Each worker compares clocks with this many of the oldest workers. Workers with tasks also compare with each other."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -59,7 +59,7 @@ class ClockComparison:
         self._table = watcher.table
         self._own_name = own_name
         self._compare_at: dict[tuple[str, int], float] = {}
-        """By the name and the session of a worker: when to compare with it, on the monotonic clock."""
+        """When the next comparison is due, on the monotonic clock, by the other worker's name and session."""
         self._seen_changes = -1
         self._wall_minus_monotonic = self._clock.now() - time.monotonic()
         watcher.listen(self._wake_if_workers_have_changed)

@@ -1,4 +1,4 @@
-"""Warns if an app keeps too much state in ZooKeeper or Consul. They have no pages, so each search lists a folder."""
+"""Warns if an app keeps too much state in ZooKeeper or Consul, where each search has to list a whole folder."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from quorate.api.aio_client import Client
 from quorate.app.placement.table import Table
 from quorate.errors import QuorateError
 
-__all__ = ["SERVICES", "StoreCrowding"]
+__all__ = ["SERVICES", "StoreSizeCheck"]
 
 KEYS_MAX: Final = 2000
-"""The index rows of 1,000 waiting tasks, or of 2,000 ended runs. bench/results/crowding.md has their cost."""
+"""The warning threshold: the index rows of 1,000 waiting tasks or 2,000 ended runs. See bench/results/crowding.md."""
 SAMPLE_SECONDS: Final = 60.0
 SECONDS_PER_KEY: Final = 0.005
-"""A count lists the keys too, so the pause after a large one is longer."""
+"""The pause between samples grows by this much for each key, because counting keys also lists them."""
 COUNT_SECONDS: Final = 60.0
 
 SERVICES: Final = {"zookeeper": "ZooKeeper", "consul": "Consul"}
@@ -26,13 +26,13 @@ _CONTENTS: Final = {
     "entries/": "steps, map items and other entries",
 }
 _LISTED_FOLDERS: Final = {"zookeeper": tuple(_CONTENTS), "consul": ("search/",)}
-"""Folders of ``stores/cluster.py``. In the other ones, Consul lists only the rows of one key or slot."""
+"""The folders of ``stores/cluster.py`` that are listed whole. Elsewhere, Consul lists only one key's or slot's rows."""
 
 _log = logging.getLogger("quorate.app")
 
 
 @final
-class StoreCrowding:
+class StoreSizeCheck:
     """Counts the rows of an app whose state is in its coordination service. ``client`` is in the app's namespace."""
 
     def __init__(self, app: str, client: Client, table: Table) -> None:
@@ -42,7 +42,7 @@ class StoreCrowding:
         self._table = table
 
     async def sample(self, worker: str) -> float:
-        """Update ``warning``, and return when to repeat that. Only the first worker by name counts."""
+        """Update ``warning``, and return the seconds until the next sample. Only the first worker by name samples."""
         service = self._client.capabilities.service
         folders = _LISTED_FOLDERS[service] if worker == min(self._table.workers, default="") else ()
         try:

@@ -47,13 +47,13 @@ class StoreGrowth:
         self.filling: Filling | None = None
         """The limit that will be reached first, if that takes less than a day."""
         self.full: Filling | None = None
-        """A limit that was nearly reached at the last :meth:`check_level`."""
+        """A limit that was nearly reached at the last :meth:`check_usage`."""
         self._client = client
         self._store = store
-        self._harmless_share = EARLY_ERASURE_SHARE if erases_early else 0.0
+        self._warn_above_share = EARLY_ERASURE_SHARE if erases_early else 0.0
         self._samples: dict[Limit, deque[tuple[float, int]]] = {}
 
-    async def check_level(self) -> None:
+    async def check_usage(self) -> None:
         """Ask the cluster whether its store is nearly full. Errors of the cluster propagate."""
         usage = await self._store.read_usage()
         levels = [Filling(0.0, limit.name.lower(), used, most) for limit, (used, most) in usage.items()]
@@ -70,7 +70,7 @@ class StoreGrowth:
             samples = self._samples.setdefault(limit, deque(maxlen=SAMPLES_MAX))
             samples.append((time.monotonic(), used))
             seconds = seconds_left(samples, most) if len(samples) >= SAMPLES_MIN else None
-            if seconds is not None and seconds < WARN_SECONDS and used > most * self._harmless_share:
+            if seconds is not None and seconds < WARN_SECONDS and used > most * self._warn_above_share:
                 found.append(Filling(seconds, limit.name.lower(), used, most))
         self.filling = min(found, key=lambda one: one.seconds, default=None)
         return SAMPLE_SECONDS

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from quorate.app.health.backlog import BacklogCounter
-from quorate.app.health.crowding import StoreCrowding
+from quorate.app.health.crowding import StoreSizeCheck
 from quorate.app.health.growth import StoreGrowth
 from quorate.app.health.status import (
     AwaitedWorker,
@@ -121,12 +121,12 @@ class HealthMonitor:
         """Describes the deadlocks among runs that wait for limits. None if the app has no workflow."""
         self.find_held_up: Callable[[Mapping[str, WorkCount | str]], Awaitable[dict[str, str]]] | None = None
         """Names the schedules that are blocked by stuck runs. None if the app has no schedules."""
-        self.find_awaited: Callable[[], dict[str, AwaitedWorker]] = dict
+        self.find_awaited_workers: Callable[[], dict[str, AwaitedWorker]] = dict
         """Returns the workers that have no session, but still keep their attempts."""
         self.get_limit_loads: Callable[[], dict[str, LimitLoad]] = dict
         """Returns the load of each limit that this worker hosts."""
         self.extra_counters: Final[list[Callable[[dict[str, Backlog]], Awaitable[None]]]] = []
-        """Each adds to a backlog: the rows of ``quorate_outbox`` or ``enqueue``, runs of deleted tasks, or history."""
+        """Functions that add to a backlog: rows of outboxes or of ``enqueue``, runs of deleted tasks, or history."""
         self.read_queues: Callable[[], Awaitable[list[QueueLoad]]] | None = None
         """Returns the queues of the whole app. None if this worker has none."""
         self.task_queues: Mapping[str, str] = {}
@@ -135,7 +135,7 @@ class HealthMonitor:
         """For each task that a new child process cannot execute, the reason."""
         self.growth: StoreGrowth | None = None
         """Tracks how fast the cluster's store fills up. None if the app keeps its state elsewhere."""
-        self.crowding: StoreCrowding | None = None
+        self.crowding: StoreSizeCheck | None = None
         """Counts the state in ZooKeeper or Consul. None if the app keeps its state elsewhere."""
         self._count_stuck_runs = count_stuck_runs
         self._store = host.storage.store
@@ -206,7 +206,7 @@ class HealthMonitor:
         steps, runs = self.recent_failures()
         overdue = reversed(self.host.environment.runtime.threads.overdue())
         backlog = self._backlog if time.monotonic() - self._count.ended_at < backlog_age_max else None
-        full = None if self.growth is None or backlog is None else self.growth.full  # it is as old as the backlog
+        full = None if self.growth is None or backlog is None else self.growth.full  # measured with the backlog
         return Report(
             is_connected=self.host.is_alive(),
             is_store_up=None if is_doubtful else self._is_store_up,
@@ -224,7 +224,7 @@ class HealthMonitor:
             overdue_threads={thread.component: f"{thread.subject}: {thread.describe()}" for thread in overdue},
             clock_offsets=offsets.by_worker if offsets.lowest or offsets.highest else {},
             child_obstacles=dict(self.child_obstacles),
-            awaited=self.find_awaited(),
+            awaited=self.find_awaited_workers(),
             crowding="" if self.crowding is None else self.crowding.warning,
         )
 

@@ -86,7 +86,7 @@ class Backlog(msgspec.Struct):
     undeclared_runs: int | None = None
     """For a workflow or task that no worker declares: the number of its open runs."""
     history_since: float | None = None
-    """For a workflow with ``min_retention``: when its oldest completed or canceled run has ended."""
+    """For a workflow with ``min_retention``: when its oldest completed or canceled run ended."""
     history: tuple[HistorySize, ...] = ()
     """For a workflow, while the store is filling: its ended runs."""
 
@@ -201,7 +201,7 @@ class Report(msgspec.Struct, omit_defaults=True):
     clock_offsets: dict[str, float] = {}
     """By worker: how many seconds its wall clock is ahead of this worker's. Empty if all agree."""
     awaited: dict[str, AwaitedWorker] = {}
-    """By the id of its process."""
+    """The workers without a session whose attempts are waited for, by process id."""
     crowding: str = ""
     """A warning that the app keeps too much state in ZooKeeper or Consul."""
 
@@ -271,7 +271,7 @@ def judge(
     elif known and all(report.is_store_up is not False for report in known.values()):
         reasons.append(Reason("unknown", "", f"the queues are unknown: {queues}"))
     reasons += _judge_workers(known)
-    reasons += _judge_awaited(known)
+    reasons += _judge_awaited_workers(known)
     reasons += _judge_clocks(known)
     reasons += _judge_forecasts([item for report in known.values() for item in report.forecasts.items()])
     for text, names in _group({name: text for name, text in reports.items() if isinstance(text, str)}).items():
@@ -289,7 +289,7 @@ def unowned_slots(table: Table, backlog: Mapping[str, Backlog] | None) -> dict[s
     """Return the number of slots that lack an owner, by component. A daemon has a slot only where it runs.
 
     A workflow or task that was deleted from the code needs no owner. Until the backlog is known, any component with an
-    index may be one of those.
+    index is assumed to be such a workflow.
     """
 
     def is_deleted_workflow(component: str) -> bool:
@@ -366,7 +366,7 @@ def _judge_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
         yield Reason(kind, component, text)
 
 
-def _judge_awaited(reports: Mapping[str, Report]) -> Iterator[Reason]:
+def _judge_awaited_workers(reports: Mapping[str, Report]) -> Iterator[Reason]:
     by_process: dict[str, list[AwaitedWorker]] = {}
     for report in reports.values():
         for process, awaited in report.awaited.items():
@@ -420,7 +420,7 @@ def _describe_errors(by_worker: Iterable[RecentCalls]) -> str:
 
 
 def _judge_queues(queues: Sequence[QueueLoad]) -> Iterator[Reason]:
-    """Yield the reasons of the queue with the oldest wait first, because a long list of reasons is cut."""
+    """Yield the reasons of all queues, longest wait first, because a long list of reasons is truncated."""
     for queue in sorted(queues, key=lambda queue: -queue.total.oldest_wait):
         component, counts, oldest = f"queue:{queue.name}", queue.total.counts, queue.total.oldest_wait
         waiting = _count(counts["incoming"] + counts["waiting"], "waiting task")

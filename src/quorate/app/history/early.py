@@ -37,8 +37,8 @@ BYTES_PER_SECOND: Final = 100 << 20
 """The fastest expected growth of the store. Its size is read again before it could reach a limit at these rates."""
 PAUSE_SECONDS_MIN: Final = 0.05
 PAUSE_SECONDS_MAX: Final = 2.0
-PASS_SECONDS: Final = 60.0
-"""After this long the search begins again, and so returns to the runs that were spared."""
+SCAN_SECONDS: Final = 60.0
+"""After this long the search restarts from the oldest run, and so retries the runs that could not be erased."""
 SEARCH_PAUSE_FACTOR: Final = 10.0
 """A search that has found too few runs is followed by a pause this many times as long."""
 OWNER_WAIT_SECONDS: Final = 5.0
@@ -50,7 +50,7 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class EarlyErasure:
-    """One worker's part in early erasure. ``min_retentions`` has the seconds of each workflow with that option."""
+    """One worker's part in early erasure. ``min_retentions`` maps workflows to their ``min_retention`` in seconds."""
 
     def __init__(self, engine: Engine, client: Client, store: IndexStore, min_retentions: Mapping[str, float]) -> None:
         self._engine = engine
@@ -60,17 +60,17 @@ class EarlyErasure:
         self._workflows: list[str] = []
         """The workflows whose runs this worker selects for erasure."""
         self._worker_changes = -1
-        self._pass: OldestRuns | None = None
-        self._pass_until = 0.0
+        self._scan: OldestRuns | None = None
+        self._scan_expires_at = 0.0
         self._batch_runs = BATCH_RUNS_MIN // BATCH_GROWTH
         self._has_announced = False
         self._repeats = Repeats()
 
     async def update(self) -> float:
         """Erase one batch of runs if the store needs room. Return the seconds until the next call."""
-        self._follow_workers()
-        if time.monotonic() >= self._pass_until:
-            self._pass = None
+        self._update_workflows()
+        if time.monotonic() >= self._scan_expires_at:
+            self._scan = None
         if not self._workflows:
             await self._engine.watcher.change(PAUSE_SECONDS_MAX)
             return PAUSE_SECONDS_MIN
@@ -80,15 +80,16 @@ class EarlyErasure:
             if any(used > most * ERASE_ABOVE_SHARE for used, most in usage.values()):
                 return await self._erase_batch(usage)
         except QuorateError:  # health reports the outage
-            self._pass = None
+            self._scan = None
             return PAUSE_SECONDS_MAX
         self._batch_runs = max(self._batch_runs // 2, BATCH_RUNS_MIN // BATCH_GROWTH)
         return _choose_pause(usage)
 
-    def _follow_workers(self) -> None:
+    def _update_workflows(self) -> None:
         """Update ``_workflows``. The newest worker that has a workflow's ``min_retention`` selects its runs.
 
-        Each grant needs such a worker of its own, because a client can read only its own use of ``CLIENT_BYTES``.
+        Workers with different grants select independently, because a client can read only its own use of
+        ``CLIENT_BYTES``.
         """
         table = self._engine.table
         if self._worker_changes == table.worker_changes:
@@ -103,16 +104,16 @@ class EarlyErasure:
                 ]
         workflows = [name for name in workflows if table.candidates(name)]  # only an owner can erase a run
         if workflows != self._workflows:
-            self._workflows, self._pass = workflows, None
+            self._workflows, self._scan = workflows, None
 
     async def _erase_batch(self, usage: Mapping[Limit, StoreUsage]) -> float:
         began, now = time.monotonic(), self._engine.clock.now()
-        is_new_pass = self._pass is None
-        if self._pass is None:
-            self._pass = OldestRuns(self._store, {name: now - self._min_retentions[name] for name in self._workflows})
-            self._pass_until = began + PASS_SECONDS
+        is_new_scan = self._scan is None
+        if self._scan is None:
+            self._scan = OldestRuns(self._store, {name: now - self._min_retentions[name] for name in self._workflows})
+            self._scan_expires_at = began + SCAN_SECONDS
         self._batch_runs = min(_estimate_excess(usage), BATCH_GROWTH * self._batch_runs, BATCH_RUNS_MAX)
-        runs = await self._pass.take(self._batch_runs)
+        runs = await self._scan.take(self._batch_runs)
         search_seconds = time.monotonic() - began
         if runs and not self._has_announced:
             self._has_announced = True
@@ -120,10 +121,10 @@ class EarlyErasure:
         requests = split_by_slot(self._engine.table, runs, is_early=True)
         erased = sum(await asyncio.gather(*map(self._send, requests)))
         if len(runs) < self._batch_runs:
-            self._pass = None
+            self._scan = None
             return (
-                max(min(SEARCH_PAUSE_FACTOR * search_seconds, PASS_SECONDS), _choose_pause(usage))
-                if is_new_pass
+                max(min(SEARCH_PAUSE_FACTOR * search_seconds, SCAN_SECONDS), _choose_pause(usage))
+                if is_new_scan
                 else 0.0
             )
         return 0.0 if erased else PAUSE_SECONDS_MIN

@@ -64,11 +64,11 @@ class RunEraser:
             states = [stack.enter_context(contextlib.closing(owned.open(key))) for key in request.ends]
             await gather_all([state.load() for state in states if not state.prefetch()])
             for state in states:
-                await state.load()  # prefetch() has only begun that
+                await state.load()  # prefetch() only starts the load
             records = {state.address: record_of(state.latest) for state in states}
             ends = {at: run.ended for at, run in records.items() if run.ended and run.version > 1 and not run.parents}
             reminders = await self._finders[workflow].find(ends)
-            gone_rows = await self._retention.find_gone_rows(workflow, states)
+            gone_rows = await self._retention.find_deleted_source_rows(workflow, states)
             await gather_all(map(erase, states))
         return spared
 
@@ -88,7 +88,7 @@ class RunEraser:
         record = record_of(state.latest)
         if record.parents:
             raise Rejected(f"{state.shown} was not erased, because {_UNDELIVERED}")
-        if record.row and not await self._retention.find_gone_rows(state.address.component, [state]):
+        if record.row and not await self._retention.find_deleted_source_rows(state.address.component, [state]):
             raise Rejected(f"{state.shown} was not erased, because {_ROW_REMAINS}")
 
     async def _erase(
@@ -99,28 +99,32 @@ class RunEraser:
 
         async def erase_with_rows() -> None:
             rows = await self._retention.read_rows(state, other_entries=len(reminders))
-            if not self._check(owned, state, request, gone_rows):
+            if not self._has_erasable_run(owned, state, request, gone_rows):
                 return
-            if record_of(state.latest).version == 1:  # its timer has to go too
+            if record_of(state.latest).version == 1:  # the run's timer has to be deleted too
                 await StateView(state, owned.definition).erase()
             else:
                 await self._retention.submit_erasure(state, changes, rows).wait()
 
         await state.load()
-        if not self._check(owned, state, request, gone_rows):  # before a deactivation could interrupt a resumed run
+        # Check before deactivating the key, which would interrupt a run that was resumed.
+        if not self._has_erasable_run(owned, state, request, gone_rows):
             return
         key, record = state.address.key, record_of(state.latest)
         if key in owned.activations or record.version == 1 or may_have_rows(state.latest, record):
             await self._host.between_instances(owned, key, erase_with_rows, start_by)
         else:
             await self._retention.submit_erasure(state, changes, []).wait()
-        # The rows of a large run are deleted in the background. Until then, the store seems to need further erasures.
+        # The rows of a large run are deleted in the background. Wait for that, or the store would still look full, and
+        # more runs would be erased than necessary.
         while request.is_early and state.latest.incarnation and time.monotonic() < start_by:
             if await state.get("sweep", SWEEP_ERASED) is None:
                 break
             await asyncio.sleep(POLL_SECONDS)
 
-    def _check(self, owned: OwnedSlot, state: KeyState, request: EraseRuns, gone_rows: Container[bytes]) -> bool:
+    def _has_erasable_run(
+        self, owned: OwnedSlot, state: KeyState, request: EraseRuns, gone_rows: Container[bytes]
+    ) -> bool:
         """Return whether a loaded key still has a run. Raises Rejected if that run has to stay."""
         head, record = state.latest, record_of(state.latest)
         if not head.value:
@@ -131,7 +135,9 @@ class RunEraser:
             raise Rejected(_UNDELIVERED)
         if record.row and record.row not in gone_rows:
             raise Rejected(_ROW_REMAINS)
-        least, now = retentions_of(owned).min_retention, self._host.storage.clock.now()
-        if request.is_early and (least is None or record.status not in ERASABLE_STATUSES or record.ended + least > now):
+        min_retention, now = retentions_of(owned).min_retention, self._host.storage.clock.now()
+        if request.is_early and (
+            min_retention is None or record.status not in ERASABLE_STATUSES or record.ended + min_retention > now
+        ):
             raise Rejected("min_retention does not allow its erasure")
         return True

@@ -21,11 +21,11 @@ SAMPLE_ROWS: Final = 1000
 RUN_KEYS: Final = 3
 """The rows that each ended run has: its head, its status in the index, and the reminder of its erasure."""
 ROW_BYTES: Final = 120
-"""About how much a row takes besides its value."""
+"""The approximate size of a row without its value."""
 
 
 async def add_history_starts(table: Table, store: IndexStore, backlog: dict[str, Backlog]) -> None:
-    """For each workflow with ``min_retention``, add when its oldest completed or canceled run has ended."""
+    """For each workflow with ``min_retention``, add the end time of its oldest completed or canceled run."""
 
     async def add(workflow: str) -> None:
         ends = []
@@ -39,13 +39,13 @@ async def add_history_starts(table: Table, store: IndexStore, backlog: dict[str,
 
 
 async def add_history_sizes(table: Table, store: IndexStore, growth: StoreGrowth, backlog: dict[str, Backlog]) -> None:
-    """While the cluster's store is filling, add the room that ended runs take, also those of deleted workflows."""
+    """While the cluster's store is filling, add the size of each workflow's ended runs, even if it is undeclared."""
 
     async def add(workflow: str) -> None:
         sizes = [await _measure(store, workflow, status) for status in (*ERASABLE_STATUSES, "failed")]
         backlog[workflow].history = tuple(size for size in sizes if size is not None)
 
-    await growth.check_level()
+    await growth.check_usage()
     if growth.full or growth.filling:
         await read_each(sorted(table.index_rows.keys() & backlog.keys()), add)
 
@@ -73,7 +73,7 @@ async def _measure(store: IndexStore, workflow: str, status: str) -> HistorySize
 
 
 async def _measure_run(store: IndexStore, workflow: str, match: Match) -> tuple[int, int]:
-    """Return the keys and the bytes of a run. Only the first page of a long journal counts."""
+    """Return the number of keys and bytes that a run takes. Only the first page of a long journal is measured."""
     values = []
     if decode_head(match.head).generations:
         items, _ = await scan_page(store, Address(workflow, 0, match.key), b"", b"\xff", SAMPLE_ROWS)

@@ -1,7 +1,8 @@
 """Reads the ended runs of several workflows in the order of their ends.
 
-The index ``by_status`` is sorted by start. No run ends before it starts, so a run is the oldest one as soon as every
-index has been read up to its end. The reminders of erasures would not do: their order changes with ``retention``.
+The index ``by_status`` is sorted by start time. No run ends before it starts, so a run can be returned once every index
+has been read up to that run's end time. The erasure reminders cannot provide this order, because their due times depend
+on ``retention``, which may have changed.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Such a reminder is named after the run's end plus the retention at that time, which is not stored. Listing the reminders
 of one key reads its whole slot in the cluster store. So the finder tries the known retentions first, and lists only to
-learn a further one.
+discover an unknown retention.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ __all__ = ["ReminderFinder"]
 
 FORMER_RETENTIONS_MAX: Final = 8
 REMINDERS_PER_RUN_MAX: Final = 3
-"""A run that was resumed has a reminder for each of its ends. One that is not found is deleted when it is due."""
+"""A resumed run has a reminder for each time it ended. A reminder that the finder misses is deleted when it is due."""
 
 
 @final
 class ReminderFinder:
-    """Finds the reminders of one workflow's runs. ``retentions`` are those that it has now."""
+    """Finds the erasure reminders of one workflow's runs. ``retentions`` are the workflow's current retentions."""
 
     def __init__(self, store: StateStore, retentions: Sequence[float]) -> None:
         self._store = store
         self._current_retentions = retentions
         self._former_retentions = deque[float](maxlen=FORMER_RETENTIONS_MAX)
-        self._listing = asyncio.Lock()
+        self._listing_lock = asyncio.Lock()
 
     async def find(self, ends: Mapping[Address, float]) -> dict[Address, list[bytes]]:
         """Return the names of the reminders of runs, given the times of their ends."""
@@ -47,8 +47,8 @@ class ReminderFinder:
                 entries = zip(missing, await asyncio.gather(*reads), strict=True)
                 names.update({address: [entry.name] for address, entry in entries if entry is not None})
                 continue
-            async with self._listing:
-                if tried.issuperset(self._former_retentions):  # otherwise another slot has just revealed a retention
+            async with self._listing_lock:
+                if tried.issuperset(self._former_retentions):  # or another listing has just found a retention to try
                     names[missing[0]] = await self._list(missing[0], ends[missing[0]])
         return names
 

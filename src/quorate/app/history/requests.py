@@ -17,7 +17,8 @@ __all__ = ["EraseRuns", "split_by_slot"]
 class EraseRuns(msgspec.Struct, tag=True):
     """Erase runs in the slot of ``address``. Returns the reason for each key that was spared.
 
-    ``ends`` has the time at which each run has ended. With ``is_early``, the owner's ``min_retention`` has to allow it.
+    ``ends`` maps each run's key to its end time. With ``is_early``, the owner erases only what ``min_retention``
+    allows.
     """
 
     address: Address
@@ -26,7 +27,7 @@ class EraseRuns(msgspec.Struct, tag=True):
 
 
 def split_by_slot(table: Table, runs: Iterable[EndedRun], *, is_early: bool) -> list[EraseRuns]:
-    """Return one request for each slot that has some of these runs. A workflow that was removed has none."""
+    """Return one request for each slot that has some of these runs. Runs of removed workflows are skipped."""
     by_slot: dict[tuple[str, int], dict[bytes, float]] = {}
     for ended, workflow, key in runs:
         if (declaration := table.declarations.get(workflow)) is not None:

@@ -191,9 +191,10 @@ def _program_of(definition: Definition) -> Program | None:
 
 
 def _parameters_of(method: Method) -> list[Field]:
-    """Return a method's parameters, without the types that defaults other than None have added to them.
+    """Return a method's parameters with their types as written. Only a default of None widens a type here.
 
-    The type decides whether a query's value is text or JSON, and ``?floor=5`` is a number also for ``floor: int = ""``.
+    The type decides whether a query value is parsed as text or as JSON. ``?floor=5`` has to be a number even if the
+    parameter is ``floor: int = ""``.
     """
     pairs = zip(method._types.written_parameters, method.parameters, strict=True)
     return [sent if sent.default is None else written for written, sent in pairs]

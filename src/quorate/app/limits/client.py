@@ -35,7 +35,7 @@ UPDATE_TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
 STREAM_SECONDS_MIN: Final = 0.1
-"""A stream that ends sooner counts as one that has failed to open. A server that cannot write ends each one at once."""
+"""A stream that ends sooner than this has failed to open: a server that cannot write ends every stream at once."""
 NEW_TICKETS_MAX: Final = 1000
 """The maximum number of new tickets in one request. Each takes less than 1 KiB."""
 
@@ -323,7 +323,7 @@ class LimitClients:
         self.waiters: Final[dict[asyncio.Future[bool], object]] = {}
         """Maps the future of each waiting ``acquire()`` to its context. The result says whether it got the permit."""
         self.tickets_of_steps: Final[dict[Ticket, object]] = {}
-        """The id of the step that has each ticket of ``acquire()``, if the permit cannot outlast the session."""
+        """Maps tickets of ``acquire()`` to the ids of their steps, for permits that end with the session."""
         self.count_waiting_tasks: Callable[[str], Awaitable[dict[str, int]]] | None = None
         """Returns how many runs wait in the backlog, for each task with a limit. Few of them have a ticket."""
         self._tasks: list[asyncio.Task[None]] | None = None

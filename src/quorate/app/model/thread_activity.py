@@ -1,4 +1,4 @@
-"""Remembers what a worker's threads run, so that the log can name it after a freeze.
+"""Remembers what a worker's threads run, so that the log can name the calls after a freeze.
 
 The watchdog cannot run while another thread holds the GIL. By the time it runs again, that call may have returned.
 """
@@ -13,13 +13,13 @@ from typing import Final, NamedTuple, final
 
 __all__ = ["ThreadActivity", "ThreadCall"]
 
-LONG_SECONDS: Final = 0.25
-ENDED_MAX: Final = 64
-"""How many of the calls that took longer than ``LONG_SECONDS`` are remembered after their end."""
+LONG_CALL_SECONDS: Final = 0.25
+ENDED_CALLS_MAX: Final = 64
+"""How many of the calls that took longer than ``LONG_CALL_SECONDS`` are remembered after their end."""
 
 
 class ThreadCall(NamedTuple):
-    """A call of a plain function. ``thread_id`` is None if it has ended."""
+    """A call of a plain function. ``thread_id`` is None if the call has ended."""
 
     name: str
     processor_seconds: float
@@ -32,17 +32,20 @@ class ThreadActivity:
 
     def __init__(self) -> None:
         self._running: dict[int, tuple[float, float, Callable[[], str], Callable[[], float | None]]] = {}
-        self._ended: deque[tuple[float, float, ThreadCall]] = deque(maxlen=ENDED_MAX)
+        self._ended: deque[tuple[float, float, ThreadCall]] = deque(maxlen=ENDED_CALLS_MAX)
 
     def run(
         self, function: Callable[[], None], describe: Callable[[], str], clock: Callable[[], float | None]
     ) -> float:
-        """Call a function that does not raise, and return its processor time. ``clock`` is this thread's."""
+        """Call a function that does not raise, and return its processor time.
+
+        ``clock`` is the result of ``thread_clock()`` in the calling thread.
+        """
         thread_id, began_at, used_before = threading.get_ident(), time.monotonic(), time.thread_time()
         self._running[thread_id] = began_at, used_before, describe, clock
         function()
         used, now = time.thread_time() - used_before, time.monotonic()
-        if now > began_at + LONG_SECONDS:
+        if now > began_at + LONG_CALL_SECONDS:
             self._ended.append((began_at, now, ThreadCall(describe(), used, None)))
         del self._running[thread_id]
         return used

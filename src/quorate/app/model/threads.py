@@ -76,7 +76,7 @@ class ThreadPlace:
         """A task that does the function's work on the event loop. Unlike the thread, it can be canceled."""
 
     def cancel(self) -> None:
-        """Note that the function was canceled, and pass that on to its task."""
+        """Mark the function as canceled, and cancel ``coroutine_task`` if there is one."""
         self.is_canceled = True
         if self.coroutine_task is not None:
             self.coroutine_task.cancel()
@@ -382,7 +382,7 @@ class ThreadPool:
 
 
 def _close_django_connections() -> None:
-    """Close this thread's connections. They are in reference cycles, so they would outlive it by a long time."""
+    """Close this thread's Django connections. Reference cycles would keep them open long after the thread ends."""
     handler = getattr(sys.modules.get("django.db"), "connections", None)
     if handler is not None and sys.modules["django.conf"].settings.configured:
         for connection in handler.all(initialized_only=True):

@@ -1,8 +1,9 @@
 """Watches the processes that have a row but no session, and gives their attempts away when ``patience.py`` says so.
 
-To give attempts away is to delete the row of their process, if that has not joined since. The process in turn keeps its
-attempts only if the row still exists when it joins; see ``own_process.py``. So exactly one of the two writes succeeds.
-Every worker with workflows or tasks watches, and the first one to reach that verdict deletes the row.
+To *give attempts away* is to let other workers repeat them. That is done by deleting the row of their process, on the
+condition that the process has not rejoined. The process in turn keeps its attempts only if the row still exists when it
+joins; see ``own_process.py``. So exactly one of the two writes succeeds. Every worker with workflows or tasks watches,
+and the first one to reach that verdict deletes the row.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import Final, Protocol, final
 
 from quorate.aio import Client
 from quorate.api import op
-from quorate.app.core.records.processes import Sign, WorkerProcess
+from quorate.app.core.records.processes import LifeSign, WorkerProcess
 from quorate.app.placement.patience import Evidence, JoinableTime, Verdict, decide
 from quorate.app.placement.table import HOSTING_FORMAT, PROCESSES, WORKERS
 from quorate.app.placement.watcher import TableWatcher
@@ -38,9 +39,9 @@ _log = logging.getLogger("quorate.app")
 
 
 class SignSource(Protocol):
-    """See ``transport/life_signs.py``."""
+    """Reports a process's signs of life; see ``transport/life_signs.py``."""
 
-    async def watch(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None: ...
+    async def watch(self, process: WorkerProcess, on_sign: Callable[[LifeSign], None]) -> None: ...
 
 
 @dataclasses.dataclass(eq=False)
@@ -48,11 +49,11 @@ class _Absence:
     process: WorkerProcess
     since: float
     joinable: JoinableTime
-    sign: Sign = "unknown"
+    sign: LifeSign = "unknown"
     changed: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     tasks: tuple[asyncio.Task[None], ...] = ()
 
-    def note_sign(self, sign: Sign) -> None:
+    def note_sign(self, sign: LifeSign) -> None:
         self.sign = sign
         self.changed.set()
 
@@ -76,7 +77,7 @@ class Absences:
         self._is_closed = False
 
     async def start(self, contact_seconds: Callable[[], float]) -> None:
-        """Begin to watch, and remove the rows of ended processes, so that this worker can take the name of one.
+        """Start watching, and delete the rows of ended processes, so that this worker can reuse their names.
 
         ``contact_seconds`` returns for how long this worker has had steady contact with the cluster.
         """
@@ -139,7 +140,7 @@ class Absences:
 
     def _decide(self, absence: _Absence, time_limit: float = math.inf) -> Verdict:
         process, sign, now = absence.process, absence.sign, time.monotonic()
-        if sign == "silent" and process.worker in self._table.workers:  # its replacement has taken its name
+        if sign == "silent" and process.worker in self._table.workers:  # a new process has taken the worker's name
             sign = "ended"
         joinable_seconds = min(absence.joinable.measure(now, self._contact_seconds()), now - self._store_failed_at)
         if self._client.capabilities.service == "consul":
@@ -175,9 +176,10 @@ class Absences:
                 "the worker %s has not come back within %g s, so its tasks and steps are repeated; see frozen_seconds",
                 process.worker, process.frozen_seconds,
             )  # fmt: skip
-        # Some services report the rows of one transaction one by one, so the table may lack only the worker's row.
+        # Check the worker's row too. Some services report the rows of one transaction one by one, so the process may
+        # have rejoined although the table does not show its worker yet.
         key, namesake = PROCESSES + process.id, self._table.workers.get(process.worker)
         is_absent = op.create_revision(WORKERS + process.worker) == (0 if namesake is None else namesake.joined)
         if_absent = self._client.transaction().when(op.mod_revision(key) == process.revision, is_absent)
-        # A short timeout keeps the deletion from waiting out an outage that begins now.
+        # With a long timeout, the deletion could be delayed by a new outage, and take effect right after it.
         await commit_with_reserve(if_absent.then(op.delete(key)), timeout=process.lease / 2)

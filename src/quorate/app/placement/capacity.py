@@ -1,9 +1,10 @@
-"""Whether the slots of an app fit into one worker's session, on a service that bounds it; see `backends/ownership.py`.
+"""Checks that an app's claims fit into one session, if the service limits sessions; see `backends/ownership.py`.
 
 Any worker may become the last one, so all slots that it may host have to fit. Earlier releases did not check that. An
-app that they have declared with more slots keeps running, as long as enough workers share those.
+app that was declared with too many slots back then keeps running, as long as enough workers share the slots.
 
-On ZooKeeper, a worker spreads too many claims over several sessions; see `backends/zookeeper/companions.py`.
+On ZooKeeper, a worker whose claims do not fit spreads them over extra sessions, called *companions*; see
+`backends/zookeeper/companions.py`.
 """
 
 from __future__ import annotations
@@ -30,16 +31,16 @@ __all__ = ["SessionCapacity"]
 SPARE_KEYS: Final = 8
 """Room for the worker's own rows, and for the slots of components that it adds later."""
 COMPANIONS_MAX: Final = 4
-"""The most further sessions of a worker on ZooKeeper. Each takes one of the 60 connections that a host may have."""
+"""The maximum number of a worker's companion sessions. Each uses one of ZooKeeper's 60 connections per host."""
 COMPANION_SHARE: Final = 3 / 4
-"""The share of a companion's bound that counts as room. A transaction cannot be split to fill the rest."""
+"""The usable share of a companion's limit. The rest may stay empty, because a transaction cannot be split."""
 
 _log = logging.getLogger("quorate.app")
 
 
 @final
 class SessionCapacity:
-    """The checks at the start of a worker. They pass if the service has no bound."""
+    """Checks a starting worker's claims against the session limit. All checks pass if the service has no limit."""
 
     def __init__(
         self, client: Client, watcher: TableWatcher, worker: Worker, declarations: Mapping[str, Declaration]
@@ -57,7 +58,9 @@ class SessionCapacity:
         self._room = self._bound.limit - SPARE_KEYS * size_of(prefix + (WORKERS + place).encode())
         for name, declaration in declarations.items():
             if name in worker.offers and watcher.table.may_host(worker, worker.offers[name]):
-                slots = {place: 1} if declaration.kind.startswith("daemon") else _count_by_length(declaration.slots)
+                slots = (
+                    {place: 1} if declaration.kind.startswith("daemon") else _count_slots_by_digits(declaration.slots)
+                )
                 self._sizes[name] = sum(
                     count * size_of(prefix + claim_key(name, slot).encode()) for slot, count in slots.items()
                 )
@@ -93,7 +96,7 @@ class SessionCapacity:
             raise ConfigError(self._explain())
 
     async def wait_for_workers(self, worker: Worker, seconds: float) -> None:
-        """Wait until the share of a worker that has joined fits. Raise ConfigError if too few others join in time."""
+        """Wait until this worker's share of the slots fits. Raises ConfigError if too few workers join in time."""
         if sum(self._sizes.values()) <= self._room:
             return
         deadline = time.monotonic() + seconds
@@ -121,10 +124,10 @@ class SessionCapacity:
         )
 
 
-def _count_by_length(slots: int) -> dict[int, int]:
+def _count_slots_by_digits(slots: int) -> dict[int, int]:
     """Group slots by their number of digits, which decides a claim's size. Map each group's first slot to its count.
 
-    >>> _count_by_length(256)
+    >>> _count_slots_by_digits(256)
     {0: 10, 10: 90, 100: 156}
     """
     firsts = [0, *(10**digits for digits in range(1, len(str(slots - 1))))]

@@ -27,7 +27,7 @@ __all__ = ["create_claims", "delete_claims", "find_lingering_owner", "forget_cla
 REPLACED_CLAIMS_MAX: Final = {"zookeeper": ZOOKEEPER_GUARDED_ROWS_MAX, "consul": 21}
 """How many claims one transaction replaces. On Consul, each takes three of the 64 operations.
 
-Only on these services does a put create a key anew if another session owns it, so that a claim gets a new epoch.
+Only these services can replace a claim: a put recreates a key that another session owns, which gives it a new epoch.
 """
 
 
@@ -70,7 +70,7 @@ async def replace_claims(
 
 
 def forget_claims(client: Client, session: Session, slot_ids: Sequence[SlotId]) -> None:
-    """Tell a session that another worker has replaced its claims. On Consul, its end would try to release each."""
+    """Tell a session that its claims were replaced. On Consul, it would otherwise try to release them when it ends."""
     if client.capabilities.service == "consul":
         executor = cast("ServiceSession", session._client_session).executor
         assert executor is not None, "the session has been opened"
@@ -87,10 +87,10 @@ async def read_claims(client: Client, slot_ids: Sequence[SlotId]) -> dict[SlotId
 
 
 async def find_lingering_owner(client: Client, component: str | None = None) -> str | None:
-    """Return the name in any claim of an app or a component that has no workers, or None if no claim is left.
+    """Return a worker that has left but still has a claim, or None. The app or component must have no workers.
 
-    Only on ZooKeeper can a claim outlast its worker's row; see `backends/zookeeper/companions.py`. Until it is gone, it
-    admits the commits that the worker had sent.
+    Only on ZooKeeper can a claim outlast its worker's row; see `backends/zookeeper/companions.py`. While the claim
+    exists, commits that the worker had already sent can still succeed.
     """
     if client.capabilities.service != "zookeeper":
         return None

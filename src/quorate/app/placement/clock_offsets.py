@@ -1,6 +1,6 @@
 """How far the wall clocks of other workers are ahead of this worker's. Pure; ``health/clocks.py`` measures them.
 
-The times of a run are those of its owner's clock. Another worker converts them before it compares them with its own.
+A run's timestamps come from its owner's clock. Other workers convert them before comparing them with their own time.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Keeps a copy of a cluster away from the workers and the database of its original; see ``transport/stamps.py``.
+"""Keeps a copy of a cluster from using the original's workers and database; see ``transport/stamps.py``.
 
-A separate database cannot refuse a copy of its cluster by id, because a restored cluster must be able to go on with
-it. So the database lists the workers that use it. A starting worker, or a command that changes the database, first
-checks the stamp of one of them. If none answers, the original counts as gone.
+A separate database cannot refuse a copy of its cluster by id, because a restored cluster has the same id, and must be
+able to keep using the database. So the database lists the workers that use it. A starting worker, or a command that
+changes the database, first checks the stamp of a listed worker. If none answers, the original counts as gone.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from quorate.errors import ConfigError, QuorateError, Unreachable
 if TYPE_CHECKING:
     from quorate.app.stores.postgres.catalog import Catalog
 
-__all__ = ["ClusterStamps", "ListedWorker", "check_store", "check_store_workers", "listed_in_store"]
+__all__ = ["ClusterStamps", "ListedWorker", "check_store_owner", "check_store_workers", "keep_listed_in_store"]
 
 RENEW_SECONDS: Final = 60.0
-LISTED_SECONDS: Final = 3 * RENEW_SECONDS
+ENTRY_TTL_SECONDS: Final = 3 * RENEW_SECONDS
 """How long the database lists a worker that was killed."""
-ASKED_WORKERS_MAX: Final = 8
-OLDER_WORKER_SECONDS: Final = 3.0
+CHECKED_WORKERS_MAX: Final = 8
+RENEWAL_WAIT_SECONDS: Final = 3.0
 """How long a caller waits for the next renewal of a worker that writes no stamps."""
 
 
@@ -54,14 +54,14 @@ class ClusterStamps:
         service, row = postgres_of(self._client), self._table.workers.get(worker)
         if service is None or row is None or row.joined >= service.era:
             return False
-        deadline = asyncio.get_running_loop().time() + OLDER_WORKER_SECONDS
+        deadline = asyncio.get_running_loop().time() + RENEWAL_WAIT_SECONDS
         while not service.was_renewed(row.session) and asyncio.get_running_loop().time() < deadline:
-            await asyncio.sleep(OLDER_WORKER_SECONDS / 30)
+            await asyncio.sleep(RENEWAL_WAIT_SECONDS / 30)
         return not service.was_renewed(row.session)
 
 
 class ListedWorker(NamedTuple):
-    """A worker as its database lists it. ``id`` is that of its stamps."""
+    """An entry in the database's list of workers. ``id`` is the prefix of the worker's stamps."""
 
     id: bytes
     address: str
@@ -69,8 +69,11 @@ class ListedWorker(NamedTuple):
 
 
 @contextlib.asynccontextmanager
-async def listed_in_store(binding: Binding, worker: ListedWorker) -> AsyncIterator[None]:
-    """List a worker in its database, if that is separate from its cluster. An outage only delays this."""
+async def keep_listed_in_store(binding: Binding, worker: ListedWorker) -> AsyncIterator[None]:
+    """Keep a worker listed in its database during the block, if the database is separate from the cluster.
+
+    An outage only delays the entry.
+    """
     if binding.catalog is None or binding.is_alone:
         yield
         return
@@ -96,15 +99,15 @@ async def listed_in_store(binding: Binding, worker: ListedWorker) -> AsyncIterat
             await catalog.remove_worker(entry)
 
 
-async def check_store(client: Client, record: StoreRecord, catalog: Catalog | None) -> None:
+async def check_store_owner(client: Client, record: StoreRecord, catalog: Catalog | None) -> None:
     """Raise ConfigError if a database belongs to another copy of the client's cluster."""
-    if catalog is not None and not await record.check_alone(client, catalog):
+    if catalog is not None and not await record.check_same_database(client, catalog):
         await check_store_workers(client, catalog)
 
 
 async def check_store_workers(client: Client, catalog: Catalog) -> None:
     """Raise ConfigError if a running worker uses this database with another copy of the client's cluster."""
-    entries = await catalog.list_workers(LISTED_SECONDS, ASKED_WORKERS_MAX)
+    entries = await catalog.list_workers(ENTRY_TTL_SECONDS, CHECKED_WORKERS_MAX)
     workers = [msgspec.msgpack.decode(entry, type=ListedWorker) for entry in entries]
     checks = [asyncio.ensure_future(_uses_this_cluster(client, catalog, worker)) for worker in workers]
     try:
@@ -124,7 +127,7 @@ async def _uses_this_cluster(client: Client, catalog: Catalog, worker: ListedWor
     if secret is None:
         return False
     encryption = Encryption(dict(enumerate(certificates))) if worker.is_encrypted else None
-    for _ in range(2):  # a worker that is just leaving takes its stamp with it
+    for _ in range(2):  # try twice: the stamp of a worker that is just leaving may be deleted already
         deadlines, stamps = Deadlines(asyncio.get_running_loop()), ClusterStamps(client, Table())
         peers = Peers(catalog.app, "a new user of the store", secret.value, deadlines, encryption, stamps)
         try:

@@ -38,7 +38,7 @@ class _Definition(Protocol):
 
 @final
 class FailoverPause:
-    """The pause as one worker sees it. Other services have none. ``definitions`` may grow while the worker runs."""
+    """One worker's view of the pause, which only PostgreSQL has. ``definitions`` may grow while the worker runs."""
 
     def __init__(
         self, client: Client, watcher: TableWatcher, definitions: Mapping[str, _Definition], *, may_skip: bool
@@ -64,7 +64,7 @@ class FailoverPause:
         definition = self._definitions.get(component)
         return not (self._skips_pause and definition is not None and definition.is_fenced)
 
-    def holds_back(self, component: str) -> bool:
+    def is_paused(self, component: str) -> bool:
         """Return whether the claims of a component have to wait now."""
         return time.monotonic() < self._watcher.paused_until and self.applies_to(component)
 
@@ -74,7 +74,7 @@ class FailoverPause:
             return
         has_runs = any(definition.is_workflow for definition in self._definitions.values())
         while not (has_runs and self._skips_pause):
-            await self._client.get(SECRET)  # only a request tells the client of a new server
+            await self._client.get(SECRET)  # the client notices a failover only during a request
             if time.monotonic() >= self._watcher.paused_until:
                 return
             while (
@@ -83,7 +83,7 @@ class FailoverPause:
                 await self._watcher.change(seconds)
 
     def exempt(self, session: Session) -> None:
-        """Let the worker's new session get all keys during a pause, except for the claims that have to wait."""
+        """Exempt the worker's new session from the pause, except for the claims that have to wait."""
         if self._is_postgres:
             executor = cast("ServiceSession", session._client_session).executor
             assert executor is not None, "the session has been opened"

@@ -80,7 +80,7 @@ PLAN_BYTES_MAX: Final = 128 << 10
 NAMES_MAX: Final = 1000
 """The most workers on one node whose names are told apart by a number."""
 DOUBTFUL_LEASE_SHARE: Final = 1 / 3
-"""If less of its lease is left, a worker suspects an outage that may have ended the sessions of others."""
+"""With less than this share of its lease left, a worker suspects an outage that may have ended other sessions."""
 NEW_APP_FORMAT: Final = NEWEST_FORMAT
 """The storage format that a new app may use from its start. Tests lower it to imitate an earlier release."""
 
@@ -120,11 +120,11 @@ class UnfinishedWork(Protocol):
 
     @property
     def keeps_attempts(self) -> bool:
-        """Whether there are attempts or results for which it is worth joining again."""
+        """Whether the worker has attempts or unstored results, and so should rejoin after a lost session."""
 
     @property
     def lacks_owners(self) -> bool:
-        """Whether the run of such an attempt has no owner."""
+        """Whether any of these attempts belongs to a run that has no owner."""
 
     async def finish(self, deadline: float) -> None:
         """Wait until all results are stored, or the session is lost."""
@@ -222,9 +222,9 @@ class Membership:
     async def _join(self) -> Session:
         """Open a session and register the worker with it."""
         if self._process is not None:
-            await self._process.notice_deletion()  # also if the worker can never join again
+            await self._process.interrupt_if_deleted()  # interrupt the attempts even if joining will fail
         await self._check_app()
-        if time.monotonic() >= self._stop_deadline:  # as after a freeze; others would give slots to a new session
+        if time.monotonic() >= self._stop_deadline:  # the worker froze while stopping, and must not get new slots
             raise SessionLost("the time for its stop has run out")
         session = await self._client.session(self._ttl, label=f"worker {self.worker.name or self.worker.node}")
         try:
@@ -268,7 +268,7 @@ class Membership:
         not declared. If this worker dies before that, the next one stores the rest.
         """
         key, table = WORKERS + worker.name, self._watcher.table
-        other_rows = 4 + len(FINALIZE)  # the worker's, and those of a new app
+        other_rows = 4 + len(FINALIZE)  # the worker's own rows, and the rows of a new app
         room = min(DECLARATIONS_MAX, self._client.capabilities.transaction_operations - other_rows)
         while True:
             self._check_declarations()
@@ -288,7 +288,7 @@ class Membership:
                 return False
             if committed and is_last:
                 break
-            was_given_away = not committed and self._process is not None and await self._process.notice_deletion()
+            was_given_away = not committed and self._process is not None and await self._process.interrupt_if_deleted()
             if not committed and committed.results[0] is not None:
                 return False
             # If another worker was faster, it may have declared only some of them.
@@ -388,12 +388,12 @@ class Membership:
     async def _limit_session(self, session: Session) -> None:
         """Let the session expire if this event loop stops running: native threads would renew it otherwise."""
         while session.alive:
-            self.measure_contact()
+            self.seconds_in_contact()
             session.limit(self._ttl)
             await asyncio.sleep(self._ttl / 10)
         self._changed.set()
 
-    def measure_contact(self) -> float:
+    def seconds_in_contact(self) -> float:
         """Return for how many seconds this worker has had a session whose renewals were on time."""
         session, now = self._session, time.monotonic()
         lease_left = session._client_session.deadline - now if session is not None and session.alive else 0.0
@@ -497,7 +497,7 @@ class Membership:
                 await asyncio.sleep(FULL_SECONDS)
                 break  # the plan may give them to others in the meantime
             except QuorateError as error:
-                if isinstance(error, KeyReserved) and any(self._pause.holds_back(name) for name, _ in slot_ids):
+                if isinstance(error, KeyReserved) and any(self._pause.is_paused(name) for name, _ in slot_ids):
                     break  # the pause has just begun, and the next decision leaves its slots out
                 if self._repeats.may_log("claim"):
                     _log.warning("cannot claim slots of %s: %s", slot_ids[0][0], error)
@@ -688,7 +688,8 @@ class Membership:
     async def _wait_until_ready_to_leave(self, deadline: float) -> Session | None:
         """Return the live session, if any. A worker with attempts first waits until it has joined again.
 
-        It also waits until their runs have owners, because it may be the only worker, and a leaving one claims no slot.
+        The worker also waits until the runs of those attempts have owners. It may be the only worker, and it claims no
+        slots once it is leaving.
         """
         while True:
             session = self._session if self._session is not None and self._session.alive else None
@@ -745,7 +746,7 @@ class Membership:
     def _count_passable_slots(self, since: int) -> Iterator[int]:
         """Yield how many slots this worker owns of each component that has a successor; see ``has_successor``."""
         for component, slots in self._host.owned_by_component.items():
-            if self._pause.holds_back(component):
+            if self._pause.is_paused(component):
                 continue
             if slots and has_successor(self._declarations, self._watcher.table, self.worker, component, since):
                 yield len(slots)

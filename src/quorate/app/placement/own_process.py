@@ -37,16 +37,16 @@ class OwnProcess:
         self._on_given_away = on_given_away
 
     def conditions(self) -> list[op.Condition]:
-        """Return the conditions for joining. If the transaction fails, call :meth:`notice_deletion`."""
+        """Return the conditions for joining. If the transaction fails, call :meth:`interrupt_if_deleted`."""
         return [op.exists(self._key)] if self.is_stored else []
 
     def write(self, worker: str) -> op.Operation[Any]:
-        """Return the write of the row. Its new revision makes every pending deletion fail."""
+        """Return the operation that writes the row. The row's new revision makes every pending deletion fail."""
         self._process = msgspec.structs.replace(self._process, worker=worker)
         self._may_be_stored = True
         return op.put(self._key, msgspec.json.encode(self._process))
 
-    async def notice_deletion(self) -> bool:
+    async def interrupt_if_deleted(self) -> bool:
         """If the row is gone, interrupt all attempts and return True. The process then joins as a new one would."""
         if is_gone := self.is_stored and await self._client.get(self._key) is None:
             _log.warning(
@@ -58,7 +58,7 @@ class OwnProcess:
         return is_gone
 
     async def delete(self) -> None:
-        """Tell the others not to wait for this process. If that fails, they delete the row."""
+        """Delete the row, so that other workers do not wait for this process. If that fails, they delete it later."""
         if self._may_be_stored:
             self.is_stored = self._may_be_stored = False
             self._on_given_away()

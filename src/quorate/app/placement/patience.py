@@ -11,7 +11,8 @@ The first line that applies decides::
     alive           the attempt's time limit has passed                 overdue
     alive           otherwise                                           frozen
 
-"Overdue" gives up one attempt, and "give away" all of that process. The other verdicts are reasons to wait.
+"Overdue" gives up one attempt, and "give away" gives up all attempts of the process. The other verdicts are reasons to
+wait.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from __future__ import annotations
 import math
 from typing import Final, Literal, NamedTuple, TypeAlias, final
 
-from quorate.app.core.records.processes import Sign, WorkerProcess
+from quorate.app.core.records.processes import LifeSign, WorkerProcess
 
 __all__ = ["Evidence", "JoinableTime", "Verdict", "decide"]
 
@@ -33,7 +34,7 @@ Verdict: TypeAlias = Literal["rejoining", "unknown", "frozen", "overdue", "give 
 class Evidence(NamedTuple):
     """What one worker knows of an absent process. It has measured the durations itself, so no clocks have to agree."""
 
-    sign: Sign
+    sign: LifeSign
     absent_seconds: float
     """For how long the process has had no session."""
     joinable_seconds: float
@@ -44,18 +45,18 @@ class Evidence(NamedTuple):
 class JoinableTime:
     """Adds up the time in which an absent process could have joined, as far as the watching worker can tell.
 
-    An outage starts it over. A stall of the watching worker also breaks its contact with the cluster, but only pauses
-    this time. Otherwise a worker whose tasks often hold the GIL would never replace a dead one.
+    An outage resets the time to zero. A stall of the watching worker also breaks its contact with the cluster, but only
+    pauses the time. Otherwise a worker whose tasks often hold the GIL would never take over from a dead worker.
     """
 
     def __init__(self, lease: float, now: float) -> None:
         self._lease = lease
         self._seconds = 0.0
-        self._looked_at, self._stalled_at = now, -math.inf
+        self._checked_at, self._stalled_at = now, -math.inf
 
     def measure(self, now: float, contact_seconds: float) -> float:
         """Return ``Evidence.joinable_seconds``, given for how long the watching worker has had unbroken contact."""
-        gap, self._looked_at = now - self._looked_at, now
+        gap, self._checked_at = now - self._checked_at, now
         if gap > STALL_SECONDS:
             self._stalled_at = now
         if contact_seconds > gap:
@@ -76,5 +77,6 @@ def decide(process: WorkerProcess, evidence: Evidence, time_limit: float = math.
         return "give away"
     if evidence.sign == "unknown":
         return "unknown"
-    # The start of an attempt is not stored. But none begins without a session, so it is at least as old as the absence.
+    # The start time of an attempt is not stored. But no attempt begins without a session, so each attempt is at least
+    # as old as the absence.
     return "overdue" if evidence.absent_seconds >= time_limit else "frozen"

@@ -35,7 +35,7 @@ for the store until they time out, and would delay the worker's other requests."
 SERIAL_TRANSACTIONS_MAX: Final = 2
 """The same for other services, in which a session commits one transaction at a time."""
 HAND_OVER_MAX: Final = {"zookeeper": 128, "consul": 126}
-"""The most slots of one hand-over on the services with small transactions, where it takes several; see claims.py."""
+"""The maximum number of slots in a hand-over, for services that need several transactions for one; see claims.py."""
 RELEASES_MAX: Final = 16
 RELEASED_SHARE: Final = 1 / 16
 """Highest number of slots that a worker hands over at a time: RELEASES_MAX, or if that is more, this share of the
@@ -213,7 +213,7 @@ class Placer:
         is_pausable: Callable[[str], bool] = lambda component: True,
     ) -> None:
         self.batch_size = min(max(service.transaction_operations, guarded_rows_max(service)), CLAIMS_MAX)
-        """The most slots that one transaction claims."""
+        """The maximum number of slots that one transaction claims."""
         transactions = TRANSACTIONS_MAX if service.service == QUORATE.service else SERIAL_TRANSACTIONS_MAX
         self._claims_at_once = transactions * self.batch_size
         self._transactions = transactions
@@ -262,7 +262,7 @@ class Placer:
                 free += self._place_daemon(component, self.declarations[component], table, me, decisions)
         free += self._free_slots(table, now)
         self._held_before_moves = max(self._held_before_moves, len(self.held))
-        share = min(int(self._held_before_moves * RELEASED_SHARE), self._count_releases_at_once(table))
+        share = min(int(self._held_before_moves * RELEASED_SHARE), self._concurrent_releases_max(table))
         room = max(RELEASES_MAX, share) - len(self.releasing)
         movable = self._movable(table, room, decisions, now)
         decisions.releases += itertools.islice(movable, max(room - len(decisions.releases), 0))
@@ -274,12 +274,12 @@ class Placer:
         return decisions
 
     def hand_over_size(self, table: Table) -> int:
-        """Return the most slots of one hand-over. A worker of Quorate 0.6 deletes all their claims at once."""
+        """Return the maximum number of slots in a hand-over. Quorate 0.6 needs them to fit into one transaction."""
         if self._service.service in HAND_OVER_MAX and not table.older_workers(HOSTING_FORMAT):
             return HAND_OVER_MAX[self._service.service]
         return guarded_rows_max(self._service)
 
-    def _count_releases_at_once(self, table: Table) -> int:
+    def _concurrent_releases_max(self, table: Table) -> int:
         return max(self._transactions * guarded_rows_max(self._service), self.hand_over_size(table))
 
     def prepare(self, table: Table) -> Iterator[None]:

@@ -155,7 +155,7 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     process: str = ""
     """The id of the worker's row under ``PROCESSES``. Empty if its attempts end with its session."""
     id: str = ""
-    """The id with which the worker's process greets, and its address in the tunnel. Empty before Quorate 0.7."""
+    """The process id in the worker's greeting, which is also its address in the tunnel. Empty before Quorate 0.7."""
     machine: str = ""
     """See ``transport/machines.py``. Only workers that have a tunnel set it."""
 

@@ -29,18 +29,18 @@ class TunnelNote(msgspec.Struct, frozen=True, omit_defaults=True):
     neighbor: str = ""
     """A worker that this one reaches only through the tunnel."""
     obstacle: str = ""
-    """Why this worker cannot use the tunnel, with the SQL that helps."""
+    """Why this worker cannot use the tunnel, including the SQL that fixes the problem."""
 
 
 def new_tunnel(client: Client) -> Tunnel | None:
     """Return a tunnel through the client's database, or None if its service is not PostgreSQL."""
     service = postgres_of(client)
-    # The URL's timeout is also that of calls, and may be too short for a statement that all streams depend on.
+    # The URL's timeout is meant for calls, and may be too short for a statement that all streams depend on.
     return service and Tunnel(dataclasses.replace(service.database, timeout=max(service.database.timeout, 10.0)))
 
 
 def new_tunnel_service(tunnel: Tunnel, client: Client, binding: Binding) -> TunnelService:
-    """Return the service of a worker. It uses the connections of the state, or the client's if that is elsewhere."""
+    """Return a worker's tunnel service. It shares the store's connections, or the client's if the store is separate."""
     if binding.is_alone and binding.catalog is not None:
         return TunnelService(tunnel, binding.catalog._database.fetch)
     service = postgres_of(client)
@@ -55,7 +55,7 @@ def new_tunnel_service(tunnel: Tunnel, client: Client, binding: Binding) -> Tunn
 
 
 def is_sweeper(table: Table, name: str) -> bool:
-    """Return whether a worker cleans up the tunnel's table: it is the oldest one that knows the tunnel."""
+    """Return whether a worker has to clean up the tunnel's table. The oldest worker that supports the tunnel does."""
     workers = (worker for worker in table.workers.values() if worker.id)
     oldest = min(workers, key=lambda worker: worker.joined, default=None)
     return oldest is None or oldest.name == name

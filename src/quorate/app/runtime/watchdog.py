@@ -29,7 +29,7 @@ LATE_SECONDS: Final = 0.02
 FRAMES_SHOWN: Final = 12
 CALLS_SHOWN: Final = 8
 BUSY_SHARE: Final = 0.05
-"""A thread counts as busy if its processor time is this share of a freeze. The share is low, for loaded machines."""
+"""A thread counts as busy if it used the processor for this share of a freeze. It is low to allow for machine load."""
 _STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__)
 
 _log = logging.getLogger("quorate.app")
@@ -124,7 +124,7 @@ class Watchdog:
         """Log the plain functions that ran during a freeze. Return False if the event loop may have caused it."""
         seconds, calls = ended_at - began_at, self.threads.list_calls_at((began_at + ended_at) / 2)
         busy_seconds = BUSY_SHARE * seconds
-        if not calls or loop_processor_seconds > busy_seconds + BEAT_SECONDS:  # it also ran before and after
+        if not calls or loop_processor_seconds > busy_seconds + BEAT_SECONDS:  # the loop also ran around the freeze
             return False
         may_be_loop = calls[0].processor_seconds < busy_seconds and self._user_frames(self._loop_frames())
         names = [self._describe(call) for call in calls[:CALLS_SHOWN]]
@@ -176,7 +176,7 @@ class Watchdog:
 
 
 def _innermost_app_frame(places: list[tuple[CodeType, int]]) -> tuple[CodeType, int]:
-    """Return the innermost place in the program itself, or else in one of its libraries."""
+    """Return the innermost frame of the app's own code, or else the innermost frame of a library."""
     return next((place for place in places if "site-packages" not in place[0].co_filename), places[0])
 
 

@@ -256,7 +256,7 @@ def first_line(error: str, length_max: int = ERROR_MAX) -> str:
 
 
 def find_unreachable(problems: Mapping[str, list[Problem]], workers: Container[str]) -> dict[str, str]:
-    """Return, by worker, another one of ``workers`` that it cannot reach."""
+    """Map each worker that cannot reach another of the ``workers`` to the name of that other worker."""
     return {
         name: problem.subject
         for name, reported in problems.items()

@@ -106,7 +106,8 @@ def ensuring_sentry_event(
             else:
                 sdk.capture_exception(error, extras=extra)
     if error is not None:
-        # Version 3 reports an exception object only once. But many runs may raise the same one, from a shared future.
+        # Version 3 of the SDK reports each exception object only once. But many runs may raise the same object, if they
+        # await a shared future.
         vars(error).pop("_handled_by_sentry", None)
 
 

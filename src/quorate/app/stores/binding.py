@@ -101,17 +101,18 @@ class StoreRecord(msgspec.Struct, frozen=True):
             "database from a backup, or run `quorate app import --replace`"
         )
 
-    async def _is_in(self, catalog: Catalog) -> bool:
+    async def _is_stored_in(self, catalog: Catalog) -> bool:
         """Return whether a database has the recorded state, or a copy of it."""
         registration = await catalog.find()
         if registration is None:
             return False
         return registration.identity == self.identity and registration.cluster in ("", self.cluster)
 
-    async def check_alone(self, client: Client, catalog: Catalog) -> bool:
-        """Return whether a database is also that of the client, by whichever URL.
+    async def check_same_database(self, client: Client, catalog: Catalog) -> bool:
+        """Return whether the store's database is also the client's coordination database, even if the URLs differ.
 
-        Raises ConfigError if they are two copies that both have the state. Each of those is a whole app of its own.
+        Raises ConfigError if they are different databases that both have the app's state, and so are two copies of the
+        whole app.
         """
         if (service := postgres_of(client)) is None:
             return False
@@ -119,9 +120,9 @@ class StoreRecord(msgspec.Struct, frozen=True):
             return True
         with open_catalog(catalog.app, service.database.text) as own, contextlib.suppress(AccessDenied):
             assert own is not None, "the URL is that of a database"
-            if await own.locate() == await catalog.locate():
+            if await own.read_schema_identity() == await catalog.read_schema_identity():
                 return True
-            if await self._is_in(own) and await self._is_in(catalog):
+            if await self._is_stored_in(own) and await self._is_stored_in(catalog):
                 raise ConfigError(
                     f"the store {catalog.shown} belongs to another copy of the app {catalog.app}, and {own.shown} has "
                     f"its own state: omit --store, store= and {VARIABLE}"
@@ -135,10 +136,10 @@ class StoreRecord(msgspec.Struct, frozen=True):
         with open_catalog(app, store) as catalog:
             is_found = True
             if catalog is not None and store == url:
-                await self.check_alone(client, catalog)
+                await self.check_same_database(client, catalog)
             elif catalog is not None and catalog.shown != self.shown:
                 try:
-                    is_found = await self._is_in(catalog)
+                    is_found = await self._is_stored_in(catalog)
                 except AccessDenied:  # a role may have rights only on the coordination tables
                     is_found = False
             yield catalog if is_found else None
@@ -162,7 +163,7 @@ class Binding(NamedTuple):
     catalog: Catalog | None = None
     """These two are set only if the store is a database."""
     is_alone: bool = False
-    """Whether that database also takes the place of the cluster."""
+    """Whether the store's database is also the coordination service."""
 
     async def mark(self, markers: Sequence[str]) -> None:
         """Record markers in the database, if the store is one; see :meth:`Catalog.mark`."""
@@ -215,7 +216,7 @@ async def open_store(
         record.check_finished(app)
     with open_catalog(app, store_of(client, target) if isinstance(target, str) else CLUSTER) as catalog:
         service = postgres_of(client)
-        is_alone = catalog is not None and await (record or StoreRecord()).check_alone(client, catalog)
+        is_alone = catalog is not None and await (record or StoreRecord()).check_same_database(client, catalog)
         if service is not None and not is_alone:
             await _warn_if_other_roles_can_read(app, service.database.text)
         if catalog is None:
@@ -244,7 +245,7 @@ async def open_store(
             yield Binding(postgres, client, app, record, failover, catalog, is_alone)
         finally:
             await postgres.close()
-            await postgres.continuity.forget_writers()
+            await postgres.continuity.delete_writers()
 
 
 def store_of(client: Client, url: str) -> str:

@@ -26,30 +26,30 @@ from typing import Any, Final, cast, final
 import msgspec
 
 from quorate._system import TCP_KEEPIDLE
-from quorate.app.core.records.processes import Sign, WorkerProcess, process_id
+from quorate.app.core.records.processes import LifeSign, WorkerProcess, process_id
 from quorate.app.core.records.wire import Challenge, decode_greeting
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.listener import set_keepalive
-from quorate.app.transport.machines import describe_machine, has_taken_over_node, shares_ports
+from quorate.app.transport.machines import describe_machine, has_taken_over_node, is_same_network
 
 __all__ = ["LifeSigns"]
 
 TICK_SECONDS: Final = 0.05
 """Waits are counted in ticks. A stall of this process uses up only one, so it cannot make a worker seem silent."""
-TRY_TICKS: Final = 5
-"""The wait before a further try to connect. The kernel would repeat a lost packet only after a second."""
+RETRY_TICKS: Final = 5
+"""The wait before the next connection attempt. The kernel would resend a lost packet only after a second."""
 FIRST_TRIES: Final = 2
-"""How often to try at the first look, which delays the recovery from the loss of a machine."""
+"""Connection attempts without an earlier sign of life. Each one delays the recovery from the loss of a machine."""
 LATER_TRIES: Final = 8
-"""How often to try after a sign of life."""
+"""Connection attempts after a sign of life."""
 HOLD_TICKS: Final = 5
-"""How long a connection has to stay open to be a sign. A proxy accepts first, and then finds that nothing listens."""
+"""How long a connection must stay open to be a sign of life. A proxy accepts it even if nothing listens behind it."""
 HANG_UPS_MAX: Final = 3
 """After this many connections in a row have ended without a sign, the process is silent."""
 PAUSE_SECONDS: Final = 1.0
-"""The time between two looks, unless a connection is held."""
+"""The time between two checks, unless a connection is held open."""
 KEEPALIVE: Final = {TCP_KEEPIDLE: 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 1, "TCP_USER_TIMEOUT": 2000}
-"""A held connection breaks two seconds after the last answer of the other kernel. That only leads to a new look."""
+"""A held connection breaks two seconds after the other kernel's last answer. The process is then checked again."""
 
 _HEADER_BYTES: Final = 4
 _READ_BYTES: Final = 4096
@@ -71,11 +71,11 @@ class LifeSigns:
         self.machine: Final = describe_machine(target, is_forwarded=is_forwarded)
         self._encryption = encryption
 
-    async def watch(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
+    async def watch(self, process: WorkerProcess, on_sign: Callable[[LifeSign], None]) -> None:
         """Report each change in the signs of a process until this coroutine is canceled."""
-        latest: Sign = "unknown"
+        latest: LifeSign = "unknown"
 
-        def report(sign: Sign) -> None:
+        def report(sign: LifeSign) -> None:
             nonlocal latest
             if sign != latest:
                 latest = sign
@@ -84,14 +84,15 @@ class LifeSigns:
         if has_taken_over_node(self.machine, process.machine):
             report("ended")
         while latest != "ended":
-            pause = await self._look(process, LATER_TRIES if latest == "alive" else FIRST_TRIES, report)
+            pause = await self._check_process(process, LATER_TRIES if latest == "alive" else FIRST_TRIES, report)
             await asyncio.sleep(pause)
         await asyncio.get_running_loop().create_future()
 
-    async def _look(self, process: WorkerProcess, tries: int, report: Callable[[Sign], None]) -> float:
-        """Report the present sign, and return the seconds until the next look."""
-        # Elsewhere, a firewall may refuse, or the same private address may lead to another machine.
-        gone: Sign = "ended" if shares_ports(self.machine, process.machine) else "silent"
+    async def _check_process(self, process: WorkerProcess, tries: int, report: Callable[[LifeSign], None]) -> float:
+        """Probe a process, report its sign of life, and return the seconds until the next check."""
+        # A refusal proves the end of a process only on the same machine. Elsewhere, a firewall may refuse the
+        # connection, or the same private address may lead to another machine.
+        gone: LifeSign = "ended" if is_same_network(self.machine, process.machine) else "silent"
         for _ in range(HANG_UPS_MAX):
             try:
                 probe = await self._connect(process, tries)
@@ -99,11 +100,11 @@ class LifeSigns:
                 report(gone if isinstance(error, ConnectionRefusedError) else "silent")
                 return PAUSE_SECONDS
             with contextlib.closing(probe):
-                if is_held := not await _wait_ticks(probe.greeter, HOLD_TICKS):
+                if is_held := not await _wait_ticks(probe.peer_id, HOLD_TICKS):
                     report("alive")
-                    await asyncio.wait([probe.greeter], timeout=None if probe.can_be_held else PAUSE_SECONDS)
-            if (greeter := probe.greeter.result()) is not None:
-                report("alive" if greeter == process.id else gone)
+                    await asyncio.wait([probe.peer_id], timeout=None if probe.can_be_held else PAUSE_SECONDS)
+            if (peer_id := probe.peer_id.result()) is not None:
+                report("alive" if peer_id == process.id else gone)
                 return PAUSE_SECONDS
             if is_held:
                 return 0.0
@@ -112,7 +113,7 @@ class LifeSigns:
         return PAUSE_SECONDS
 
     async def _connect(self, process: WorkerProcess, tries: int) -> _Probe:
-        """Return the first connection of several overlapping tries. Raises OSError."""
+        """Make several overlapping connection attempts, and return the first that succeeds. Raises OSError."""
         loop, (host, _, port) = asyncio.get_running_loop(), process.address.rpartition(":")
         first: asyncio.Future[_Probe | None] = loop.create_future()  # None stands for a refusal
 
@@ -132,7 +133,7 @@ class LifeSigns:
             for _ in range(tries):
                 probe = _Probe(process.is_encrypted, self._encryption)
                 started[probe] = loop.create_task(try_once(probe))
-                if await _wait_ticks(first, TRY_TICKS):
+                if await _wait_ticks(first, RETRY_TICKS):
                     if (connected := first.result()) is None:
                         raise ConnectionRefusedError
                     del started[connected]
@@ -146,14 +147,14 @@ class LifeSigns:
 
 @final
 class _Probe(asyncio.BufferedProtocol):
-    """A connection that reads a worker's greeting, and hangs up before the worker would log it as a stranger.
+    """A connection that reads a worker's greeting, and hangs up before the worker would log it as an unknown client.
 
     It runs TLS itself, because asyncio hides a connection until the end of its handshake, which needs the worker's GIL.
     """
 
     def __init__(self, is_encrypted: bool, encryption: Encryption | None) -> None:
-        self.greeter: Final[asyncio.Future[str | None]] = asyncio.get_running_loop().create_future()
-        """Done at the end of the connection, with the id of the process that has greeted, if any."""
+        self.peer_id: Final[asyncio.Future[str | None]] = asyncio.get_running_loop().create_future()
+        """Resolves when the connection ends, with the process id from the greeting, or None without a greeting."""
         self.can_be_held = False
         """Whether the connection will end by itself, both if the process wakes up and if its machine vanishes."""
         self._is_encrypted = is_encrypted
@@ -204,10 +205,10 @@ class _Probe(asyncio.BufferedProtocol):
     def connection_lost(self, error: Exception | None) -> None:
         self.close()
 
-    def close(self, greeter: str | None = None) -> None:
+    def close(self, peer_id: str | None = None) -> None:
         """End the connection. May be called again."""
-        if not self.greeter.done():
-            self.greeter.set_result(greeter)
+        if not self.peer_id.done():
+            self.peer_id.set_result(peer_id)
         if self._transport is not None:
             self._transport.close()
 

@@ -114,7 +114,7 @@ class Listener:
                 asyncio.get_running_loop().remove_reader(listening.fileno())
 
     def adopt(self, connected: socket.socket, peer: str) -> None:
-        """Treat a socket of the tunnel as an accepted one. Only a role with rights on the tables can open those."""
+        """Treat a tunnel's socket like an accepted socket. Only roles with rights on the tables can use the tunnel."""
         if len(self._admitted) + self._stranger_count < (connections_max := _limits()[0]):
             self._add(Visitor(connected, peer, peer, asyncio.get_running_loop().time()))
         else:
@@ -224,7 +224,7 @@ class Listener:
 
 
 def set_keepalive(connected: socket.socket, options: Mapping[str, int]) -> bool:
-    """Turn TCP keepalive on, with those of the named options that this system has. Return whether that worked."""
+    """Enable TCP keepalive, skipping the options that this system lacks. Return whether that worked."""
     try:
         connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in options.items():

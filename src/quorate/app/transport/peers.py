@@ -4,7 +4,8 @@ After a network outage, TCP may take many seconds to retransmit on an old connec
 silent gets a ping, and if that has no answer, a second connection is tried. The old one is given up only when the
 worker answers there and stays silent here: a worker that is merely busy keeps its calls.
 
-A connection through the tunnel is replaced when the worker's port answers. It stays open until its calls have ended.
+A connection through the tunnel is replaced when the worker's port answers. The old connection stays open until its
+calls have ended.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unre
 __all__ = ["Answer", "Peer", "Peers"]
 
 CONNECT_SECONDS: Final = 2.0
-TUNNEL_SECONDS: Final = 3.0
-"""How long a worker may take to greet through the tunnel, for which it may have to connect to the database."""
-DIRECT_SECONDS: Final = 10.0
-"""How often the port of a worker is tried while the tunnel leads to it."""
-STAMP_SECONDS: Final = 5.0
+TUNNEL_CONNECT_SECONDS: Final = 3.0
+"""How long a worker may take to greet through the tunnel. It may have to connect to the database first."""
+PORT_RETRY_SECONDS: Final = 10.0
+"""How often a worker's port is tried again while the worker is reached through the tunnel."""
+STAMP_CHECK_SECONDS: Final = 5.0
 """How long a worker's write of its stamp and the caller's read may take together."""
 GONE_SECONDS: Final = 0.5
 """How long a worker whose session has ended may take to answer earlier calls."""
@@ -76,8 +77,8 @@ class Peer(BasePeer):
         self.route: Final = route
         self.address, self.process, _ = split_route(route)
         self.is_tunneled: Final = is_tunneled
-        self.pauses = 0
-        """The result of ``Tunnel.count_pauses`` when the connection was opened."""
+        self.suspension_count = 0
+        """The result of ``Tunnel.count_suspensions`` when the connection was opened."""
         self._streams: dict[int, Callable[[Answer], None]] = {}
         self.silent_ticks = 0
         self._has_told = False
@@ -185,8 +186,8 @@ class Peer(BasePeer):
 
 
 @final
-class _Attempt:
-    """A new connection to a worker's port, or through a ``tunnel``, until the worker has greeted."""
+class _ConnectionAttempt:
+    """An attempt to connect to a worker's port, or through a ``tunnel``. It ends with the worker's greeting."""
 
     def __init__(
         self, peer: Peer, tunnel: Tunnel | None, encryption: Encryption | None, budget: Budget,
@@ -201,7 +202,7 @@ class _Attempt:
         def ended(connection: Connection) -> None:
             if not challenge.done():
                 challenge.set_exception(ConnectionError("it closed the connection"))
-                challenge.exception()  # a canceled handshake does not retrieve it
+                challenge.exception()  # mark the error as retrieved, in case the handshake was canceled
             closed(connection)
 
         self.peer: Final = peer
@@ -213,7 +214,8 @@ class _Attempt:
 
     @property
     def is_accepted(self) -> bool:
-        # TLS opens the connection only after the worker's answer. asyncio asks for the protocol once it has a socket.
+        # With TLS, the connection opens only after the worker has answered. But asyncio creates the protocol as soon as
+        # the socket is connected.
         return self.connection.open if self._tls is None else self._has_protocol
 
     def _new_protocol(self) -> Connection:
@@ -224,7 +226,7 @@ class _Attempt:
         self.connection.close()
 
     async def greet(self) -> None:
-        seconds = CONNECT_SECONDS if self._tunnel is None else TUNNEL_SECONDS
+        seconds = CONNECT_SECONDS if self._tunnel is None else TUNNEL_CONNECT_SECONDS
         try:
             with contextlib.ExitStack() as unused:
                 stream = self._tunnel and unused.enter_context(await self._tunnel.connect(self.peer.process))
@@ -270,14 +272,14 @@ class Peers:
         self._name = name
         self._secret = secret
         self._id = os.urandom(16)
-        self._ids: dict[str, bytes] = {}
+        self._caller_ids: dict[str, bytes] = {}
         """Replaces ``_id`` for each route that has switched from the tunnel back to its port."""
         self._numbers = itertools.count(1)
         self._deadlines = deadlines
         self._budget = Budget()
         self.here: Peer | None = None
         self.by_worker: Final[dict[str, Peer]] = {}
-        """The connected peers by the names of their workers, except those in the tunnel, which need a check."""
+        """The directly connected peers, by worker name. Tunneled peers are left out: each use needs a check."""
         self._peers: dict[str, Peer] = {}
         self._replaced: set[Peer] = set()
         """Tunneled peers that a direct connection has replaced. Each is closed when its last call ends."""
@@ -322,19 +324,20 @@ class Peers:
         peer = self.here if self.here is not None and self.here.name == name else self._peers.get(route)
         if peer is None or peer.channel is None:
             return None
-        if peer.is_tunneled and self.tunnel is not None and peer.pauses != self.tunnel.count_pauses():
-            peer.channel.close()  # a call that is sent there would end in doubt
+        if peer.is_tunneled and self.tunnel is not None and peer.suspension_count != self.tunnel.count_suspensions():
+            peer.channel.close()  # the worker may have closed the stream while this process was suspended
         return peer if peer.channel.open else None
 
     async def probe(self, name: str, route: str) -> bool:
         """Check that a worker accepts a new connection, and return whether that needs the tunnel. Raises Unreachable.
 
-        A new connection through the tunnel costs the database several commits, so a working one passes the check.
+        A new connection through the tunnel costs the database several commits, so an existing connection that works is
+        enough to pass the check.
         """
         if (peer := self._find(name, route)) is not None and peer.is_tunneled and not peer.is_silent:
             return True
         attempt = await self._reach(name, route)
-        (await self._introduce(attempt, b"")).close()
+        (await self._answer_greeting(attempt, b"")).close()
         return attempt.peer.is_tunneled
 
     async def connect(self, name: str, route: str, timeout: float | None = None) -> Peer:
@@ -370,36 +373,39 @@ class Peers:
     async def _open(self, name: str, route: str) -> Peer:
         attempt = await self._reach(name, route)
         peer = attempt.peer
-        peer.channel = await self._introduce(attempt, self._ids.get(route, self._id))
+        peer.channel = await self._answer_greeting(attempt, self._caller_ids.get(route, self._id))
         if peer.channel.open:
             self._peers[route] = peer
         if peer.is_tunneled and self.tunnel is not None:
-            peer.pauses = self.tunnel.count_pauses()
+            peer.suspension_count = self.tunnel.count_suspensions()
             self.tunnel.log_use(f"this process reaches no port of the worker {_describe(name, route)}")
             if peer.address != NO_ADDRESS:
-                self._checking.append(self._deadlines.loop.create_task(self._return_to_port(peer)))
+                self._checking.append(self._deadlines.loop.create_task(self._retry_direct_connection(peer)))
         return peer
 
-    async def _return_to_port(self, tunneled: Peer) -> None:
+    async def _retry_direct_connection(self, tunneled: Peer) -> None:
         """Replace a connection through the tunnel as soon as the worker's port answers."""
         name, route = tunneled.name, tunneled.route
-        await asyncio.sleep(DIRECT_SECONDS)
+        await asyncio.sleep(PORT_RETRY_SECONDS)
         while self._peers.get(route) is tunneled:
             attempt, caller = self._new_attempt(name, route), os.urandom(16)
             with contextlib.suppress(Unreachable):
                 await attempt.greet()
-                # With the same id, the worker would end the former connection, and its calls.
-                attempt.peer.channel = await self._introduce(attempt, caller)
+                # Use a new caller id, or the worker would close the tunneled connection and end its calls.
+                attempt.peer.channel = await self._answer_greeting(attempt, caller)
                 if self._find(name, route) is tunneled and route not in self._opening:
                     await self._start_opening(route, self._switch(tunneled, attempt.peer))
             if self._peers.get(route) is attempt.peer:
-                self._ids[route] = caller
+                self._caller_ids[route] = caller
                 return
             attempt.close()
-            await asyncio.sleep(DIRECT_SECONDS)
+            await asyncio.sleep(PORT_RETRY_SECONDS)
 
     async def _switch(self, former: Peer, direct: Peer) -> Peer:
-        """Return the peer to use from now on. New calls wait meanwhile, so that they overtake no earlier ones."""
+        """Switch to the direct peer if possible, and return the peer to use from now on.
+
+        New calls wait during the switch, so that they cannot overtake earlier calls.
+        """
         assert isinstance(former.channel, Connection), "it leads to another process"
         self._peers.pop(former.route, None)
         answer: Answer = None
@@ -414,7 +420,7 @@ class Peers:
             self._peers[former.route] = former
         return former
 
-    async def _reach(self, name: str, route: str) -> _Attempt:
+    async def _reach(self, name: str, route: str) -> _ConnectionAttempt:
         """Return a new connection on which the worker has greeted. Raises Unreachable."""
         direct = self._new_attempt(name, route)
         has_tunnel = self.tunnel is not None and direct.peer.process
@@ -430,7 +436,7 @@ class Peers:
             ) from None
         return direct
 
-    def _new_attempt(self, name: str, route: str, tunnel: Tunnel | None = None) -> _Attempt:
+    def _new_attempt(self, name: str, route: str, tunnel: Tunnel | None = None) -> _ConnectionAttempt:
         def opened(connection: Connection) -> None:
             self._connections[connection] = self._deadlines.loop.create_future()
 
@@ -445,9 +451,9 @@ class Peers:
             peer.lost()
 
         peer = Peer(name, route, self._deadlines, is_tunneled=tunnel is not None)
-        return _Attempt(peer, tunnel, self.encryption, self._budget, opened, closed)
+        return _ConnectionAttempt(peer, tunnel, self.encryption, self._budget, opened, closed)
 
-    async def _introduce(self, attempt: _Attempt, caller: bytes) -> Connection:
+    async def _answer_greeting(self, attempt: _ConnectionAttempt, caller: bytes) -> Connection:
         """Answer the greeting of a worker. ``caller`` is empty for a probe. Raises Unreachable."""
         peer, connection, challenge = attempt.peer, attempt.connection, attempt.challenge.result()
         connection.peer = _describe(peer.name, peer.route)
@@ -461,9 +467,10 @@ class Peers:
             )
         connection.trusted = True
         proof = compute_proof(self._secret, challenge.nonce, self._app)
-        # A probe sends no requests, and the tunnel leads only to workers that use this very database.
+        # Skip the check for a probe, which sends no requests, and for the tunnel, which leads only to workers that use
+        # the same database.
         checker = self._checker if caller and not peer.is_tunneled else None
-        wants_stamp = checker is not None and checker.needs(challenge.stamp)
+        wants_stamp = checker is not None and checker.needs_check(challenge.stamp)
         connection.greet(Hello(self._app, self._name, proof, caller, next(self._numbers), wants_stamp))
         if checker is not None:
             try:
@@ -478,9 +485,9 @@ class Peers:
         answer = peer.stamp_answer if was_asked else None
         self._checking_stamps.add(peer.route)
         try:
-            has_passed = await wait_for(checker.passes(peer.name, stamp, answer), STAMP_SECONDS)
+            has_passed = await wait_for(checker.verify(peer.name, stamp, answer), STAMP_CHECK_SECONDS)
         except (QuorateError, asyncio.TimeoutError) as error:
-            why = str(error) or f"no answer within {STAMP_SECONDS:g} s"
+            why = str(error) or f"no answer within {STAMP_CHECK_SECONDS:g} s"
             raise Unchecked(
                 f"cannot check that the worker {peer.name} at {peer.address} uses this cluster: {why}"
             ) from None
@@ -505,7 +512,9 @@ class Peers:
         self.by_worker.clear()
         current = routes()
         self._router.keep_only(current)
-        self._ids = {route: id for route, id in self._ids.items() if route in current or route in self._peers}
+        self._caller_ids = {
+            route: id for route, id in self._caller_ids.items() if route in current or route in self._peers
+        }
         for peer in (*self._peers.values(), *self._replaced):
             if peer.route not in current and peer not in self._gone:
                 self._gone.add(peer)

@@ -1,10 +1,11 @@
 """Chooses between a worker's port and the tunnel.
 
-The port gets a head start. The tunnel is tried when the port has failed, or has not accepted by then, and the first
-greeting wins.
+The port gets a head start. The tunnel is tried when the port has failed, or has not accepted the connection within its
+head start. The first connection to receive a greeting wins.
 
 If a port fails although it has answered before, or is on this machine, its worker is almost always dead or frozen. The
-tunnel would only delay the error, and cost a connection to the database. So it is tried only if the failure lasts.
+tunnel would only delay the error, and cost a connection to the database. So the tunnel is tried only if the failure
+lasts.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from collections.abc import Callable, Collection
 from typing import Final, Protocol, TypeVar, final
 
 from quorate.app.core.records.routes import NO_ADDRESS, split_route
-from quorate.app.transport.machines import describe_machine, shares_ports
+from quorate.app.transport.machines import describe_machine, is_same_network
 from quorate.errors import Unreachable
 
 __all__ = ["Router"]
@@ -47,16 +48,16 @@ A = TypeVar("A", bound=ConnectionAttempt)
 
 @final
 class Router:
-    """Remembers which ports have answered."""
+    """Connects through a worker's port or through the tunnel, and remembers which ports have answered."""
 
     def __init__(self) -> None:
         self._failing_since: dict[str, float] = {}
         """For each route whose port has ever answered: when it began to fail, or infinity while it works."""
-        self._tunneling: dict[asyncio.Task[None], str] = {}
+        self._tunnel_attempts: dict[asyncio.Task[None], str] = {}
 
     def keep_only(self, routes: Collection[str]) -> None:
-        """Cancel the attempts to reach all other routes. The tunnel itself cannot tell that a process is gone."""
-        for task, route in self._tunneling.items():
+        """Cancel the tunnel's attempts to reach any other routes. The tunnel cannot detect that a process is gone."""
+        for task, route in self._tunnel_attempts.items():
             if route not in routes:
                 task.cancel()
 
@@ -88,8 +89,8 @@ class Router:
             if not any(map(_has_succeeded, attempts)):
                 tunneled = new_tunneled()
                 attempts[second := asyncio.create_task(tunneled.greet())] = tunneled
-                self._tunneling[second] = route
-                second.add_done_callback(self._tunneling.pop)
+                self._tunnel_attempts[second] = route
+                second.add_done_callback(self._tunnel_attempts.pop)
             while (winner := next((attempts[task] for task in attempts if _has_succeeded(task)), None)) is None:
                 if not (pending := [task for task in attempts if not task.done()]):
                     errors = [str(task.exception()) for task in attempts if not task.cancelled()]
@@ -105,7 +106,7 @@ class Router:
 
 
 def _is_on_this_machine(route: str) -> bool:
-    return shares_ports(describe_machine(None, is_forwarded=False), split_route(route)[2])
+    return is_same_network(describe_machine(None, is_forwarded=False), split_route(route)[2])
 
 
 def _has_succeeded(task: asyncio.Task[None]) -> bool:

@@ -4,14 +4,14 @@ A copy, such as a restored dump, has the app's secret and the addresses of the o
 the two apart, because some ways of copying keep every id. But a copy lacks whatever is written after it was taken.
 
 So a worker's greeting names a *stamp* that it has not written yet. The caller asks the worker to write it, and then
-reads it through its own URL. It sends no request before that, and checks each worker only once. Only the worker
-writes, so the caller needs no right but to read.
+reads it through its own URL. It sends no request before that, and checks each worker only once. Only the worker writes,
+so the caller needs only read access.
 
 A stamp is the random id of one ``app.run()``, followed by a number. A higher number also serves the callers that wait
 for a lower one, so a worker needs only one row, and concurrent callers share a write.
 
-A full cluster may have no room for a stamp, but callers must still be able to read and delete. The worker then counts
-as one of a release that writes no stamps, and is checked again at the next connection.
+A full cluster may have no room for a stamp, but callers must still be able to read and delete. The worker is then
+treated like a worker of an earlier release, which writes no stamps, and is checked again at the next connection.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ __all__ = ["BLANK_STAMP", "OtherCopy", "StampChecker", "StampSource", "Stamper",
 ID_BYTES: Final = 16
 NUMBER_BYTES: Final = 8
 BLANK_STAMP: Final = bytes(ID_BYTES + NUMBER_BYTES)
-"""A worker joins with this stamp. Later ones then need no more room in a full store or session."""
+"""The placeholder that a worker stores when it joins, so that real stamps fit even into a full store or session."""
 REFUSAL_SECONDS: Final = 1.0
 """How long a failed check is cached. The time is short, because a failover or a lost session also removes a stamp."""
 WORKERS_MAX: Final = 4096
@@ -56,17 +56,17 @@ class StampSource(Protocol):
         """Return the current stamp of a worker, or empty bytes."""
 
     async def is_copied(self, worker: str) -> bool:
-        """Return whether a worker that writes no stamp, such as one of Quorate 0.6, is known to run elsewhere."""
+        """Return whether a worker without stamps, as in Quorate 0.6, is known to use another copy of the cluster."""
 
 
 @final
 class Stamper:
-    """The worker's side. ``write`` stores a stamp, and returns the worker's name, or None in a full cluster."""
+    """Writes a worker's stamps. ``write`` stores one, and returns the worker's name, or None if the cluster is full."""
 
     def __init__(self, write: Callable[[bytes], Awaitable[str | None]], id: bytes | None = None) -> None:
         self.id: Final = id or os.urandom(ID_BYTES)
         self._write = write
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         self._number = 1
         self._written = b""
         self._name: str | None = None
@@ -78,7 +78,7 @@ class Stamper:
 
     async def write(self, wanted: bytes) -> Message:
         """Store this stamp or a later one, and return the answer for the caller."""
-        async with self._writing:
+        async with self._write_lock:
             if self._written < wanted:
                 stamp = self.next_stamp
                 self._number += 1
@@ -92,20 +92,23 @@ class Stamper:
 
 @final
 class StampChecker:
-    """The caller's side."""
+    """Checks the stamps of workers for a caller, and caches the results."""
 
     def __init__(self, source: StampSource) -> None:
         self._source = source
         self._refused_until: dict[bytes, float | None] = {}
-        """By the id of each checked worker, the oldest first. None if the worker has passed."""
+        """By worker id, oldest first: when a failed check expires, or None if the worker has passed the check."""
 
-    def needs(self, stamp: bytes) -> bool:
+    def needs_check(self, stamp: bytes) -> bool:
         """Return whether the worker that offers this stamp has to write it."""
         until = self._refused_until.get(stamp[:ID_BYTES], 0.0)
         return bool(stamp) and until is not None and until <= time.monotonic()
 
-    async def passes(self, name: str, stamp: bytes, answer: Awaitable[Message | QuorateError] | None) -> bool:
-        """Return whether a worker uses this cluster. ``answer`` is None if it was not asked. Raises QuorateError."""
+    async def verify(self, name: str, stamp: bytes, answer: Awaitable[Message | QuorateError] | None) -> bool:
+        """Return whether a worker uses this cluster. Raises QuorateError.
+
+        ``answer`` is the worker's answer to the request to write its stamp, or None if there was no such request.
+        """
         if not stamp:
             return not await self._source.is_copied(name)
         id = stamp[:ID_BYTES]

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
 from quorate.app.core.forks import close_in_forks
-from quorate.app.tunnel.signs import sign_statements
+from quorate.app.tunnel.signs import life_sign_sql
 from quorate.app.tunnel.table import CHANNEL, EXCHANGE
 from quorate.client.waiting import wait_for
 from quorate.postgres.url import DatabaseUrl
@@ -17,13 +17,13 @@ from quorate.postgres.url import DatabaseUrl
 if TYPE_CHECKING:
     from quorate.postgres.pool import PooledConnection
 
-__all__ = ["Fetch", "TunnelLine"]
+__all__ = ["Fetch", "TunnelConnection"]
 
 Fetch: TypeAlias = Callable[..., Awaitable[list[Any]]]
 """Runs a statement with its arguments, and returns its rows."""
 
 RETRY_SECONDS: Final = 1.0
-_NOTHING_READ: Final = "1:1:"
+_EMPTY_SNAPSHOT: Final = "1:1:"
 """A snapshot of PostgreSQL in which no transaction has ended."""
 
 
@@ -31,23 +31,28 @@ _log = logging.getLogger("quorate.app")
 
 
 @final
-class TunnelLine:
-    """Connects at its first use, and again after a failure. It calls ``wake`` when rows may have arrived.
+class TunnelConnection:
+    """A database connection that opens on first use, and reopens after a failure.
 
-    Until then, ``spare`` runs statements on an existing connection, so a worker stays reachable on a full server.
+    It calls ``wake`` when rows may have arrived.
+
+    While it is not open, ``fallback_fetch`` runs the statements on an existing connection. So a worker stays reachable
+    even if the server has no free connection.
     """
 
-    def __init__(self, url: DatabaseUrl, process: str, wake: Callable[[], None], spare: Fetch | None = None) -> None:
+    def __init__(
+        self, url: DatabaseUrl, process: str, wake: Callable[[], None], fallback_fetch: Fetch | None = None
+    ) -> None:
         from quorate.postgres.database import Database
 
         self._database = Database(dataclasses.replace(url, connections=1), "database")
-        self.is_notified = False
+        self.gets_notifications = False
         """Whether notifications arrive. Otherwise the tunnel has to poll."""
         self._process = process
         self._wake = wake
-        self._spare = spare or self._database.fetch
+        self._fallback_fetch = fallback_fetch or self._database.fetch
         self._connecting: asyncio.Task[None] | None = None
-        self._snapshot = _NOTHING_READ
+        self._snapshot = _EMPTY_SNAPSHOT
         self._connection: PooledConnection | None = None
         """The last connection that has tried to listen."""
 
@@ -64,12 +69,12 @@ class TunnelLine:
         """
         own = None if self._connection is None or self._connection.driver.is_closed() else self._connection
         if own is None and (self._connecting is None or self._connecting.done()):
-            self._connecting, self._snapshot = asyncio.create_task(self._connect()), _NOTHING_READ
-        previous, self._snapshot = self._snapshot, _NOTHING_READ  # after a crash, ids of transactions may go back
-        [(taken, self._snapshot, notifies)] = await (self._spare if own is None else self._database.fetch)(
+            self._connecting, self._snapshot = asyncio.create_task(self._connect()), _EMPTY_SNAPSHOT
+        previous, self._snapshot = self._snapshot, _EMPTY_SNAPSHOT  # after a crash, ids of transactions may go back
+        [(taken, self._snapshot, notifies)] = await (self._fallback_fetch if own is None else self._database.fetch)(
             EXCHANGE, self._process, list(rows), list(woken), list(rows.values()), previous
         )
-        self.is_notified = notifies and own is not None and own.is_listening
+        self.gets_notifications = notifies and own is not None and own.is_listening
         return taken or []
 
     async def _connect(self) -> None:
@@ -84,13 +89,13 @@ class TunnelLine:
         pool = self._database.pool
         connection = self._connection = await pool.acquire()
         try:
-            # Behind a pooler, the notifications and the sign of life would stay with a connection of other clients.
+            # Behind a pooler, LISTEN and the sign of life would stay on a server connection that other clients use.
             if await connection.is_direct(self._database.url.timeout):
                 close_in_forks(connection)
                 connection.driver.add_termination_listener(lambda _: self._wake())
                 await connection.driver.add_listener(CHANNEL + self._process, lambda *_: self._wake())
                 connection.is_listening = True
-                self._wake()  # for the rows from before it listened
-                await connection.driver.execute(sign_statements(self._process))
+                self._wake()  # rows may have arrived before LISTEN
+                await connection.driver.execute(life_sign_sql(self._process))
         finally:
-            pool.release(connection, is_reusable=True)  # the next exchange notices if it is broken
+            pool.release(connection, is_reusable=True)  # the next exchange notices a broken connection

@@ -1,7 +1,7 @@
 """What only a worker does for the tunnel: it creates the table, looks for callers, and cleans up after dead processes.
 
-All of that uses connections that exist anyway, so a worker that nobody calls through the tunnel has no further
-one. It polls, because each further listener would slow down every notification in the database.
+All of that uses existing connections, so a worker that nobody calls through the tunnel needs no extra connection. The
+worker polls for callers, because each additional listener would slow down every notification in the database.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 from quorate.app.tunnel.line import Fetch
-from quorate.app.tunnel.signs import DatabaseSigns
+from quorate.app.tunnel.signs import DatabaseLifeSigns
 from quorate.app.tunnel.table import CREATE, FIND_ROW, INSPECT, SWEEP, TABLE
 from quorate.app.tunnel.tunnel import SILENT_SECONDS, Tunnel
 from quorate.errors import ConfigError, QuorateError, Unreachable
@@ -32,9 +32,9 @@ class TunnelService:
     """Lets others reach a worker through a tunnel. ``fetch`` runs a statement."""
 
     def __init__(self, tunnel: Tunnel, fetch: Fetch) -> None:
-        self.signs: Final = DatabaseSigns(fetch)
+        self.signs: Final = DatabaseLifeSigns(fetch)
         self._tunnel = tunnel
-        self._fetch = tunnel.spare = fetch
+        self._fetch = tunnel.fallback_fetch = fetch
 
     async def start(self, accept: Callable[[socket.socket, str], None], *, has_port: bool) -> None:
         """Pass new connections to ``accept``. Raises ConfigError if the worker has neither a port nor the table."""
@@ -54,7 +54,7 @@ class TunnelService:
         try:
             [(role, exists, may_create, may_use)] = await self._fetch(INSPECT)
             if not exists and may_create:
-                # Above READ COMMITTED, the statement misses a table that another worker has just created.
+                # Try twice: above READ COMMITTED, the first try misses a table that another worker has just created.
                 try:
                     await self._fetch(CREATE)
                 except QuorateError:
@@ -73,10 +73,10 @@ class TunnelService:
             f"GRANT {rights} TO {role};"
         )
 
-    async def look_for_callers(self) -> float:
-        """Open the tunnel if a row waits for this worker. Return the seconds until the next look."""
+    async def poll_for_callers(self) -> float:
+        """Open the tunnel if a row waits for this worker. Return the seconds until the next poll."""
         tunnel = self._tunnel
-        if tunnel.obstacle:  # a table that vanishes later is not created again, which would obstruct its restore
+        if tunnel.obstacle:  # never recreate a table that vanishes later, because that would break a restore
             tunnel.obstacle = await self._prepare()
             return RETRY_SECONDS if tunnel.obstacle else 0.0
         if tunnel.is_open:

@@ -12,18 +12,18 @@ import functools
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeAlias, final
 
-from quorate.app.core.records.processes import Sign, WorkerProcess
+from quorate.app.core.records.processes import LifeSign, WorkerProcess
 from quorate.app.tunnel.table import SIGN, UNANSWERED_MS
 from quorate.errors import QuorateError, Unreachable
 
-__all__ = ["AnySign", "DatabaseSigns", "sign_statements"]
+__all__ = ["CombinedLifeSigns", "DatabaseLifeSigns", "life_sign_sql"]
 
-Watch: TypeAlias = Callable[[WorkerProcess, Callable[[Sign], None]], Awaitable[None]]
+Watch: TypeAlias = Callable[[WorkerProcess, Callable[[LifeSign], None]], Awaitable[None]]
 
-LOOK_SECONDS: Final = 0.5
+POLL_SECONDS: Final = 0.5
 FAILURES_MAX: Final = 10
-"""A single report of "silent" may give attempts away, so it takes this many failed looks in a row."""
-_PRECEDENCE: Final[tuple[Sign, ...]] = ("alive", "unknown", "ended", "silent")
+"""How many queries in a row must fail before a process is reported as "silent", which may give its attempts away."""
+_PRECEDENCE: Final[tuple[LifeSign, ...]] = ("alive", "unknown", "ended", "silent")
 
 # Any role can set an application_name, so a connection counts only if its role has the rights of a worker.
 _FIND_SIGN: Final = """
@@ -32,7 +32,7 @@ SELECT FROM pg_stat_activity WHERE application_name = $1 AND datname = current_d
 """
 
 
-def sign_statements(process: str) -> str:
+def life_sign_sql(process: str) -> str:
     """Return the statements that make a connection the sign of life of a process.
 
     With these settings, the server drops the connection of a vanished machine within a default lease, not after hours.
@@ -42,19 +42,19 @@ def sign_statements(process: str) -> str:
 
 
 @final
-class DatabaseSigns:
+class DatabaseLifeSigns:
     """Watches the connections of workers that have no session. ``fetch`` runs a statement."""
 
     def __init__(self, fetch: Callable[..., Awaitable[list[Any]]]) -> None:
         self._fetch = fetch
 
-    async def watch(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
+    async def watch(self, process: WorkerProcess, on_sign: Callable[[LifeSign], None]) -> None:
         """Report each change in the signs of a process until this coroutine is canceled."""
-        latest: Sign = "unknown"
+        latest: LifeSign = "unknown"
         failures = 0
         while True:
             try:
-                sign: Sign = "alive" if await self._fetch(_FIND_SIGN, SIGN + process.id) else "silent"
+                sign: LifeSign = "alive" if await self._fetch(_FIND_SIGN, SIGN + process.id) else "silent"
                 failures = 0
             except Unreachable:
                 failures += 1
@@ -63,21 +63,21 @@ class DatabaseSigns:
                 sign = "silent"
             if sign != latest:
                 on_sign(latest := sign)
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
 
 @final
-class AnySign:
-    """Joins several sources of signs. A process is alive if one says so, and gone only when all have looked."""
+class CombinedLifeSigns:
+    """Combines sources of signs of life. A process is alive if any source says so, and gone only if all agree."""
 
     def __init__(self, *watches: Watch) -> None:
         self._watches = watches
 
-    async def watch(self, process: WorkerProcess, on_sign: Callable[[Sign], None]) -> None:
+    async def watch(self, process: WorkerProcess, on_sign: Callable[[LifeSign], None]) -> None:
         """Report each change in the signs of a process until this coroutine is canceled."""
-        signs: dict[Watch, Sign] = dict.fromkeys(self._watches, "unknown")
+        signs: dict[Watch, LifeSign] = dict.fromkeys(self._watches, "unknown")
 
-        def report(source: Watch, sign: Sign) -> None:
+        def report(source: Watch, sign: LifeSign) -> None:
             before = min(signs.values(), key=_PRECEDENCE.index)
             signs[source] = sign
             if (after := min(signs.values(), key=_PRECEDENCE.index)) != before:

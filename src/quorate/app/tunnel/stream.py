@@ -27,22 +27,25 @@ class Packet(msgspec.Struct, array_like=True, gc=False, frozen=True):
     """The next bytes of a stream. The first packet of the connecting end opens the stream."""
 
     stream: int
-    """The id of the receiving end. That of the connecting end is positive, and the other one is its negative."""
+    """The id of the receiving end. The connecting end has a positive id, and the accepting end has the negated id."""
     number: int
     data: bytes = b""
     delivered: int = 0
-    """How many bytes of the opposite direction have reached their socket."""
+    """The acknowledgment: how many bytes of the opposite direction the sender has written to its socket."""
     is_last: bool = False
 
 
 def reset_packet(own_id: int) -> Packet:
-    """Return the packet that tells the other end that this end is gone. Its number is always a gap."""
+    """Return the packet that tells the other end that this end is gone. Its number is always out of sequence."""
     return Packet(-own_id, -1, is_last=True)
 
 
 @final
 class TunnelStream:
-    """Owns ``local``, and calls ``on_packet_due`` to ask for :meth:`take_packet`. ``process`` has the other end."""
+    """One end of a stream, whose other end is in ``process``.
+
+    It owns the socket ``local``, and calls ``on_packet_due`` when :meth:`take_packet` should be called.
+    """
 
     def __init__(
         self, id: int, process: str, local: socket.socket, on_packet_due: Callable[[TunnelStream], None]
@@ -74,7 +77,7 @@ class TunnelStream:
         if not self.is_closed:
             self._loop.remove_reader(self._socket.fileno())
             self._loop.remove_writer(self._socket.fileno())
-            with contextlib.suppress(OSError):  # a fork without hooks may have a copy
+            with contextlib.suppress(OSError):  # a fork that skipped Python's hooks may still have the socket open
                 self._socket.shutdown(socket.SHUT_RDWR)
             self._socket.close()
             self._on_packet_due(self)
@@ -113,7 +116,7 @@ class TunnelStream:
     # From the other end to the socket
 
     def receive(self, packet: Packet) -> None:
-        """Pass the bytes of a packet on."""
+        """Write the bytes of a packet to the socket. An invalid packet closes the stream."""
         if self.is_closed or self._has_last_packet:
             return
         self._has_last_packet = packet.is_last

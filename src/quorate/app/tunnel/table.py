@@ -3,27 +3,37 @@
 Any role may listen and notify. So a notification is empty, and only makes its receiver read the table. The table is
 unlogged, and its commits wait for neither the disk nor a standby. A crash empties it, which streams notice as a gap.
 
-A receiver deletes the rows that it reads. Beside a long transaction, those rows stay in the index, and each read would
-step over all of them. So a row has the id of its transaction, and a receiver reads only the transactions that had not
-ended at its previous read.
+A receiver deletes the rows that it reads. While a long transaction is open, those rows stay in the index, and each read
+would step over all of them. So a row has the id of its transaction, and a receiver reads only the transactions that had
+not ended at its previous read.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from quorate.postgres.rights import with_rights_of, without_public_rights
+from quorate.postgres.rights import copy_rights_sql, without_public_rights
 from quorate.postgres.sql import exclusively, has_table
 
-__all__ = ["CHANNEL", "CREATE", "EXCHANGE", "FIND_ROW", "INSPECT", "SIGN", "SWEEP", "TABLE", "UNANSWERED_MS"]
+__all__ = [
+    "CHANNEL",
+    "CREATE",
+    "EXCHANGE",
+    "FIND_ROW",
+    "INSPECT",
+    "SIGN",
+    "SWEEP",
+    "TABLE",
+    "UNANSWERED_MS",
+]
 
 TABLE: Final = "quorate_tunnel"
 CHANNEL: Final = "quorate_tunnel_"
-"""A process listens to this name, followed by its id."""
+"""The prefix of the channel on which a process listens. The process's id follows."""
 SIGN: Final = "quorate tunnel "
-"""The ``application_name`` of a connection that is a sign of life, followed by the id; see ``signs.py``."""
+"""The prefix of the ``application_name`` of a connection that is a sign of life; see ``signs.py``."""
 UNANSWERED_MS: Final = 4000
-"""The server ends such a connection if the other kernel has accepted nothing for this long."""
+"""The server closes such a connection if the client's kernel has acknowledged no data for this long."""
 BUFFERED_BYTES: Final = 16 << 10
 """A larger answer may not fit into a frozen process's socket, so it turns ``UNANSWERED_MS`` off for one exchange."""
 
@@ -76,14 +86,14 @@ BEGIN
 END $$;
 """
 
-# After a schema was renamed, the procedure still has the former name.
+# Check the procedure's source too: after the schema was renamed, it still refers to the old name.
 _EXISTS: Final = f"""{has_table(TABLE)} AND EXISTS (
     SELECT FROM pg_proc WHERE pronamespace = to_regnamespace('{{schema}}') AND proname = 'quorate_tunnel_exchange'
         AND strpos(prosrc, '{{schema}}.quorate_tunnel') > 0
 )"""
 
 CREATE: Final = exclusively(
-    f"""IF NOT {has_table(TABLE)} THEN {_TABLE}{with_rights_of("quorate_kv_rows", TABLE)} END IF;
+    f"""IF NOT {has_table(TABLE)} THEN {_TABLE}{copy_rights_sql("quorate_kv_rows", TABLE)} END IF;
     {without_public_rights(_PROCEDURE, [TABLE])}""",
     unless=_EXISTS,
 )

@@ -22,7 +22,7 @@ import msgspec
 from quorate._system import lease_clock
 from quorate.app.core.forks import close_in_forks
 from quorate.app.core.records.processes import process_id
-from quorate.app.tunnel.line import Fetch, TunnelLine
+from quorate.app.tunnel.line import Fetch, TunnelConnection
 from quorate.app.tunnel.stream import Packet, TunnelStream, reset_packet
 from quorate.errors import ConfigError, QuorateError, Unreachable
 from quorate.postgres.url import DatabaseUrl
@@ -34,13 +34,13 @@ VERSION: Final = 1
 STATEMENT_BYTES: Final = 4 << 20
 """When a statement has this many bytes, further streams wait for the next one."""
 POLL_SECONDS: Final = (0.002, 0.2)
-"""Without notifications: the pause after a packet, and the longest one, to which it grows while nothing happens."""
+"""The shortest and longest polling interval without notifications. The interval grows while no packets flow."""
 IDLE_SECONDS: Final = 2.0
-"""The longest pause with notifications."""
+"""The polling interval while notifications work."""
 KEEPALIVE_SECONDS: Final = 10.0
-"""At this interval, each stream sends a packet that wakes nobody. It also reveals a gap at the end of a stream."""
+"""How often each stream sends a keepalive, without a notification. It also reveals the loss of the last packet."""
 SILENT_SECONDS: Final = 60.0
-"""A stream ends after this long without a packet. No kernel reports that the other process was killed."""
+"""A stream ends after this long without a packet. Unlike TCP, the tunnel gets no reset if the other process dies."""
 SUSPENDED_SECONDS: Final = SILENT_SECONDS - 2 * KEEPALIVE_SECONDS
 """After this process was suspended for this long, other processes may have closed its streams."""
 LINGER_SECONDS: Final = 5.0
@@ -48,7 +48,7 @@ LINGER_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.2
 REFUSAL_SECONDS: Final = 2.0
 """The pauses after an outage, and after another error, such as a missing right."""
-TROUBLE_SECONDS: Final = 5.0
+PERSISTENT_ERROR_SECONDS: Final = 5.0
 """Statements that keep failing for this long are logged, and shown in the status."""
 CLOSE_SECONDS: Final = 2.0
 """How long a process that leaves waits for its last packets to be stored."""
@@ -60,7 +60,7 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class Tunnel:
-    """The streams of one process. Creating it costs nothing."""
+    """The streams of one process. The tunnel connects to the database only when it is used."""
 
     def __init__(self, url: DatabaseUrl) -> None:
         self.url: Final = url
@@ -68,33 +68,33 @@ class Tunnel:
         self.id: Final = process_id(self.stamp_id)
         """The address of this process in the tunnel. A worker greets with the same id at its port."""
         self.accept: Callable[[socket.socket, str], None] | None = None
-        """In a worker, takes over the socket of a new stream, with a text that describes its origin."""
+        """Set in a worker. Called with the socket of each incoming stream, and a description of the stream's origin."""
         self.stays_open = False
         """Whether the pump goes on without streams."""
         self.obstacle = ""
-        """Why this process cannot use the table, if it knows that."""
-        self.trouble = ""
+        """Why this process cannot use the table, or an empty string if no problem is known."""
+        self.persistent_error = ""
         """The error of statements that keep failing."""
-        self.spare: Fetch | None = None
-        """See :class:`TunnelLine`."""
+        self.fallback_fetch: Fetch | None = None
+        """See :class:`TunnelConnection`."""
         self._failing_since = math.inf
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, TunnelStream] = {}
         self._due: dict[TunnelStream, bool] = {}
-        """The streams that have a packet to send, each with whether that has to wake its receiver."""
+        """Maps each stream that has a packet to send to whether the receiver has to be notified."""
         self._resets: dict[int, str] = {}
-        """The ids of broken streams, each with the process that does not know that yet."""
+        """Maps the id of each broken stream to the process that still has to be sent a reset."""
         self._waiters: list[asyncio.Future[str]] = []
-        """Each gets the error of the next statement, or an empty text."""
+        """Futures that resolve after the next statement, with its error or an empty string."""
         self._refusal = ""
         self._wake = asyncio.Event()
         self._pump: asyncio.Task[None] | None = None
         self._linger_seconds = LINGER_SECONDS
         self._has_logged = False
-        self._pauses, self._running_at = 0, lease_clock()
+        self._suspension_count, self._running_at = 0, lease_clock()
 
     async def connect(self, process: str) -> socket.socket:
-        """Return a socket that leads to a process, and stays silent if that is gone. Raises OSError."""
+        """Return a socket to a process. If that process is gone, the socket just receives nothing. Raises OSError."""
         if reason := self.obstacle or self._refusal:
             raise ConnectionError(reason)
         stream, outer = self._add_stream(int.from_bytes(os.urandom(7), "big") + 1, process)
@@ -109,24 +109,24 @@ class Tunnel:
             raise
         return outer
 
-    def count_pauses(self) -> int:
-        """Return a number that grows with each long pause, as when a host throttles a process between requests."""
+    def count_suspensions(self) -> int:
+        """Return how often this process was suspended for long, as when a host throttles it between requests."""
         before, self._running_at = self._running_at, lease_clock()
-        self._pauses += self._running_at - before > SUSPENDED_SECONDS
-        return self._pauses
+        self._suspension_count += self._running_at - before > SUSPENDED_SECONDS
+        return self._suspension_count
 
     def note_outcome(self, error: QuorateError | None) -> None:
-        """Update ``trouble`` after a statement."""
+        """Update ``persistent_error`` after a statement."""
         self._failing_since = math.inf if error is None else min(self._failing_since, self._loop.time())
         if error is None:
-            self.trouble = ""
-        elif not self.trouble and self._loop.time() >= self._failing_since + TROUBLE_SECONDS:
+            self.persistent_error = ""
+        elif not self.persistent_error and self._loop.time() >= self._failing_since + PERSISTENT_ERROR_SECONDS:
             advice = "; restart a worker, which creates the table again" if isinstance(error, ConfigError) else ""
-            self.trouble = f"{error}{advice}"
-            _log.warning("the tunnel does not work: %s", self.trouble)
+            self.persistent_error = f"{error}{advice}"
+            _log.warning("the tunnel does not work: %s", self.persistent_error)
 
     def log_use(self, reason: str) -> None:
-        """Say once that this process uses the tunnel."""
+        """Log once that this process uses the tunnel."""
         if not self._has_logged:
             self._has_logged = True
             _log.info("using the tunnel through the database %s, because %s", self.url.shown, reason)
@@ -143,7 +143,7 @@ class Tunnel:
             self._pump = contextvars.Context().run(self._loop.create_task, self._run())
 
     async def close(self) -> None:
-        """Send what is left in the sockets that their users have closed, and disconnect."""
+        """Send the remaining data of the closed sockets, and disconnect from the database."""
         self.obstacle, self.stays_open, self._linger_seconds = "this process has left the app", False, 0.0
         if (pump := self._pump) is None:
             return
@@ -169,16 +169,16 @@ class Tunnel:
     # The pump
 
     async def _run(self) -> None:
-        line = TunnelLine(self.url, self.id, self._wake.set, self.spare)
+        connection = TunnelConnection(self.url, self.id, self._wake.set, self.fallback_fetch)
         shortest, longest = POLL_SECONDS
         pause, used_at, checked_at = shortest, self._loop.time(), self._loop.time()
         try:
             while True:
                 self._wake.clear()
-                self.count_pauses()
+                self.count_suspensions()
                 was_needed, started_at = self._is_needed, self._loop.time()
                 try:
-                    pause = shortest if await self._exchange(line) else min(1.5 * pause, longest)
+                    pause = shortest if await self._exchange(connection) else min(1.5 * pause, longest)
                 except QuorateError as error:
                     await self._recover(error)
                 if started_at >= checked_at + KEEPALIVE_SECONDS:
@@ -188,19 +188,21 @@ class Tunnel:
                 if not self._is_needed and self._loop.time() >= used_at + self._linger_seconds:
                     return
                 if not (self._due or self._resets or self._wake.is_set()):
-                    alarm = self._loop.call_later(IDLE_SECONDS if line.is_notified else pause, self._wake.set)
+                    alarm = self._loop.call_later(
+                        IDLE_SECONDS if connection.gets_notifications else pause, self._wake.set
+                    )
                     await self._wake.wait()
                     alarm.cancel()
         finally:
             self._pump = None
             self._break_streams("the tunnel is closed")
-            line.close()
+            connection.close()
 
     @property
     def _is_needed(self) -> bool:
         return bool(self.stays_open or self._streams or self._resets)
 
-    async def _exchange(self, line: TunnelLine) -> bool:
+    async def _exchange(self, connection: TunnelConnection) -> bool:
         """Run one statement, and return whether it has carried more than keepalives."""
         packets: dict[str, list[Packet]] = defaultdict(list)
         resets, waiter_count, size = dict(self._resets), len(self._waiters), 0
@@ -217,7 +219,7 @@ class Tunnel:
                 if is_urgent:
                     woken.add(stream.process)
         rows = {process: msgspec.msgpack.encode((VERSION, self.id, own)) for process, own in packets.items()}
-        taken = await line.exchange(rows, woken)
+        taken = await connection.exchange(rows, woken)
         self.note_outcome(None)
         for id in resets:
             del self._resets[id]

@@ -329,7 +329,7 @@ class Exceptions:
             _warn_arrives_as_call_failed(cls.__name__, f"cannot be restored: {problem}")
             return None
         object.__setattr__(error, "__cause__", failure)
-        object.__setattr__(error, "__context__", failure)  # the traceback of a child process replaces the cause
+        object.__setattr__(error, "__context__", failure)  # a child's traceback may replace __cause__ later
         return error
 
     def _build_exception(

@@ -1,7 +1,7 @@
-"""Keeps the flags of a step's result that arrives encoded: from a child process, or from an SQL transaction.
+"""Preserves the flags of secrets in a step's result that arrives encoded, from a child process or an SQL transaction.
 
 The worker decodes such a result for the middleware, and then encodes it again. A secret under ``Any`` is plain data by
-then, so only the first encoding says where it is.
+then, so only the first encoding shows where the secret is.
 """
 
 from __future__ import annotations

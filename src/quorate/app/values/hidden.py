@@ -428,7 +428,7 @@ def conceal_error(error: Exception, data: bytes | msgspec.Raw) -> None:
         return
     try:
         hidden = set(_texts_in(data)) - set(_texts_in(conceal(data, shows_names=True))) - {""}
-    except (msgspec.DecodeError, UnicodeError, RecursionError):  # errors about malformed data quote none of it
+    except (msgspec.DecodeError, UnicodeError, RecursionError):  # errors about malformed data do not quote it
         return
     text = str(error)
     for part in sorted(filter(text.__contains__, hidden), key=len, reverse=True):

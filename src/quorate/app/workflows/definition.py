@@ -52,21 +52,23 @@ _idempotent_call: Final = call(idempotent=True)
 class Retentions(NamedTuple):
     """The options ``retention``, ``failed_retention`` and ``min_retention``, in seconds."""
 
-    usual: float
-    failed: float
-    least: float | None
+    retention: float
+    failed_retention: float
+    min_retention: float | None
 
 
-def parse_retentions(usual: Duration, failed: Duration | None, least: Duration | None) -> Retentions:
+def parse_retentions(
+    retention: Duration, failed_retention: Duration | None, min_retention: Duration | None
+) -> Retentions:
     """Return the three options in seconds. Raises InvalidArgument.
 
     ``min_retention`` may exceed ``retention``, because a task with a short retention may inherit it from its queue.
     """
-    seconds = to_seconds(usual, "retention", may_be_infinite=True)
+    seconds = to_seconds(retention, "retention", may_be_infinite=True)
     return Retentions(
         seconds,
-        seconds if failed is None else to_seconds(failed, "failed_retention", may_be_infinite=True),
-        None if least is None else to_seconds(least, "min_retention", may_be_infinite=True),
+        seconds if failed_retention is None else to_seconds(failed_retention, "failed_retention", may_be_infinite=True),
+        None if min_retention is None else to_seconds(min_retention, "min_retention", may_be_infinite=True),
     )
 
 
@@ -83,8 +85,8 @@ def define_workflow(
     # Convert an instance of a str subclass to a plain str, as Definition does. A name of any other type is left for
     # Definition to reject.
     name = str.__str__(name) if isinstance(name, str) else name
-    program = Program(name or cls.__name__, cls, app.extensions, types, signals, retentions.usual, outputs, limit)
-    program.failed_retention, program.min_retention = retentions.failed, retentions.least
+    program = Program(name or cls.__name__, cls, app.extensions, types, signals, retentions.retention, outputs, limit)
+    program.failed_retention, program.min_retention = retentions.failed_retention, retentions.min_retention
     _check_limits(program)
     for step_label, transaction in program.transactions:
         if transaction.database.definition.app.extensions is not app.extensions:

@@ -173,7 +173,10 @@ async def _await_in_order(first: Coroutine[Any, Any, None], second: Coroutine[An
 
 
 def _call_existing(run: WorkflowHandle[Any, Any], name: str, *arguments: Any) -> Coroutine[Any, Any, Any]:
-    """Make a request that needs the run to exist. Inside ``run()`` it is a step, whose attempt waits for a task."""
+    """Make a request that needs the run to exist. If the run is an enqueued task, wait for its start.
+
+    Inside ``run()``, the request is a step, and the step's attempt does the waiting.
+    """
     if run._program.task is None or isinstance(current.get(), RunContext):
         return run._call(name, *arguments)  # type: ignore[no-any-return]
     return _call_task(run, name, arguments)
@@ -306,7 +309,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                 raise restore_error(outcome.error, program.extensions.exceptions)
             return program.decode(outcome.value, program.result_type, "the result")
         except Exception as error:
-            del outcome  # what @hides_locals does, without its cost
+            del outcome  # like @hides_locals, which would slow down this hot path
             hide_own_locals(error)
             raise
 

@@ -15,8 +15,8 @@ from quorate.errors import ConnectionLost, Overloaded
 __all__ = ["BlockingQuery"]
 
 POLL_SECONDS: Final = 0.5
-REFUSED_SECONDS: Final = 2.0
-"""How long a query polls after two of its connections have failed in a row. Others may have filled the agent."""
+POLL_FALLBACK_SECONDS: Final = 2.0
+"""How long a query polls instead after two connections in a row have failed. The agent may be at its limit."""
 
 
 @final
@@ -25,7 +25,7 @@ class BlockingQuery:
 
     def __init__(self, agents: Agents) -> None:
         self._agents = agents
-        self._connection: AgentConnection | None = None  # set while this query has a part of the budget
+        self._connection: AgentConnection | None = None  # set while this query holds a unit of `watch_budget`
         self._is_interrupted = False
         self._failures = 0
         self._polls_until = 0.0
@@ -38,7 +38,7 @@ class BlockingQuery:
         until = time.monotonic() + seconds
         pause = 0.0
         while (connection := self._take_connection(pause)) is None:
-            # The names of a prefix have the same index as its values.
+            # Poll only the keys of a prefix, which is cheaper and returns the same index as reading the values.
             if (
                 not index
                 or time.monotonic() >= until
@@ -55,7 +55,7 @@ class BlockingQuery:
             self._failures += 1
             if self._failures > 1:
                 self.close()
-                self._polls_until = time.monotonic() + REFUSED_SECONDS
+                self._polls_until = time.monotonic() + POLL_FALLBACK_SECONDS
             raise ConnectionLost(str(error)) from error
         self._failures = 0
         return answer
@@ -69,7 +69,7 @@ class BlockingQuery:
         return self._connection
 
     def _poll(self, path: str) -> Answer:
-        with self._agents.polling:
+        with self._agents.poll_lock:
             self._check_interrupted()
             try:
                 return self._agents.ask("GET", path).wait(self._agents.timeout)
@@ -89,7 +89,7 @@ class BlockingQuery:
             connection.interrupt()
 
     def close(self) -> None:
-        """Close the connection, and leave it to another query."""
+        """Close the connection, and return it to the budget."""
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()

@@ -26,7 +26,7 @@ PIECES: Final = 64
 
 @final
 class AnswerComparer:
-    """Keeps the last answer for a range."""
+    """Compares each answer for a range with the previous answer."""
 
     def __init__(self, start: bytes, end: bytes) -> None:
         self._start = start
@@ -38,9 +38,9 @@ class AnswerComparer:
     def compare(self, answer: bytes, revision: int) -> list[KeyRow] | None:
         """Return the changes since the last answer, for :meth:`Feed.changed`, or None if the feed needs all rows."""
         before, after, known = self._answer, answer, self._highest_revision
-        is_in_order = self._revision == known < revision  # it is not after the restore of a snapshot
+        is_in_order = self._revision == known < revision  # false after the restore of a snapshot
         self._answer, self._revision, self._highest_revision = after, revision, max(known, revision)
-        is_compact = all(text.startswith(b"[" + ROW_START) for text in (before, after))  # not with `consul agent -dev`
+        is_compact = all(text.startswith(b"[" + ROW_START) for text in (before, after))  # `consul agent -dev` indents
         if not (is_compact and is_in_order):
             return None
         old_texts: set[bytes] = set()
@@ -59,13 +59,16 @@ class AnswerComparer:
 
 
 def _pair_pieces(old: bytes, new: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Cut two answers before the same keys. Each piece has whole rows, but lacks the start of its first one."""
+    """Split two answers at the same keys, and yield the pairs of pieces.
+
+    Each piece consists of whole rows, without the ``ROW_START`` of its first row.
+    """
     old_start = new_start = 1 + len(ROW_START)
     old_end = 0
     while (old_end := old.find(NEXT_ROW, old_end + 1 + len(old) // PIECES)) >= 0:
         key = KEY_FIELD.search(old, old_end)
         key_at = -1 if key is None else new.find(key[0], new_start)
-        if key_at >= 0 and (new_end := new.rfind(NEXT_ROW, new_start, key_at)) >= 0:  # otherwise the piece grows
+        if key_at >= 0 and (new_end := new.rfind(NEXT_ROW, new_start, key_at)) >= 0:  # else split at a later key
             yield old[old_start:old_end], new[new_start:new_end]
             old_start, new_start = old_end + len(NEXT_ROW), new_end + len(NEXT_ROW)
     yield old[old_start : old.rindex(b"]")], new[new_start : new.rindex(b"]")]

@@ -1,9 +1,9 @@
 """Reads keys and ranges from Consul, under the names that `names.py` gives them.
 
-Consul has no pages: it answers with all values of a prefix, and needs a multiple of their size in memory for that. So
-the reader first lists the names, and estimates the size from a sample. It reads a small prefix at once. Of a large one,
-it reads only the wanted keys, in transactions. The result must be a snapshot, so the reader starts again if one of them
-has changed since the listing. If they keep changing, it reads the whole prefix after all.
+Consul cannot paginate: it answers with all values of a prefix, and needs several times their size in memory. So the
+reader first lists the names, and estimates the size from a sample. It reads a small prefix in one request. From a large
+prefix, it reads only the wanted keys, in transactions. The result must be a snapshot, so the reader starts again if a
+key has changed since the listing. If keys keep changing, it falls back to reading the whole prefix.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ __all__ = ["KeyReader", "not_consul"]
 
 SAMPLE_ROWS: Final = 8
 LISTINGS_MAX: Final = 3
-SMALL_SECONDS: Final = 10.0
+SMALL_PREFIX_SECONDS: Final = 10.0
 SMALL_PREFIXES_MAX: Final = 1000
 """For how long a prefix that was small is read without a listing, and how many such prefixes are remembered."""
 APP_TABLE: Final = re.compile(rb"\.quorate/app/[^/]+/live/$")
-"""The table of an app is read at once, as by its watch. A sample would take a worker's large row for a usual one."""
+"""Matches an app's table, which is always read whole. The workers' large rows would skew a sample of its size."""
 
 
 def not_consul(shown: str) -> ConfigError:
@@ -57,15 +57,15 @@ class KeyReader:
         rows = {row.key: row for row in rows_of(items.values(), b"", b"")}
         return Found([rows.get(key) or KeyRow(key) for key in keys], revision)
 
-    def get_together(self, keys: Sequence[bytes], fresh: bool) -> Flow[Found]:
+    def get_batched(self, keys: Sequence[bytes], fresh: bool) -> Flow[Found]:
         """Like :meth:`get`, but needs only two requests for many keys, or three if some are missing."""
         if MANY_KEYS <= len(keys) <= OPERATIONS_MAX:
-            revision = (yield from self.get([], fresh)).revision  # the answer to a transaction has none
-            if (rows := (yield from self._read_together(keys, fresh))) is not None:
+            revision = (yield from self.get([], fresh)).revision  # the answer to a transaction has no revision
+            if (rows := (yield from self._read_in_transaction(keys, fresh))) is not None:
                 return Found([rows.get(key) or KeyRow(key) for key in keys], revision)
         return (yield from self.get(keys, fresh))
 
-    def _read_together(self, keys: Sequence[bytes], fresh: bool) -> Flow[dict[bytes, KeyRow] | None]:
+    def _read_in_transaction(self, keys: Sequence[bytes], fresh: bool) -> Flow[dict[bytes, KeyRow] | None]:
         """Return the rows of those keys that exist, or None if each key has to be read by itself."""
         while keys:
             reads = [{"KV": {"Verb": "get", "Key": name_of(key)}} for key in keys]
@@ -88,7 +88,7 @@ class KeyReader:
         if may_be_large and self._small_until.pop(name, 0.0) < time.monotonic():
             for _ in range(LISTINGS_MAX):
                 listing = yield from self._read(name, "keys", fresh)
-                if listing.body and not (yield from self._is_large(listing.body)):
+                if listing.body and not (yield from self._values_exceed_page(listing.body)):
                     break
                 if (snapshot := (yield from self._read_pages(listing, start, end, limit, fresh))) is not None:
                     return snapshot
@@ -96,7 +96,7 @@ class KeyReader:
         if may_be_large and answer.size <= PAGE_BYTES:
             if len(self._small_until) >= SMALL_PREFIXES_MAX:
                 self._small_until.clear()
-            self._small_until[name] = time.monotonic() + SMALL_SECONDS
+            self._small_until[name] = time.monotonic() + SMALL_PREFIX_SECONDS
         if keys_only:
             keys = sorted(set(map(key_of, answer.body or ())))
             rows = [KeyRow(key) for key in keys if start <= key and (not end or key < end)]
@@ -109,23 +109,23 @@ class KeyReader:
         name, _ = request_of(prefix, prefix_end(prefix))
         answer = yield from self._read(name, f"keys&separator={quote(separator)}" if separator else "keys", True)
         keys = sorted(map(key_of, answer.body or ()))
-        if separator and any(map(prefix.startswith, keys)):  # the path was shortened to before a separator
+        if separator and any(map(prefix.startswith, keys)):  # the requested prefix was cut before a separator
             return (yield from self.list_keys(prefix, b""))
         return Listing([key for key in keys if key.startswith(prefix)], answer.revision)
 
-    def get_listed(self, keys: Sequence[bytes]) -> Flow[list[KeyRow]]:
-        """See :meth:`quorate.backends.service.ListingSession.get_listed`."""
+    def get_existing(self, keys: Sequence[bytes]) -> Flow[list[KeyRow]]:
+        """See :meth:`quorate.backends.service.ListingSession.get_existing`."""
         names, items = [name for key in keys for name in names_of(key)], []
         for first in range(0, len(names), OPERATIONS_MAX):
-            items += (yield from self._read_listed(names[first : first + OPERATIONS_MAX], True))[0]
+            items += (yield from self._read_existing(names[first : first + OPERATIONS_MAX], True))[0]
         return rows_of(items, b"", b"")
 
-    def _is_large(self, names: list[str]) -> Flow[bool]:
-        """Estimate whether the values of some names exceed a page."""
-        if len(names) <= 2 * SAMPLE_ROWS:  # a value has at most 512 KiB
+    def _values_exceed_page(self, names: list[str]) -> Flow[bool]:
+        """Estimate from a sample whether the values of these keys exceed ``PAGE_BYTES`` in total."""
+        if len(names) <= 2 * SAMPLE_ROWS:  # these always fit, because a value has at most 512 KiB
             return False
         sample = [names[(len(names) - 1) * at // (SAMPLE_ROWS - 1)] for at in range(SAMPLE_ROWS)]
-        items, size = yield from self._read_listed(sample, False)
+        items, size = yield from self._read_existing(sample, False)
         return size * len(names) > PAGE_BYTES * len(items)
 
     def _read_pages(self, listing: Answer, start: bytes, end: bytes, limit: int, fresh: bool) -> Flow[Found | None]:
@@ -140,21 +140,21 @@ class KeyReader:
         count = SAMPLE_ROWS
         while page := unread[: min(limit - len(rows), count) if limit else count]:
             del unread[: len(page)]
-            items, size = yield from self._read_listed(page, fresh)
+            items, size = yield from self._read_existing(page, fresh)
             if len(items) < len(page) or any(item["ModifyIndex"] > listing.revision for item in items):
                 return None
             rows += rows_of(items, start, end)
             count = next_page_rows(len(page), size, OPERATIONS_MAX)
         return Found(rows, listing.revision, bool(unread))
 
-    def _read_listed(self, names: list[str], fresh: bool) -> Flow[tuple[list[dict[str, Any]], int]]:
-        """Return what Consul stores under those names that still exist, and the size of its answer."""
+    def _read_existing(self, names: list[str], fresh: bool) -> Flow[tuple[list[dict[str, Any]], int]]:
+        """Return Consul's entries for the names that still exist, and the size of the answer in bytes."""
         while names:
             reads = [{"KV": {"Verb": "get", "Key": name}} for name in names]
             answer: Answer = yield self._agents.ask("PUT", "/v1/txn" + "?consistent" * fresh, reads)
             if answer.status == 200:
                 items = [result["KV"] for result in answer.body["Results"] or ()]
-                if hidden := set(names).difference(item["Key"] for item in items):  # they exist, and must not seem gone
+                if hidden := set(names).difference(item["Key"] for item in items):  # denied, rather than deleted
                     raise AccessDenied(
                         f"the token of the URL may not read {min(hidden)!r} in Consul; check its policies"
                     )

@@ -71,7 +71,7 @@ class ConsulSession:
     # Reading
 
     def get(self, keys: Sequence[bytes], *, fresh: bool, stamped: bool = False) -> Reply[Found]:
-        return self._run(self._reader.get_together(keys, fresh))
+        return self._run(self._reader.get_batched(keys, fresh))
 
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
         return self._run(self._reader.range(start, end, limit, fresh, keys_only))
@@ -79,8 +79,8 @@ class ConsulSession:
     def list_keys(self, prefix: bytes, separator: bytes) -> Reply[Listing]:
         return self._run(self._reader.list_keys(prefix, separator))
 
-    def get_listed(self, keys: Sequence[bytes]) -> Reply[list[KeyRow]]:
-        return self._run(self._reader.get_listed(keys))
+    def get_existing(self, keys: Sequence[bytes]) -> Reply[list[KeyRow]]:
+        return self._run(self._reader.get_existing(keys))
 
     def deletable(self, start: bytes, end: bytes, limit: int) -> Reply[Found]:
         # Keys are deleted one by one, because blocking queries for a part of a deleted tree may not wake up.

@@ -24,12 +24,13 @@ WATCH_SECONDS: Final = 60
 """The timeout of a blocking query."""
 PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts while no agent answers."""
-LARGE_BYTES: Final = 128 << 10
+LARGE_ANSWER_BYTES: Final = 128 << 10
 BYTES_PER_SECOND: Final = 2 << 20
 REST_FACTOR: Final = 4.0
 REST_SECONDS_MAX: Final = 2.0
-"""Each answer has the whole range. After a large one, the watch rests to keep to this rate, and at least for a multiple
-of the processor time that it took. A burst of changes would otherwise keep the servers and this thread busy."""
+"""Each answer has the whole range. After a large answer, the watch sleeps long enough to stay below this rate, and at
+least for a multiple of the processor time that the answer took. A burst of changes would otherwise keep the servers and
+this thread busy."""
 
 
 @final
@@ -75,14 +76,14 @@ class ConsulWatch:
             is_cut_short = answer.revision == index and time.monotonic() < timeout_at
             reported = answer.revision
             index = 0 if is_cut_short else reported
-            if self._alive and answer.size >= LARGE_BYTES:
+            if self._alive and answer.size >= LARGE_ANSWER_BYTES:
                 rest = max(REST_FACTOR * (time.thread_time() - began), answer.size / BYTES_PER_SECOND)
                 time.sleep(min(rest, REST_SECONDS_MAX))
         self._query.close()
 
     def _report(self, answer: Answer) -> None:
         text = answer.body if isinstance(answer.body, bytes) else b""
-        changes = self._comparer.compare(text if answer.size >= LARGE_BYTES else b"", answer.revision)
+        changes = self._comparer.compare(text if answer.size >= LARGE_ANSWER_BYTES else b"", answer.revision)
         if changes is not None:
             self._feed.changed(changes, answer.revision)
         else:

@@ -37,7 +37,7 @@ __all__ = ["OPERATIONS_MAX", "WATCH_CONNECTIONS", "AgentConnection", "Agents", "
 THREADS_MAX: Final = 32
 """The maximum number of concurrent requests, not counting watches."""
 WATCH_CONNECTIONS: Final = 64
-"""The default for the most connections of watches. A client then takes less than half of what an agent accepts."""
+"""The default limit on the connections of watches. A client then uses less than half of what an agent accepts."""
 IDLE_SECONDS: Final = 20.0
 """Seconds after which an idle thread ends."""
 OPERATIONS_MAX: Final = 64
@@ -217,7 +217,7 @@ class Agents:
         self.context: Final = context
         self.headers: Final = {"Content-Type": "application/json"} | ({"X-Consul-Token": token} if token else {})
         self.watch_budget: Final = threading.Semaphore(watch_connections)  # see `blocking.py`
-        self.polling: Final = threading.Lock()  # held by the watch that polls
+        self.poll_lock: Final = threading.Lock()  # held by the watch that polls
         self.current = 0
         self.failures = 0  # since the last answer
         self.trouble = ""  # the last error, until an agent answers

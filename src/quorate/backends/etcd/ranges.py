@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from quorate.backends.etcd.wire import row_of
-from quorate.backends.pages import FIRST_ROWS, next_page_rows
+from quorate.backends.pages import FIRST_PAGE_ROWS, next_page_rows
 from quorate.backends.service import Found
 from quorate.client.flow import Flow
 from quorate.errors import NoQuorum, Rejected
@@ -14,13 +14,13 @@ from quorate.errors import NoQuorum, Rejected
 __all__ = ["read_pages"]
 
 ROWS_MAX: Final = 10_000
-"""The most rows of a page. etcd counts the rest of the range for each page, so small pages are expensive too."""
+"""The maximum number of rows in a page. Small pages are costly too: etcd counts the rest of the range for each."""
 
 
 def read_pages(request: Any, read: Callable[[Any], Flow[tuple[Any, int]]]) -> Flow[Found]:
-    """Return the rows of a RangeRequest, which this function changes. ``read`` returns an answer and its revision."""
+    """Return all rows of a RangeRequest, which is modified in place. ``read`` returns an answer and its revision."""
     limit = request.limit
-    request.limit = min(limit or ROWS_MAX, ROWS_MAX if request.keys_only else FIRST_ROWS)
+    request.limit = min(limit or ROWS_MAX, ROWS_MAX if request.keys_only else FIRST_PAGE_ROWS)
     answer, revision = yield from read(request)
     request.revision = request.revision or revision
     rows = [row_of(kv) for kv in answer.kvs]
@@ -29,7 +29,7 @@ def read_pages(request: Any, read: Callable[[Any], Flow[tuple[Any, int]]]) -> Fl
         request.key, request.limit = rows[-1].key + b"\0", next_page_rows(len(answer.kvs), answer.ByteSize(), most)
         try:
             answer, _ = yield from read(request)
-        except Rejected as error:  # after NoQuorum, every caller starts again
+        except Rejected as error:  # raise NoQuorum, because every caller retries that error
             raise NoQuorum(f"etcd compacted its history while a range was read: {error}") from error
         rows += map(row_of, answer.kvs)
     return Found(rows, request.revision, answer.more)

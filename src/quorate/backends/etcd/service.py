@@ -31,7 +31,7 @@ CAPABILITIES: Final = Capabilities(
     value_max=1_500_000, ttl_range=(2.0, 9_000_000_000.0), keepalive="thread", same_host_exit=False,
 )  # fmt: skip
 SESSION_KEYS: Final = 100_000
-"""The default for the most keys of a lease. Quorate's nodes allow no more either."""
+"""The default limit on the keys of a lease. It equals the limit of Quorate's nodes."""
 
 
 @final

@@ -24,7 +24,7 @@ __all__ = ["WRITES_MAX", "EtcdSession"]
 WRITES_MAX: Final = 127
 """The maximum number of user writes per transaction. etcd allows 128 by default, and the sentinel takes one."""
 ROW_BYTES: Final = 100
-"""About what etcd stores for a write, besides its key and value."""
+"""The approximate overhead of a write in etcd's database, besides its key and value."""
 
 
 @final

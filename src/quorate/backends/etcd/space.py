@@ -1,7 +1,8 @@
 """Stops the writes of a client before they fill etcd.
 
 At its quota, etcd refuses the writes of all programs until an operator disarms its alarm. By default it keeps every old
-value, so even a small app gets there. The client never compacts that history, because other programs may need it.
+value, so even a small app reaches the quota eventually. The client never compacts that history, because other programs
+may need it.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ __all__ = ["SpaceGuard"]
 
 WARNING_SHARE: Final = 0.8
 FULL_SHARE: Final = 0.95
-MEASURE_BYTES: Final = 256 << 10
+MEASURE_INTERVAL_BYTES: Final = 256 << 10
 """A client measures the database each time that it has written this much."""
 METRICS_SECONDS: Final = 1.0
 QUOTA_SECONDS: Final = 60.0
@@ -44,7 +45,7 @@ _log = logging.getLogger("quorate.backends")
 
 @final
 class SpaceGuard:
-    """The size of the database, as one client knows it. If etcd hides its size or quota, nothing is refused."""
+    """Tracks the size of etcd's database for one client. If etcd hides its size or quota, no write is refused."""
 
     def __init__(self, url: ServiceUrl, channel: MemberChannel) -> None:
         self._context = context_of(url)
@@ -57,12 +58,12 @@ class SpaceGuard:
     def try_add(self, size: int) -> bool:
         """Count the bytes of a write. Return False if it has to pass :meth:`check` first."""
         self._unmeasured_bytes += size
-        return self._unmeasured_bytes < MEASURE_BYTES
+        return self._unmeasured_bytes < MEASURE_INTERVAL_BYTES
 
     def check(self) -> Flow[None]:
         """Measure the database, and raise NoSpace if it is almost full."""
         try:
-            # The file grows only if it has no free pages, so a compaction is enough to continue.
+            # Measure the bytes in use, not the file: etcd reuses free pages, so a compaction is enough to make room.
             used = (yield self._channel.ask("Maintenance/Status", message["StatusRequest"]())).dbSizeInUse
         except AccessDenied:
             used = 0

@@ -94,7 +94,7 @@ class Postgres:
         return self._thread.ask(self._supervisor.outlast, list(sessions))
 
     def fetch(self, query: str, *arguments: object) -> Reply[list[Any]]:
-        """Return the rows of a statement that is not about the coordination tables. Renewals go before it."""
+        """Run a statement that does not use the coordination tables, and return its rows. Renewals have priority."""
         return self._thread.ask(self._channel.database.fetch, query, *arguments)
 
     def status(self) -> Reply[dict[str, Any]]:

@@ -1,4 +1,4 @@
-"""Further sessions of ZooKeeper that own the claims of a worker, if those are too many for one; see `limits.py`.
+"""Extra ZooKeeper sessions that own a worker's claims if one session cannot hold them all; see `limits.py`.
 
 A *companion* only creates nodes. Its transactions expect and change the sentinel of the main session, so they keep
 their order, are applied once, and fail after the main session has ended. All sessions share the earliest deadline, and
@@ -29,7 +29,7 @@ __all__ = ["Companions"]
 
 @final
 class Companions:
-    """The companions of the session ``main``. ``connect`` starts a connection that reports its loss as that does."""
+    """The companions of the session ``main``. ``connect`` opens a connection whose loss is reported like ``main``'s."""
 
     def __init__(
         self, main: SessionConnection, connect: Callable[[], SessionConnection], namespace: Namespace, acl: list[Any]
@@ -53,10 +53,10 @@ class Companions:
 
     @property
     def deadline(self) -> float:
-        """The earliest deadline of those that have been opened."""
+        """The earliest deadline of the opened companions."""
         return min((connection.deadline for connection in self.connections if connection.id), default=math.inf)
 
-    def accept(self, writes: Sequence[Write]) -> bool:
+    def should_commit(self, writes: Sequence[Write]) -> bool:
         """Return whether a companion has to commit these writes."""
         return bool(self._writers) and any(write.owned and write.key.startswith(self._prefix) for write in writes)
 

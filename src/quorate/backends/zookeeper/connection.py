@@ -45,13 +45,13 @@ MARGIN_SHARE: Final = 1 / 3
 SILENCE_SHARE: Final = 1 / 6
 SILENCE_SECONDS: Final = 0.2
 """The time that a server may be silent, as a share of the timeout and as a minimum."""
-LARGE_SILENCE_SHARE: Final = 1 / 3
-"""The same while it builds a large answer. The next server would need as long, and the deadline is still ahead."""
+LARGE_READ_SILENCE_SHARE: Final = 1 / 3
+"""Replaces ``SILENCE_SHARE`` during a large read, which would take just as long on another server."""
 PROBE_SHARE: Final = 1 / 4
 """The longest time for which a silent server is skipped, as a share of the timeout."""
 COMMAND_SECONDS: Final = 2.0
 REMOVALS_MAX: Final = 500
-"""The most unused watches that are removed after one renewal."""
+"""The maximum number of unused watches that are removed after one renewal."""
 
 SASL_REQUIRED: Final = (
     "ZooKeeper requires SASL; write zookeeper://user:password@host/prefix?sasl=digest-md5, or ?sasl=gssapi for Kerberos"
@@ -69,7 +69,7 @@ class Watcher(Protocol):
         """Handle a change of any watched node, or the loss of the connection."""
 
     def paths(self) -> Iterable[str]:
-        """Return the nodes that are followed."""
+        """Return the paths of the watched nodes."""
 
     def refresh(self) -> None:
         """Read again what is missing, because the state of the connection has changed."""
@@ -130,7 +130,7 @@ class SessionConnection:
         self._read_response = self.client._connection._read_response
         self.client._connection._read_response = self._read_answer
         self.client._connection._read_watch_event = self._read_events
-        self._trees: dict[str, None] = {}  # the directories with persistent watches
+        self._persistent_watches: dict[str, None] = {}  # the directories with persistent watches
         self._after_events: dict[Callable[[], None], None] = {}
         self._expand = self.client._connection._expand_client_hosts
         self.client._connection._expand_client_hosts = self._resolve
@@ -140,7 +140,7 @@ class SessionConnection:
         self._authenticate = self.client._connection._authenticate_with_sasl
         self.client._connection._authenticate_with_sasl = self._log_in
         self._denial_message = "ZooKeeper refused the user or password"
-        self._last_answer_at = 0.0  # when the last answer or event was handled; infinite while that goes on
+        self._last_answer_at = 0.0  # when the last answer or event was handled; infinity during the handling
         self._large_reads: set[Reply[Any]] = set()
         self._last_event: WatchedEvent | None = None
         self._may_have_unused_watches = False
@@ -227,8 +227,8 @@ class SessionConnection:
             # kazoo reports the connection before it logs in. The first answer shows whether the server accepts it.
             self.call("sync_async", "/").then(self._open)
         else:
-            if state == KazooState.SUSPENDED and self._trees:  # kazoo reports the end of only the watches that it knows
-                self._trees.clear()
+            if state == KazooState.SUSPENDED and self._persistent_watches:  # kazoo does not know the persistent watches
+                self._persistent_watches.clear()
                 self.handle_event(WatchedEvent(EventType.NONE, self.client.client_state, None))
             self._report("connected" if state == KazooState.CONNECTED else "suspended")
             for watch in list(self.watchers):
@@ -282,7 +282,8 @@ class SessionConnection:
             self._handler.make_calls()  # they were waiting for a connection
         elif (since := self._renewing_since) is None:
             self._renewing_since = time.monotonic()
-            # The reads of a watch that has stopped are answered before this renewal, so kazoo then knows its nodes.
+            # Remove unused watches only after the renewal. By then, the last reads of a stopped watch have been
+            # answered, so kazoo knows all nodes that they have set watches on.
             may_have_unused, self._may_have_unused_watches = self._may_have_unused_watches, False
             renewal = self.call("sync_async", "/")
             renewal.then(self._renewed)
@@ -299,11 +300,11 @@ class SessionConnection:
         If this process is late, a new connection would only add to its work: all watches would read their keys again.
         """
         now, current = time.monotonic(), self.client._connection._socket
-        with contextlib.suppress(ValueError, AttributeError):  # it is being closed
+        with contextlib.suppress(ValueError, AttributeError):  # the socket is being closed
             if current.has_unread_bytes():
                 return False
         heard_at = max(since, getattr(current, "received_at", 0.0), self._last_answer_at)
-        share = LARGE_SILENCE_SHARE if self._large_reads else SILENCE_SHARE
+        share = LARGE_READ_SILENCE_SHARE if self._large_reads else SILENCE_SHARE
         return now - heard_at > max(self.ttl * share, SILENCE_SECONDS)
 
     def _renewed(self, answered: Reply[Any]) -> None:
@@ -396,11 +397,11 @@ class SessionConnection:
         (ZOOKEEPER-4466).
         """
         self.watchers.add(watch)
-        self._trees[path] = None
+        self._persistent_watches[path] = None
         return self.read(AddTreeWatch(path))
 
     def after_events(self, call: Callable[[], None]) -> None:
-        """Make a call once, after the current event and those that have arrived with it."""
+        """Schedule one call for after the current batch of events. Duplicate calls are merged."""
         self._after_events[call] = None
 
     def _read_events(self, buffer: bytes, offset: int) -> None:
@@ -428,10 +429,10 @@ class SessionConnection:
         self._may_have_unused_watches = True
 
     def _remove_unused_watches(self) -> None:
-        """Free the server's memory. It keeps a watch until the node changes, which may never happen."""
+        """Remove unused watches from the server, which would keep each in memory until its node changes."""
         if self.is_over or not self.client.connected:
             return  # the watches have ended with the connection
-        registries = self.client._data_watchers, self.client._child_watchers, self._trees
+        registries = self.client._data_watchers, self.client._child_watchers, self._persistent_watches
         unused = set().union(*registries).difference(*(watch.paths() for watch in list(self.watchers)))
         if len(unused) > REMOVALS_MAX:
             self._may_have_unused_watches = True

@@ -19,13 +19,13 @@ BUFFER_BYTES: Final = 0xFFFFF
 """The default of `jute.maxbuffer`."""
 BUFFER_BYTES_MIN: Final = 4096
 WRITE_BYTES: Final = 1_000_000
-"""The most bytes of keys and values in a transaction. ZooKeeper's own client can then read each node."""
+"""The maximum size of the keys and values in a transaction. It lets ZooKeeper's own client read every node."""
 CLOSING_BYTES: Final = 128
 """Room for the header and the digest of the transaction that ends a session."""
 
 
 def string_bytes(path: str) -> int:
-    """Return the size of a path with its length. Our paths are ASCII; see `names.py`."""
+    """Return the encoded size of a path, including its length prefix. Our paths are ASCII; see `names.py`."""
     return 4 + len(path)
 
 

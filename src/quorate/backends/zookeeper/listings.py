@@ -1,9 +1,9 @@
-"""Keeps the keys of an app's enqueued tasks, because ZooKeeper would send all of them for each page and each count.
+"""Caches the keys of an app's enqueued tasks, because ZooKeeper would send all of them for each page and each count.
 
-They are in one directory, where earlier releases expect them. While it is large, a session lists it once, and a
-persistent watch then reports each new and deleted node. The session does not rely on that watch, which ends with the
-connection. Each read asks for the directory's `cversion`, which counts its changes. If the watch has reported fewer,
-the session checks the rows that it has read lately, because a relay deletes those. If that does not explain the
+The keys are in one directory, where earlier releases expect them. While that directory is large, a session lists it
+once, and a persistent watch then reports each new and deleted node. The session does not rely on that watch, which ends
+with the connection. Each read asks for the directory's `cversion`, which counts its changes. If the watch has reported
+fewer, the session checks the rows that it has read lately, because a relay deletes those. If that does not explain the
 difference, it lists the directory again.
 """
 
@@ -28,31 +28,36 @@ from quorate.backends.zookeeper.names import base_of, children_of, directory_of,
 from quorate.backends.zookeeper.wire import ListNames
 from quorate.client.flow import Flow
 
-__all__ = ["NAMES_MAX", "read_kept_keys"]
+__all__ = ["DECODED_NAMES_MAX", "read_cached_keys"]
 
-FEW_NAMES: Final = 64
-"""A directory with at most this many nodes is listed for each read."""
+SMALL_LISTING_MAX: Final = 64
+"""A directory with at most this many nodes is not cached."""
 IDLE_SECONDS: Final = 150.0
-"""How long a listing is kept after its last read. Health counts the tasks more often than that."""
-NAMES_MAX: Final = 5000
+"""How long a listing stays cached after its last read. Health counts the tasks more often than that."""
+DECODED_NAMES_MAX: Final = 5000
 """How many names of a listing are decoded at a time. The session cannot be renewed meanwhile."""
 READ_KEYS_MAX: Final = 4096
 CHECKS_AT_ONCE: Final = 128
-"""How many of the last rows that were read are remembered, and how many of them are checked at a time."""
+"""How many recently read keys are remembered, and how many of them are checked for deletion at a time."""
 
 _PLAIN_BYTES: Final = f"{string.ascii_letters}{string.digits}_.~/-".encode()
 
 
-def read_kept_keys(connection: SessionConnection, start: bytes, end: bytes, page_rows: int) -> Flow[Listing | None]:
-    """Return the keys of a range, or None if the caller has to list them. It will read the first ``page_rows``."""
+def read_cached_keys(connection: SessionConnection, start: bytes, end: bytes, page_rows: int) -> Flow[Listing | None]:
+    """Return the keys of a range from the cache, or None if the range is not cached.
+
+    ``page_rows`` is the number of rows that the caller is going to read.
+    """
     parts = base_of(start, end)
     if parts[-4:-2] != [b".quorate", b"app"] or parts[-1] != b"incoming":
         return None
     stat = yield connection.call("exists_async", directory_of(parts))
-    kept = [watch for watch in list(connection.watchers) if isinstance(watch, KeptListing) and watch.parts == parts]
-    if stat is not None and stat.numChildren > FEW_NAMES:
-        return (yield from (kept[0] if kept else KeptListing(connection, parts)).read(stat, start, end, page_rows))
-    for listing in kept:
+    cached = [watch for watch in list(connection.watchers) if isinstance(watch, CachedListing) and watch.parts == parts]
+    if stat is not None and stat.numChildren > SMALL_LISTING_MAX:
+        return (
+            yield from (cached[0] if cached else CachedListing(connection, parts)).read(stat, start, end, page_rows)
+        )
+    for listing in cached:
         listing.end()
     return None
 
@@ -66,33 +71,33 @@ class _ListNamesWithStatus(GetChildren2):  # type: ignore[misc]
 
 
 @final
-class KeptListing:
-    """The keys of a directory that has no directories. All methods run in the thread of the connection."""
+class CachedListing:
+    """The cached keys of a directory without subdirectories. All methods run in the thread of the connection."""
 
     def __init__(self, connection: SessionConnection, parts: Sequence[bytes]) -> None:
         self._connection = connection
         self.parts: Final = parts
         self._path = directory_of(parts)
-        self._listing: Reply[None] | None = None  # all reads share it, so it outlasts the timeout of one
+        self._listing: Reply[None] | None = None  # shared by all reads, so it continues if one of them times out
         self._read_at = 0.0
-        self._held_events: list[WatchedEvent] | None = None  # those that arrive while a listing is decoded
+        self._held_events: list[WatchedEvent] | None = None  # the events that arrive while a listing is decoded
         self._clear()
 
     def _clear(self) -> None:
-        self._created = self._changes = 0  # the `czxid` and the `cversion` of the directory that has `_keys`
+        self._czxid = self._cversion = 0  # the directory's `czxid` and `cversion` that `_keys` reflects
         self._keys: list[bytes] = []  # in order
-        self._read_keys: dict[bytes, None] = {}  # those of them whose rows were read, with the latest at the end
+        self._read_keys: dict[bytes, None] = {}  # the keys whose rows were read, the most recent last
 
     def read(self, stat: Any, start: bytes, end: bytes, page_rows: int) -> Flow[Listing | None]:
-        """See :func:`read_kept_keys`. ``stat`` is the status of the directory, which has just arrived."""
+        """See :func:`read_cached_keys`. ``stat`` is the status of the directory, which has just arrived."""
         self._read_at, revision = time.monotonic(), self._connection.client.last_zxid
         if self._listing is not None and not self._listing.done:
-            yield self._listing  # it may be older than `stat`
+            yield self._listing  # this listing may be older than `stat`, so check again below
         if self._count_missed(stat) != 0:
             if self._listing is None or self._listing.done:
                 self._listing = carry(self._catch_up(stat), no_pause)
             yield self._listing
-        if not self._created:  # it has ended meanwhile
+        if not self._czxid:  # the cache was dropped meanwhile
             return None
         keys = self._keys[bisect_left(self._keys, start) : bisect_left(self._keys, end)]
         for key in keys[:page_rows]:
@@ -102,10 +107,10 @@ class KeptListing:
         return Listing(keys, revision)
 
     def _count_missed(self, stat: Any) -> int | None:
-        """Return how many changes the keys lack, or None if they are not those of this directory."""
-        if stat is None or stat.czxid != self._created:
+        """Return how many changes the cache has missed, or None if it is not a cache of the current directory."""
+        if stat is None or stat.czxid != self._czxid:
             return None
-        missed: int = (stat.cversion - self._changes) % 2**32
+        missed: int = (stat.cversion - self._cversion) % 2**32
         return missed if missed < 2**31 else 0  # the keys may be newer than `stat`
 
     def _catch_up(self, stat: Any) -> Flow[None]:
@@ -113,11 +118,13 @@ class KeptListing:
         has_missed_only_deletions = self._count_missed(stat) == surplus
         with contextlib.suppress(MarshallingError, UnimplementedError):  # `WatchManagerOptimized` has no such watches
             yield self._connection.watch_children(self._path, self)
-        if not (has_missed_only_deletions and surplus <= len(self._read_keys) and (yield from self._find_deleted())):
+        if not (
+            has_missed_only_deletions and surplus <= len(self._read_keys) and (yield from self._drop_deleted_keys())
+        ):
             yield from self._list()
 
-    def _find_deleted(self) -> Flow[bool]:
-        """Drop the rows that were read and no longer exist. Return whether all changes are known then."""
+    def _drop_deleted_keys(self) -> Flow[bool]:
+        """Drop the recently read keys that no longer exist. Return whether that explains all missed changes."""
         keys = list(reversed(self._read_keys))
         for first in range(0, len(keys), CHECKS_AT_ONCE):
             part = keys[first : first + CHECKS_AT_ONCE]
@@ -134,7 +141,7 @@ class KeptListing:
         if change == (EventType.DELETED if is_known else EventType.CREATED):
             self._keys[at : at + is_known] = [] if is_known else [key]
             self._read_keys.pop(key, None)
-            self._changes += 1
+            self._cversion += 1
 
     def _list(self) -> Flow[None]:
         self._clear()
@@ -144,19 +151,19 @@ class KeptListing:
             return
         keys, self._held_events = list[bytes](), []
         try:
-            for first in range(0, len(names), NAMES_MAX):
-                if first:  # this renews the session, which would take the listing with it if it expired
+            for first in range(0, len(names), DECODED_NAMES_MAX):
+                if first:  # renew the session, because the listing would be lost if it expired
                     yield self._connection.call("sync_async", "/")
-                keys += self._keys_of(names[first : first + NAMES_MAX])
+                keys += self._keys_of(names[first : first + DECODED_NAMES_MAX])
                 keys.sort()
         finally:
             events, self._held_events = self._held_events, None
-        self._created, self._changes, self._keys = stat.czxid, stat.cversion, keys
+        self._czxid, self._cversion, self._keys = stat.czxid, stat.cversion, keys
         for event in events:
             self.handle_event(event)
 
     def _keys_of(self, names: list[str]) -> list[bytes]:
-        """Decode names. The usual ones take a shortcut, because the renewals of the session wait meanwhile."""
+        """Decode node names into keys. Plain names take a fast path, because the session's renewals wait meanwhile."""
         leaves = " ".join(names).replace("%2F", "/").encode() + b" "
         if leaves.translate(None, _PLAIN_BYTES) == b"= " * len(names) and leaves.count(b"= ") == len(names):
             prefix = b"/".join([*self.parts, b""])
@@ -173,7 +180,7 @@ class KeptListing:
             self.end()
         elif self._held_events is not None:
             self._held_events.append(event)
-        elif self._created:
+        elif self._czxid:
             for key in self._keys_of([name]):
                 self._apply(key, event.type)
 
@@ -181,7 +188,7 @@ class KeptListing:
         return [self._path]
 
     def refresh(self) -> None:
-        """The next read finds out whether changes were missed."""
+        """Do nothing: the next read finds out whether changes were missed."""
 
     def end(self) -> None:
         if self in self._connection.watchers:

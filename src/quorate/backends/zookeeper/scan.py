@@ -21,11 +21,11 @@ from kazoo.exceptions import NoAuthError, NoNodeError
 from kazoo.protocol.serialization import GetACL, GetData
 from kazoo.security import make_acl
 
-from quorate.backends.pages import FIRST_ROWS, next_page_rows
+from quorate.backends.pages import FIRST_PAGE_ROWS, next_page_rows
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import DELETE_ROWS, Found, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
-from quorate.backends.zookeeper.listings import NAMES_MAX, read_kept_keys
+from quorate.backends.zookeeper.listings import DECODED_NAMES_MAX, read_cached_keys
 from quorate.backends.zookeeper.names import base_of, children_of, directory_of, generation_of, path_of, row_of
 from quorate.backends.zookeeper.namespace import Namespace
 from quorate.backends.zookeeper.wire import ListNames, MultiRead
@@ -37,9 +37,9 @@ __all__ = ["PAGE_ROWS", "TAG", "TALLY", "WINDOW", "Scan", "node_of", "read_keys"
 WINDOW: Final = 128
 """The maximum number of nodes that a range or watch reads at once. The renewals of the session wait behind them."""
 READ_NODES_MAX: Final = 32
-"""The most nodes in one request."""
-READ_TOGETHER: Final = re.compile(r"/\.quorate/(backend/generations|app/[^/]+/(live|incoming|reminders|search))/")
-"""The nodes that share requests. They are small, except for incoming rows, whose readers size their pages by bytes.
+"""The maximum number of nodes that one request reads."""
+BATCHED_PATHS: Final = re.compile(r"/\.quorate/(backend/generations|app/[^/]+/(live|incoming|reminders|search))/")
+"""Matches the nodes that are read in batches. They are small, except for incoming rows, which are paged by size.
 
 A server builds the whole answer in its memory, for each reader anew. With large values, a few readers can exhaust its
 heap. The answer for a single node comes from a cache that all readers share.
@@ -65,7 +65,7 @@ def request_nodes(connection: SessionConnection, namespace: Namespace, paths: Se
     fitting = namespace.buffer_bytes // (max(map(len, paths), default=0) + READ_OVERHEAD_BYTES)
     count = max(min(fitting, READ_NODES_MAX), 1)
     replies: list[Reply[Any]] = []
-    for share_requests, group in itertools.groupby(paths, lambda path: bool(READ_TOGETHER.search(path))):
+    for share_requests, group in itertools.groupby(paths, lambda path: bool(BATCHED_PATHS.search(path))):
         part = list(group)
         if share_requests:
             replies += [connection.read(MultiRead(part[at : at + count])) for at in range(0, len(part), count)]
@@ -142,7 +142,7 @@ class Scan:
         if keys_only:
             return Found([KeyRow(key) for key in keys[: limit or None]], self._revision, 0 < limit < len(keys))
         rows: list[KeyRow] = []
-        count = FIRST_ROWS
+        count = FIRST_PAGE_ROWS
         while window := _take(keys, min(limit - len(rows), count) if limit else count):
             page = yield from self._read_rows({path_of(key): key for key in window})
             rows += page
@@ -188,18 +188,18 @@ class Scan:
         """List the keys of the range in order. The caller is going to read the first ``page_rows``."""
         fresh = fresh or _is_behind(self._connection, self._namespace)
         synced = self._connection.call("sync_async", "/") if fresh else None  # later requests wait for it
-        kept = yield from read_kept_keys(self._connection, self._start, self._end, page_rows)
-        directories, keys = ([self._base], []) if kept is None else ([], kept.keys)
-        self._revision = 0 if kept is None else kept.revision
+        cached = yield from read_cached_keys(self._connection, self._start, self._end, page_rows)
+        directories, keys = ([self._base], []) if cached is None else ([], cached.keys)
+        self._revision = 0 if cached is None else cached.revision
         while window := _take(directories, WINDOW):
             paths = [directory_of(parts) or "/" for parts in window]
             for at, listed in (yield from self._ask(lambda path: ListNames(path, None), paths)):
                 self._namespace.check_listing(paths[at], listed)
-                names = self._narrow(paths[at], listed)
-                for first in range(0, len(names), NAMES_MAX):
+                names = self._prefilter_names(paths[at], listed)
+                for first in range(0, len(names), DECODED_NAMES_MAX):
                     if first:  # let this thread handle a renewal
                         yield self._connection.call("sync_async", "/")
-                    part = names[first : first + NAMES_MAX]
+                    part = names[first : first + DECODED_NAMES_MAX]
                     for key, is_directory in children_of(window[at], part, self._start, self._end):
                         if is_directory:
                             directories.append([*window[at], key])
@@ -207,10 +207,10 @@ class Scan:
                             keys.append(key)
         if synced is not None:
             yield synced
-        return sorted(keys) if kept is None else keys
+        return sorted(keys) if cached is None else keys
 
-    def _narrow(self, directory: str, names: list[str]) -> list[str]:
-        """Drop most keys of a listing that are outside the range. That is much faster than decoding their names."""
+    def _prefilter_names(self, directory: str, names: list[str]) -> list[str]:
+        """Drop most names that are outside the range, without the much slower step of decoding them."""
         common = os.path.commonprefix([self._start, self._end])  # noqa: RUF071
         parent, _, leaf = path_of(common).rpartition("/")
         if parent != directory:

@@ -1,9 +1,9 @@
 """ZooKeeper as a service: connects the parts of this package.
 
-Each session (`session.py`) has its own connection (`connection.py`), which runs kazoo with the handler of `wire.py`
-and avoids silent servers (`probes.py`).
-`names.py` stores keys as nodes, `scan.py` reads them, `watch.py` follows them, and `writer.py` writes them,
-within the bounds of `limits.py`. A worker with more claims than those allow gets `companions.py`.
+Each session (`session.py`) has its own connection (`connection.py`), which runs kazoo with the handler of `wire.py` and
+avoids silent servers (`probes.py`). `names.py` stores keys as nodes, `scan.py` reads them, `watch.py` follows them, and
+`writer.py` writes them, within the bounds of `limits.py`. A worker with more claims than those bounds allow gets extra
+sessions from `companions.py`.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ class ZooKeeper:
         return connection
 
     def abandon(self, opening: Reply[Session]) -> None:
-        """Stop the attempts of :meth:`open`. They would take each connection that the servers have free."""
+        """Stop the connection attempts of :meth:`open`, which would use up every connection that becomes free."""
         connection = self._opening.get(opening)
         if connection is not None and connection.opened.fail(SessionLost("the ZooKeeper session has ended")):
             connection.close()

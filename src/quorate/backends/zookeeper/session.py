@@ -70,7 +70,7 @@ class ZooKeeperSession:
     def commit(
         self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None = None
     ) -> Reply[Committed]:
-        if self.companions.accept(writes):
+        if self.companions.should_commit(writes):
             return carry(self.companions.commit(expected, writes), no_pause)
         return self._connection.run(self._writer.commit(expected, writes, look))
 

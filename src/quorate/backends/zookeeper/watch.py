@@ -19,7 +19,7 @@ from typing import Any, final
 from kazoo.exceptions import MarshallingError, NoAuthError, NoNodeError, UnimplementedError
 from kazoo.protocol.states import EventType, WatchedEvent
 
-from quorate.backends.pages import FIRST_ROWS, next_page_rows
+from quorate.backends.pages import FIRST_PAGE_ROWS, next_page_rows
 from quorate.backends.reply import Reply, carry, no_pause
 from quorate.backends.service import Feed, KeyRow
 from quorate.backends.zookeeper.connection import SessionConnection
@@ -36,7 +36,10 @@ _log = logging.getLogger("quorate.backends")
 
 
 def _is_directory_of_app(parts: list[bytes]) -> bool:
-    """Return whether a directory is one like `.quorate/app/shop/live`. It has only keys; see `names.py`."""
+    """Return whether a directory belongs to an app, like `.quorate/app/shop/live`.
+
+    Such a directory has no subdirectories; see `names.py`.
+    """
     return parts[-4:-2] == [b".quorate", b"app"]
 
 
@@ -70,8 +73,8 @@ class ZooKeeperWatch:
         self._directories: dict[str, list[bytes]] = {self._base: self._parts} if self._key is None else {}
         self._unread = {*self._keys, *self._directories}
         self._names: dict[str, set[str]] = {}  # the children of each directory that are already followed
-        self._trees: dict[str, list[bytes]] = {}  # the directories that have persistent watches
-        self._unread_leaves: dict[str, bytes] = {}  # the keys in them that have to be read
+        self._persistent_watches: dict[str, list[bytes]] = {}  # the directories that have persistent watches
+        self._unread_leaves: dict[str, bytes] = {}  # the unread keys in those directories, by path
         self._rows: dict[bytes, KeyRow] = {}
         self._changed: set[bytes] | None = None  # keys to report to the feed; None means all
         self._since = 0  # the revision of the last change
@@ -82,9 +85,9 @@ class ZooKeeperWatch:
             self._start_over()
             return  # the session calls refresh() when it is connected again
         directory, _, name = event.path.rpartition("/")
-        if directory in self._trees:
+        if directory in self._persistent_watches:
             if event.path not in self._unread_leaves:
-                self._note_leaf(directory, name)
+                self._mark_leaf_unread(directory, name)
                 self._connection.after_events(self.refresh)
             return
         if event.path in self._unread or not (event.path in self._keys or event.path in self._directories):
@@ -98,7 +101,7 @@ class ZooKeeperWatch:
         self.refresh()
 
     def paths(self) -> list[str]:
-        """Return the nodes that are followed."""
+        """Return the paths of the watched nodes."""
         return [*self._keys, *self._directories]
 
     def refresh(self) -> None:
@@ -127,7 +130,7 @@ class ZooKeeperWatch:
         self._refresh_if_stale()
 
     def _read_range(self) -> Flow[None]:
-        count = FIRST_ROWS
+        count = FIRST_PAGE_ROWS
         while (self._unread or self._unread_leaves) and not self.stopped:
             keys = yield from (self._read_nodes(count) if self._unread else self._read_leaves(count))
             size = sum(len(self._rows[key].value) for key in keys if key in self._rows)
@@ -148,17 +151,17 @@ class ZooKeeperWatch:
         paths = [self._unread.pop() for _ in range(min(len(self._unread), count))]
         for path in paths:
             parts = self._directories.get(path, [])
-            if _is_directory_of_app(parts) and path not in self._trees:
+            if _is_directory_of_app(parts) and path not in self._persistent_watches:
                 # A server with `WatchManagerOptimized` has no persistent watches. The listing reports missing rights.
                 with contextlib.suppress(MarshallingError, UnimplementedError, AccessDenied):
                     yield self._connection.watch_children(path, self)
-                    self._trees[path] = parts
+                    self._persistent_watches[path] = parts
         for path, reply in [(path, self._request(path)) for path in paths]:
             yield from self._store_answer(path, reply)
         return [self._keys[path] for path in paths if path in self._keys]
 
-    def _note_leaf(self, directory: str, name: str) -> None:
-        for key, is_directory in children_of(self._trees[directory], [name], self._start, self._end):
+    def _mark_leaf_unread(self, directory: str, name: str) -> None:
+        for key, is_directory in children_of(self._persistent_watches[directory], [name], self._start, self._end):
             if not is_directory:
                 self._unread_leaves[f"{directory}/{name}"] = key
 
@@ -182,7 +185,7 @@ class ZooKeeperWatch:
         return list(keys.values())
 
     def _ordinary_watch(self, path: str) -> Callable[[WatchedEvent], None] | None:
-        return None if path in self._trees else self._connection.handle_event
+        return None if path in self._persistent_watches else self._connection.handle_event
 
     def _request(self, path: str) -> Reply[Any]:
         connection = self._connection
@@ -211,9 +214,9 @@ class ZooKeeperWatch:
                 self._since = max(self._since, (yield from self._absent_since(path)))
         else:
             self._since = max(self._since, stat.pzxid if key is None else stat.mzxid)
-            if path in self._trees:
+            if path in self._persistent_watches:
                 for name in content:
-                    self._note_leaf(path, name)
+                    self._mark_leaf_unread(path, name)
             elif key is None:
                 self._store_children(path, set(content))
             else:
@@ -247,7 +250,7 @@ class ZooKeeperWatch:
         """Stop following a node until it is listed again. Return its directory if the last listing had the node."""
         self._unread.discard(path)
         self._directories.pop(path, None)
-        self._trees.pop(path, None)
+        self._persistent_watches.pop(path, None)
         self._names.pop(path, None)
         if path in self._keys:
             self._rows.pop(self._keys.pop(path), None)

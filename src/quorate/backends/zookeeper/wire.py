@@ -51,7 +51,7 @@ _FRAME: Final = struct.Struct("!iiqi")  # the length of the rest, xid, zxid, err
 _EVENT: Final = struct.Struct("!iii")  # type, state, the length of the path
 _READ_RESULT: Final = struct.Struct("!iBii")  # type, whether it is the end, error, the length of the value
 _NAME: Final = re.compile("....([^\\0]*)", re.DOTALL)
-"""A name after its length. No name contains a zero, and the next length begins with one."""
+"""Matches a name after its 4-byte length. No name contains a zero byte, and the next length begins with a zero byte."""
 
 _log = logging.getLogger("quorate.backends")
 
@@ -108,7 +108,7 @@ class _Socket:
         self._connected = connected
         self._decrypted = connected.pending if isinstance(connected, ssl.SSLSocket) else int  # int() is 0
         self._received = b""
-        self.received_at = 0.0  # when bytes last arrived; a large answer may take longer than a server may be silent
+        self.received_at = 0.0  # when bytes last arrived, so that a slow, large answer does not count as silence
 
     def recv(self, size: int) -> bytes:
         if not (received := self._received):
@@ -134,7 +134,7 @@ class _Socket:
         return len(self._received) or self._decrypted()
 
     def has_unread_bytes(self) -> bool:
-        """Return whether the server has sent something that waits for the connection's thread. Any thread may ask."""
+        """Return whether the socket has data that the connection's thread has not read yet. Thread-safe."""
         poll = select.poll()
         poll.register(self, select.POLLIN)
         return bool(poll.poll(0) or self._received)
@@ -208,7 +208,7 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
 
         kazoo's own TLS ignores a certificate whose key is in the same file, and leaks the sockets of failed attempts.
         """
-        block_sigpipe()  # only kazoo's threads and ours get here, and they go on to write
+        block_sigpipe()  # the calling thread is kazoo's or ours, and will write to this socket
         connected = super().create_connection(address, timeout=timeout)
         if self._context is None:
             return connected
@@ -294,7 +294,7 @@ class AddTreeWatch:
         return bytes(write_string(self._path) + int_struct.pack(PERSISTENT_RECURSIVE))
 
     def deserialize(self, answer: bytes, offset: int) -> None:
-        """The header of the answer has any error."""
+        """Do nothing: any error is in the header of the answer."""
 
 
 class RemoveWatches:
@@ -312,5 +312,5 @@ class RemoveWatches:
         """The answer is empty."""
 
 
-# kazoo's thread ends on an error code that it does not know. With this one, the watch has just fired.
+# kazoo's thread dies on an unknown error code. NO_WATCHER only means that the watch to remove has just fired.
 EXCEPTIONS.setdefault(NO_WATCHER, ZookeeperError)

@@ -39,7 +39,7 @@ __all__ = ["Writer"]
 EPHEMERAL_FLAG: Final = 1
 CONTAINER_FLAG: Final = 4
 DEPTH_MAX: Final = 1000
-"""The most directories above a node. A server writes its snapshots by recursion."""
+"""The maximum depth of a node. A server writes its snapshots recursively, so its stack limits the depth."""
 NEIGHBORS: Final = make_acl("world", "anyone", read=True, create=True)
 """Added to the directories above a namespace, so that other users can create their own beside it."""
 
@@ -48,8 +48,9 @@ NEIGHBORS: Final = make_acl("world", "anyone", read=True, create=True)
 class Writer:
     """The writes of one session. Its flows run in the thread of the connection.
 
-    ``acl`` is for new nodes. If it is empty, they inherit that of the namespace's root. ``main_id`` is the id of
-    the session that owns the sentinel. Only for a companion is that another one; see `companions.py`.
+    ``acl`` is for new nodes. If it is empty, they inherit that of the namespace's root. ``main_id`` is the id of the
+    session that owns the sentinel. It differs from the connection's own session only for a companion; see
+    `companions.py`.
     """
 
     def __init__(self, connection: SessionConnection, namespace: Namespace, acl: list[Any], main_id: int) -> None:

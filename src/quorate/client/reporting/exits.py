@@ -17,7 +17,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def hide_locals_in_record(record: logging.LogRecord) -> bool:
-    """A filter for a logger, which passes all records."""
+    """Hide Quorate's variables in a log record's exception. As a logging filter, this accepts all records."""
     protect_sentry_events()
     if record.exc_info and (error := record.exc_info[1]) is not None:
         hide_own_locals(error)

@@ -36,7 +36,7 @@ def members_of(error: BaseException) -> tuple[BaseException, ...]:
 
 
 def is_own_frame(module: object, is_caller_own: bool) -> bool:
-    """Return whether a frame of the named module is Quorate's, or that of a library which works for Quorate."""
+    """Return whether a frame in the named module belongs to Quorate, or to a library that Quorate has called."""
     package = str(module).partition(".")[0]
     return package == "quorate" or (is_caller_own and package in _LIBRARIES)
 
@@ -117,7 +117,7 @@ def _may_be_suspended(frame: FrameType) -> bool:
         return False
     if sys.version_info >= (3, 11):
         return not gc.is_tracked(frame)  # a frame is tracked once its function has ended
-    if frame.f_lasti < 0:  # it has not begun, like the frame of _copy_without_locals()
+    if frame.f_lasti < 0:  # the function has not begun, as in _copy_without_locals()
         return True
     # Python 3.10 suspends a frame at a `yield`, or at the instruction before an `await` or a `yield from`.
     last, *following = (opcode.opname[code] for code in frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 4 : 2])

@@ -19,7 +19,7 @@ _SQL_PREFIX: Final = "quorate_"
 
 
 def protect_sentry_events() -> None:
-    """Begin to filter Sentry's events, unless that has been done. The program may initialize the SDK later."""
+    """Install the filter for Sentry's events, at most once. This works even before the SDK is initialized."""
     if hasattr(sdk := sys.modules.get("sentry_sdk"), "is_initialized"):
         _add_processor(sdk)
 
@@ -63,7 +63,7 @@ def _items_of(part: Any, key: str = "values") -> list[dict[str, Any]]:
 
 
 def _remove_own_variables(chain: list[dict[str, Any]]) -> None:
-    """Do what :func:`hide_own_locals` does, for an error that is followed by its causes, or for one stack."""
+    """Like :func:`hide_own_locals`, for an event. ``chain`` is an error followed by its causes, or a single stack."""
     is_own = False
     for item in chain:
         for frame in _items_of(item.get("stacktrace"), "frames"):

@@ -9,7 +9,7 @@ from quorate.client.keys import Key
 from quorate.errors import QuorateError
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.double_barrier import DoubleBarrierFlows
-from quorate.recipes.undo import keeping_exit_code
+from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["DoubleBarrier"]
 
@@ -77,7 +77,7 @@ class DoubleBarrier:
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with keeping_exit_code(value):
+        with suppress_node_failed_on_exit(value):
             self.leave()
 
     def __repr__(self) -> str:

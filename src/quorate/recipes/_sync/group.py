@@ -16,7 +16,7 @@ from quorate.recipes.group_view import Change, GroupMember
 from quorate.recipes.names import Name
 from quorate.recipes.options import lease_of
 from quorate.recipes.registration import UNSET, MemberRegistration, Unset, ring_member
-from quorate.recipes.undo import keeping_exit_code
+from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["Group", "GroupWatch", "Membership"]
 
@@ -52,7 +52,7 @@ class Membership(MembershipView):
     def __exit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
-        with keeping_exit_code(value):
+        with suppress_node_failed_on_exit(value):
             self.leave()
 
 

@@ -6,12 +6,12 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-__all__ = ["FROZEN_SECONDS", "Sign", "WorkerProcess", "process_id"]
+__all__ = ["FROZEN_SECONDS", "LifeSign", "WorkerProcess", "process_id"]
 
 FROZEN_SECONDS: Final = 60.0
 """The default of ``app.run(frozen_seconds=)``."""
 
-Sign: TypeAlias = Literal["unknown", "alive", "silent", "ended"]
+LifeSign: TypeAlias = Literal["unknown", "alive", "silent", "ended"]
 """What is known of a process: nothing yet, that it shows a sign of life, that it shows none, or that it has ended."""
 
 

@@ -53,9 +53,9 @@ Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed",
 Stage: TypeAlias = Literal["delayed", "waiting", "executing", "retrying"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
 Holder: TypeAlias = tuple[str, int]
-"""The process id of a run's owner, and a number. A later owner finds the attempts that have no token through it.
+"""The process id of a run's owner, and a number. A later owner uses both to find the attempts that have no token.
 
-The number is new each time the run begins to execute, so attempts that were kept from an earlier time never count.
+The number changes each time the run begins to execute, so attempts that remain from an earlier execution never match.
 """
 
 
@@ -310,7 +310,7 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     holder: Holder | None = None
     """From format 7 on, set while attempts may have begun that the journal does not show."""
     row: bytes = b""
-    """From format 7 on, the row of ``enqueue`` or of an outbox that has started the run; see delivery/row_starts.py."""
+    """From format 7 on, the row of ``enqueue`` or of an outbox that started the run; see delivery/row_starts.py."""
 
 
 def is_for_next_owner(name: bytes, due: float | None) -> bool:

@@ -79,7 +79,7 @@ class Hello(msgspec.Struct, array_like=True, gc=False, tag=1, frozen=True):
     number: int = 0
     """The connection replaces those of the same caller with a lower number."""
     wants_stamp: bool = False
-    """Asks the worker to write its stamp. Its answer has the id 0; see ``Stamper``."""
+    """Asks the worker to write its stamp to the cluster. The worker's answer has the id 0; see ``Stamper``."""
 
 
 class Extra(msgspec.Struct, array_like=True, gc=False):

@@ -28,7 +28,8 @@ _DURABLY: Final = "FROM {schema}.quorate_begin()"
 WORKER_LIST_SECONDS: Final = 2.0
 """How long a worker waits to be added to the list of this database's workers, or removed from it."""
 # The list of workers is kept in quorate_writers, whose old rows every release deletes. The name of a row is this prefix
-# and the entry in hexadecimal digits. The prefix depends on the server run, so a copy of the database lists nobody.
+# and the entry in hexadecimal digits. The prefix identifies the running server, so a copy of the database lists no
+# workers.
 _WORKER_PREFIX: Final = "'user' || encode(sha256(convert_to($1::text || {schema}.quorate_server(), 'UTF8')), 'hex')"
 _ASYNC_COMMIT: Final = "set_config('synchronous_commit', 'off', true)"
 _ADD_WORKER: Final = f"""INSERT INTO {{schema}}.quorate_writers SELECT {_WORKER_PREFIX} || $2, 0, now()
@@ -204,8 +205,8 @@ class Catalog:
         query = "SELECT max(epoch) FROM {schema}.quorate_slots WHERE app = $1"
         return (await self._database.fetch(query, registration.number))[0][0] or 0
 
-    async def locate(self) -> tuple[object, ...]:
-        """Return a value that is equal for all URLs of this schema, and differs for each copy of it."""
+    async def read_schema_identity(self) -> tuple[object, ...]:
+        """Return an identity of this schema that is the same for all its URLs, and differs between its copies."""
         query = "SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_database()::text"
         return (*(await self._database.fetch(query))[0], self._database.url.schema)
 

@@ -32,7 +32,7 @@ __all__ = ["Continuity"]
 
 CONFIRM_SECONDS: Final = 2.0
 """How long a read waits for the standby. A call's default timeout is longer, so the caller gets the real error."""
-FORGET_SECONDS: Final = 0.5
+DELETE_WRITERS_SECONDS: Final = 0.5
 """How long a stopping worker tries to delete its rows in ``quorate_writers``."""
 CHANGES_MAX: Final = 3
 """How many servers one request tries."""
@@ -115,12 +115,14 @@ class Continuity:
             self._attaching.cancel()
             await asyncio.wait([self._attaching])
 
-    async def forget_writers(self) -> None:
+    async def delete_writers(self) -> None:
         """Delete the rows of a closed store's writers, which nobody else reads. In an outage, they are swept later."""
         writers, self._acknowledged = list(self._acknowledged), {}
         if writers and self._settled_writes == self._unknown_writes:
             with contextlib.suppress(QuorateError, asyncio.TimeoutError):
-                await asyncio.wait_for(self._database.fetch(_DELETE_WRITERS, writers, may_cancel=False), FORGET_SECONDS)
+                await asyncio.wait_for(
+                    self._database.fetch(_DELETE_WRITERS, writers, may_cancel=False), DELETE_WRITERS_SECONDS
+                )
 
     # The server
 

@@ -123,7 +123,7 @@ class PostgresStore:
         return await self._takes.submit(dict(epochs), size=TAKE_BYTES * len(epochs)) if epochs else set()
 
     async def forget_slot(self, slot_id: SlotId, epoch: int) -> None:
-        """Delete the epoch of an abandoned slot, unless it was taken again. A slot without one refuses all commits."""
+        """Delete an abandoned slot's epoch, unless the slot was taken again. Without an epoch, all commits fail."""
         component, slot = slot_id
         if (last := self._last_commits.get(slot)) is not None and last[1].done():
             del self._last_commits[slot]

@@ -93,7 +93,7 @@ class AttemptOutcome(NamedTuple):
     was_signaled: bool = False
     """Whether the child has got a SIGTERM during the attempt."""
     ends_child: bool = False
-    """Whether the attempt has failed and left programs, or has damaged the child."""
+    """Whether the child has to end: the attempt failed and left subprocesses running, or damaged the child's state."""
     group_change: GroupChange | None = None
     is_retried: bool = True
     """Whether the task's ``Retry(on=)`` covers the error. Only the child has the error's class."""
@@ -171,7 +171,7 @@ def serve(
     with resetting_signals_in_forks(), connection, connection.makefile("rb") as requests:
         import_errors = _prepare(settings, log_socket)
         signals, worker, state = _Signals(connection), WorkerDestination(row_socket), ChildState()
-        change = group.leave()._replace(serves_child=True) if group.has_programs() else None
+        change = group.leave()._replace(serves_child=True) if group.has_subprocesses() else None
         connection.sendall(to_frame((import_errors, change)))
         while (request := read_frame(requests)) is not None:
             begin_socket.sendall(b"\0")
@@ -184,14 +184,14 @@ def serve(
 
 
 def _clean_up(outcome: AttemptOutcome, state: ChildState, group: OwnGroup, connection: socket.socket) -> AttemptOutcome:
-    """Make the child ready for its next attempt, and add to an outcome what the worker has to do for that."""
+    """Prepare the child for its next attempt. Return the outcome with any clean-up that is left to the worker."""
     state.stop_timers()
-    has_programs = group.has_programs()
+    has_subprocesses = group.has_subprocesses()
     if not state.restore():
         outcome = outcome._replace(ends_child=True)
-    if has_programs and outcome.kind == "result" and not _is_shut_down(connection):
+    if has_subprocesses and outcome.kind == "result" and not _is_shut_down(connection):
         return outcome._replace(group_change=group.leave())
-    return outcome._replace(ends_child=True) if has_programs else outcome
+    return outcome._replace(ends_child=True) if has_subprocesses else outcome
 
 
 def _is_shut_down(connection: socket.socket) -> bool:
@@ -217,7 +217,7 @@ class _Signals:
         self._reset()
 
     def run_interruptibly(self, request: AttemptRequest, worker: WorkerDestination) -> AttemptOutcome:
-        self._reset()  # a signal to an idle child says nothing about this attempt
+        self._reset()  # ignore the signals that arrived while the child was idle
         self._is_interruptible = True
         self._interrupt_if_asked()
         outcome = contextvars.copy_context().run(_run_attempt, request, worker)
@@ -241,7 +241,7 @@ class _Signals:
 
 
 def _import_task(name: str, module: str, attribute: str) -> str:
-    """Import a task. Return why that has failed, or an empty string. The files may be newer than the worker."""
+    """Import a task, whose file may have changed since the worker started. Return the error, or an empty string."""
     try:
         task = getattr(importlib.import_module(module), attribute)
         if not (hasattr(task, "workflow") and task.method.component == name and getattr(task, "_in_process", True)):

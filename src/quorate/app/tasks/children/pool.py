@@ -1,10 +1,10 @@
 """``@app.task(process=True)``: the worker's pool of child processes. ``child.py`` has the code of a child.
 
-Each child has its own sockets and its own process group. So nothing that happens to one child holds up another, and
-the programs of an attempt that fails end with its child; see ``process_groups.py``.
+Each child has its own sockets and its own process group. So nothing that happens to one child holds up another, and the
+subprocesses of a failed attempt end with its child; see ``process_groups.py``.
 
-An attempt counts only once a child has begun it. Any earlier trouble is an *obstacle*: the task returns to its queue,
-and the worker starts a child after each pause, until one can execute that task.
+An attempt counts only once a child has begun it. Any earlier failure is an *obstacle*: the task returns to its queue,
+and the worker keeps starting children, with backoff, until one of them can execute the task.
 
 ::
 
@@ -83,8 +83,8 @@ class _Child:
         self.attempt_count = 0
         self.started_at: Final = time.monotonic()
         self.tasks: set[str] = set()
-        """The tasks that it has imported."""
-        self.helpers: Final[set[ProcessGroup]] = set()
+        """The tasks that the child has imported."""
+        self.helper_groups: Final[set[ProcessGroup]] = set()
         """The child's former process groups that have to end with it; see ``GroupChange.serves_child``."""
         self.group: ProcessGroup | None = None
         self._loop = asyncio.get_running_loop()
@@ -92,10 +92,10 @@ class _Child:
             self._connection, connection = map(on_error.enter_context, socket.socketpair())
             self._logs, logs = map(on_error.enter_context, socket.socketpair(type=socket.SOCK_DGRAM))
             self._rows, rows = map(on_error.enter_context, socket.socketpair())
-            self._begins, begins = map(on_error.enter_context, socket.socketpair())
+            self._begin_socket, begin_socket = map(on_error.enter_context, socket.socketpair())
             self._logs.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2 * LOG_RECORD_BYTES_MAX)
             logs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * LOG_RECORD_BYTES_MAX)
-            sockets = map(after_start.enter_context, (connection, logs, rows, begins))
+            sockets = map(after_start.enter_context, (connection, logs, rows, begin_socket))
             arguments = ChildSettings.capture(imports), *sockets
             context = multiprocessing.get_context("spawn")  # a fork would copy locks held by native threads
             self._process = context.Process(target=serve, args=arguments)
@@ -107,7 +107,7 @@ class _Child:
             self.group = ProcessGroup(self._process.pid)
             on_error.pop_all()
         self._connection.setblocking(False)
-        self._begins.setblocking(False)
+        self._begin_socket.setblocking(False)
         self._logs.setblocking(False)
         self._loop.add_reader(self._logs, self._forward_log_record)
         self._rows.setblocking(False)
@@ -134,10 +134,10 @@ class _Child:
         finally:
             self._check_timer.cancel()
 
-    def take_begin_mark(self) -> bool:
+    def has_begun_new_attempt(self) -> bool:
         """Return whether the child has begun an attempt since the last call."""
         try:
-            return bool(self._begins.recv(1))
+            return bool(self._begin_socket.recv(1))
         except OSError:
             return False
 
@@ -165,7 +165,7 @@ class _Child:
             while self.exit_code is None:
                 await asyncio.sleep(EXIT_POLL_SECONDS)
         finally:
-            self._kill()  # in case of a cancel; it acts only once
+            self._kill()  # in case this was canceled; a second call does nothing
             if self.group is not None:
                 self.group.kill()
             while self._forward_log_record():
@@ -174,7 +174,7 @@ class _Child:
             self._logs.close()
             self._row_server.cancel()
             self._connection.close()
-            self._begins.close()
+            self._begin_socket.close()
 
     async def _wait_for_group(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds
@@ -182,17 +182,17 @@ class _Child:
             await asyncio.sleep(EXIT_POLL_SECONDS)
 
     def _signal(self, number: int) -> bool:
-        """Send a signal to the child's group and its helpers, and return whether they have a member."""
-        reached = [group for group in (self.group, *self.helpers) if group is not None and group.send(number)]
+        """Send a signal to the child's group and its helper groups, and return whether any of them has a member."""
+        reached = [group for group in (self.group, *self.helper_groups) if group is not None and group.send(number)]
         if number == signal.SIGKILL or self.group not in reached:
-            self._process.kill()  # it may have no group yet, or may just have left it
+            self._process.kill()  # the child may have no group yet, or may just have left its group
         return bool(reached)
 
     def _forward_log_record(self) -> bool:
         """Pass one log record from the child to the handlers of this process. Return whether there was a record."""
         try:
             record = logging.makeLogRecord(msgspec.msgpack.decode(self._logs.recv(LOG_RECORD_BYTES_MAX)))
-        except (BlockingIOError, ConnectionResetError):  # macOS raises the second when the child has ended
+        except (BlockingIOError, ConnectionResetError):  # macOS resets the socket when the child has ended
             return False
         logging.getLogger(record.name).handle(record)
         return True
@@ -220,9 +220,9 @@ class Processes:
         self.count = count or count_cores()
         self.places: Final = asyncio.Semaphore(self.count)
         self.obstacles: Final[dict[str, str]] = {}
-        """For each task that the latest child cannot execute, the reason."""
+        """By task: why the most recently started child cannot execute it."""
         self.blocked: set[str] = set()
-        """The tasks with an obstacle that no earlier child can execute either."""
+        """The tasks in ``obstacles`` that none of the older children can execute either."""
         self.on_blocked: Callable[[], None] = lambda: None
         """Called when ``blocked`` has changed."""
         self._attempts_max = attempts_max
@@ -235,16 +235,16 @@ class Processes:
         self._starts: set[asyncio.Task[None]] = set()
         self._retrying: asyncio.Task[None] | None = None
         self._endings: dict[_Child, asyncio.Task[None]] = {}
-        self._left_groups: dict[ProcessGroup, asyncio.Task[None]] = {}
-        """The groups that children have left, each until its last program has ended."""
+        self._former_groups: dict[ProcessGroup, asyncio.Task[None]] = {}
+        """The children's former process groups, each with the task that waits for the group's last process to end."""
 
     async def close(self) -> None:
-        """End the children and all programs."""
+        """End the children and all their subprocesses."""
         await _cancel([*self._starts, *filter(None, [self._retrying])])
         for child in list(self._children):
             self._end(child)
-        await asyncio.gather(*self._endings.values(), *(group.end(GRACE_SECONDS) for group in self._left_groups))
-        await _cancel(list(self._left_groups.values()))
+        await asyncio.gather(*self._endings.values(), *(group.end(GRACE_SECONDS) for group in self._former_groups))
+        await _cancel(list(self._former_groups.values()))
 
     # Attempts
 
@@ -264,7 +264,7 @@ class Processes:
                     raise Obstacle(f"no child process can execute it: {self.obstacles[task]}")
                 if task not in self.obstacles and len(self._starts) < self._waiting_count:
                     self._end_idle_children(self.count - len(self._starts) - 1)
-                    self._begin_start()
+                    self._start_in_background()
                 with contextlib.suppress(asyncio.TimeoutError):
                     await wait_for(self._changed.wait(), deadline - time.monotonic())
         finally:
@@ -281,21 +281,22 @@ class Processes:
 
     async def run(self, child: _Child, request: AttemptRequest, grace: float, deadline: float) -> AttemptOutcome:
         """Make an attempt in a child. A cancel ends the child, and waits for that. Raises ProcessDied and Obstacle."""
-        # Even a healthy child may not begin within a very short timeout. As an obstacle, that would repeat forever.
+        # Even a healthy child may not begin within a very short timeout. If that counted as an obstacle, the attempt
+        # would be repeated forever.
         deadline = max(deadline, time.monotonic() + CHECK_SECONDS)
         try:
             outcome: AttemptOutcome = await child.exchange(request)
         except (Exception, asyncio.CancelledError) as error:
             child.forbid_attempts()
-            has_begun, is_late = child.take_begin_mark(), time.monotonic() >= deadline
+            has_begun, is_late = child.has_begun_new_attempt(), time.monotonic() >= deadline
             await self._end_and_wait(child, grace)
             if has_begun or not (is_late or isinstance(error, ProcessDied)):
                 raise
             reason = error if isinstance(error, ProcessDied) else "the child process has not answered in time"
             raise Obstacle(f"the task has not begun: {reason}") from None
-        child.take_begin_mark()
+        child.has_begun_new_attempt()
         child.attempt_count += 1
-        self._follow_group(child, outcome.group_change)
+        self._apply_group_change(child, outcome.group_change)
         # After an obstacle, replace the child, because the code on disk may match the worker's again.
         is_outdated = outcome.kind == "obstacle" and time.monotonic() > child.started_at + RETRY_SECONDS_MAX
         if outcome.ends_child:
@@ -306,15 +307,15 @@ class Processes:
             self.put_back(child)
         return outcome
 
-    def _follow_group(self, child: _Child, change: GroupChange | None) -> None:
-        """Take over the programs that a child has left. If it has no group afterward, the caller has to end it."""
+    def _apply_group_change(self, child: _Child, change: GroupChange | None) -> None:
+        """Watch the group that a child has left, and record its new group. The caller must end a child without one."""
         if change is None or (former := child.group) is None:
             return
-        watch = self._left_groups[former] = Context().run(asyncio.create_task, former.watch())
-        watch.add_done_callback(lambda _: self._left_groups.pop(former))
+        watch = self._former_groups[former] = Context().run(asyncio.create_task, former.watch())
+        watch.add_done_callback(lambda _: self._former_groups.pop(former))
         if change.serves_child:
-            child.helpers.add(former)
-            watch.add_done_callback(lambda _: child.helpers.discard(former))
+            child.helper_groups.add(former)
+            watch.add_done_callback(lambda _: child.helper_groups.discard(former))
         try:
             child.group = None if change.group is None else ProcessGroup(change.group)
         except OSError:
@@ -322,8 +323,8 @@ class Processes:
 
     # Starting children
 
-    def _begin_start(self) -> None:
-        # A start outlives the attempt that has caused it, and must not see the context of that attempt.
+    def _start_in_background(self) -> None:
+        # Starting a child may outlast the attempt that needed the child, so it must not see that attempt's context.
         self._starts.add(Context().run(asyncio.create_task, self._start()))
 
     async def _start(self) -> None:
@@ -347,7 +348,7 @@ class Processes:
         try:
             ready: tuple[dict[str, str], GroupChange | None] = await wait_for(child.exchange(None), START_SECONDS)
             errors, change = ready
-            self._follow_group(child, change)
+            self._apply_group_change(child, change)
             if child.group is None:
                 raise OSError("the system has refused a process group")
             child.tasks = self._imports.keys() - errors.keys()
@@ -375,7 +376,7 @@ class Processes:
         while self.obstacles:
             await asyncio.sleep(backoff(failures := failures + 1, RETRY_SECONDS, RETRY_SECONDS_MAX))
             if self.obstacles and not self._starts:
-                self._begin_start()
+                self._start_in_background()
                 await asyncio.wait(self._starts)
 
     def _note_change(self) -> None:
@@ -395,7 +396,7 @@ class Processes:
             self._end(min(self._idle, key=lambda child: (len(child.tasks), -child.started_at)))
 
     async def _end_and_wait(self, child: _Child, grace_seconds: float) -> None:
-        """End a child and its programs. A cancel is raised only afterward, so that no later step overlaps with them."""
+        """End a child and its subprocesses. A cancellation is raised only afterward, so no later step overlaps them."""
         self._end(child, grace_seconds)
         if (ending := self._endings.get(child)) is not None and not ending.done():
             try:
@@ -425,7 +426,7 @@ async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
 
 @dataclass
 class _Reservation:
-    """An attempt's place in the pool, and its child until it uses that child."""
+    """An attempt's place in the pool. ``child`` is the reserved child, or None once the attempt has used it."""
 
     owner: TaskChildren
     child: _Child | None
@@ -459,7 +460,7 @@ class TaskChildren:
     async def run(self, request: AttemptRequest, grace_seconds: float, deadline: float) -> AttemptOutcome:
         """Make an attempt in the reserved child. Raises ProcessDied and Obstacle."""
         reservation = _reservation.get()
-        reservation.child = reservation.child or await self.processes.take(self._task)  # middleware may proceed twice
+        reservation.child = reservation.child or await self.processes.take(self._task)  # middleware may call twice
         self._engine.require_session()
         child, reservation.child = reservation.child, None
         try:

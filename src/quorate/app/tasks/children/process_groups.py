@@ -1,7 +1,7 @@
-"""The process groups of a child of ``process=True``, which keep the programs of different attempts apart.
+"""The process groups of a child of ``process=True``, which keep the subprocesses of different attempts apart.
 
-A program joins the group of the child that starts it. If programs outlive a successful attempt, the child moves to a
-new group, and leaves them in the old one. So the signals that end a later attempt do not reach them.
+A subprocess joins the group of the child that starts it. If subprocesses outlive a successful attempt, the child moves
+to a new group, and leaves them in the old one. So the signals that end a later attempt do not reach them.
 """
 
 from __future__ import annotations
@@ -29,32 +29,32 @@ EMPTY_POLL_SECONDS: Final = 1.0
 
 
 class GroupChange(NamedTuple):
-    """A child's report that it has left programs in its former group."""
+    """A child's report that it has moved to a new process group, and left subprocesses in the old group."""
 
     group: int | None
-    """The new group. None if the system has refused one, so that the child must make no further attempt."""
+    """The id of the new group. None if it could not be created, in which case the child must make no more attempts."""
     serves_child: bool
-    """Whether these programs work for the child, as a ``multiprocessing.Pool`` does, and so have to end with it."""
+    """Whether the subprocesses work for the child, as a ``multiprocessing.Pool`` does, and so have to end with it."""
 
 
 @final
 class OwnGroup:
-    """The child's side. The constructor makes this process leave the group and the terminal of its worker."""
+    """A child's own process group. The constructor detaches this process from its worker's group and terminal."""
 
     def __init__(self) -> None:
-        os.setpgid(0, 0)  # the leader of a new session could never change its group again
+        os.setpgid(0, 0)  # not setsid(), because a session leader can never change its group
         with contextlib.suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
-            fcntl.ioctl(terminal, termios.TIOCNOTTY)  # or the terminal would stop a program that uses it
+            fcntl.ioctl(terminal, termios.TIOCNOTTY)  # or job control would stop a subprocess that uses the terminal
         self._usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
-    def has_programs(self) -> bool:
+    def has_subprocesses(self) -> bool:
         """Return whether the group has other members. False on a system without ``/proc``."""
-        if not (self._may_have_started_programs() and os.path.isdir("/proc")):
+        if not (self._may_have_started_subprocesses() and os.path.isdir("/proc")):
             return False
         return any(member != os.getpid() for member in _members_of(os.getpgrp()))
 
-    def _may_have_started_programs(self) -> bool:
-        """Return whether this process has a child, or has had one since the last call. Most attempts start none."""
+    def _may_have_started_subprocesses(self) -> bool:
+        """Return whether this process has a subprocess, or had one since the last call. Most attempts start none."""
         if may_have_children():
             return True
         before, self._usage = self._usage, resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -65,12 +65,12 @@ class OwnGroup:
         children = multiprocessing.active_children()
         serves_child = any(_is_in_group(child.pid, os.getpgrp()) for child in children if child.pid)
         try:
-            # A group gets the id of its first member, so only a new process can create another one.
+            # A group gets the id of its first member, so creating another group takes a new process.
             founder = os.posix_spawn(sys.executable, [sys.executable, "-ISc", ""], os.environ, setpgroup=0)
             os.setpgid(0, founder)
         except OSError:
             return GroupChange(None, serves_child)
-        with contextlib.suppress(OSError):  # the app may collect all of its children
+        with contextlib.suppress(OSError):  # the app may have reaped the process already
             os.kill(founder, signal.SIGKILL)
             os.waitpid(founder, 0)
         return GroupChange(founder, serves_child)
@@ -91,13 +91,16 @@ def _is_zombie(process: int) -> bool:
 def _is_in_group(process: int, group: int) -> bool:
     try:
         return os.getpgid(process) == group
-    except OSError:  # it has just ended
+    except OSError:  # the process has just ended
         return False
 
 
 @final
 class ProcessGroup:
-    """The worker's side. The group is killed if the worker dies. The constructor raises OSError."""
+    """A child's process group as its worker sees it. The constructor raises OSError.
+
+    The group is killed if the worker dies.
+    """
 
     def __init__(self, id: int) -> None:
         self._id: int | None = id
@@ -128,14 +131,14 @@ class ProcessGroup:
             self.kill()
 
     def _has_only_zombies(self) -> bool:
-        """Return whether all members have ended. In a container without an init process, they stay forever."""
+        """Return whether all members are zombies, which stay forever in a container without an init process."""
         if self._id is None or any(_is_in_group(one, self._id) and not _is_zombie(one) for one in self._members):
             return False
         try:
             ended, self._members = self._members, set(_members_of(self._id))
         except OSError:  # there is no /proc, or the worker has no free descriptor
             return False
-        return bool(ended) and self._members == ended  # they had ended before the search, so it has missed no fork
+        return bool(ended) and self._members == ended  # zombies cannot fork, so the search missed no process
 
     async def end(self, grace_seconds: float) -> None:
         """Send SIGTERM, and kill whatever is left after a grace period."""

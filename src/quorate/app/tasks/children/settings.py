@@ -1,4 +1,4 @@
-"""The settings of a child process that one attempt could change to the harm of the next.
+"""Saves and restores the process settings that one attempt could change in a way that breaks the next attempt.
 
 Modules, their variables and the environment stay as they are, because tasks keep libraries and data loaded on purpose.
 """
@@ -16,13 +16,13 @@ from typing import Any, Final, final
 __all__ = ["ChildState"]
 
 _RESTORED_SIGNALS: Final = (signal.SIGINT, signal.SIGCHLD, signal.SIGPIPE)
-"""Any task may get these signals, so their handlers are restored. Others stay, as a library may set them only once."""
+"""Signals that any task may get. The handlers of others are not restored, because a library may set them only once."""
 _TIMERS: Final = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 
 
 @final
 class ChildState:
-    """The settings of this process at the time of the constructor."""
+    """A snapshot of this process's settings, taken by the constructor."""
 
     def __init__(self) -> None:
         self._unused_timers = [timer for timer in _TIMERS if not any(signal.getitimer(timer))]
@@ -30,7 +30,7 @@ class ChildState:
         self._blocked_signals = signal.pthread_sigmask(signal.SIG_BLOCK, ())
         self._directory = _current_directory()
         self._streams = _Stream("stdout"), _Stream("stderr")
-        self._umask = os.umask(0o077)  # there is no call that only reads it
+        self._umask = os.umask(0o077)  # the umask can be read only by setting it
         os.umask(self._umask)
 
     def stop_timers(self) -> None:
@@ -45,14 +45,14 @@ class ChildState:
                 signal.signal(number, handler)
         signal.pthread_sigmask(signal.SIG_SETMASK, self._blocked_signals)
         os.umask(self._umask)
-        with contextlib.suppress(Exception):  # the attempt may have put any object there
+        with contextlib.suppress(Exception):  # the attempt may have replaced sys.stdout with any object
             sys.stdout.flush()  # a child that is killed later would lose buffered output
         return all(stream.restore() for stream in self._streams) and self._restore_directory()
 
     def _restore_directory(self) -> bool:
         try:
             os.chdir(self._directory)
-        except OSError:  # a deployment has removed it, which matters only if the attempt has left it
+        except OSError:  # a deployment deleted the directory, which matters only if the attempt changed directory
             return _current_directory() in (self._directory, "")
         return True
 
@@ -84,17 +84,17 @@ class _Stream:
         return _descriptor_of(self._stream) == self._descriptor
 
     def _is_reopened(self) -> bool:
-        """Return whether an attempt has wrapped the same file again, as for another encoding."""
+        """Return whether an attempt has wrapped the same file in a new stream, for example to change the encoding."""
         stream = getattr(sys, self._name)
         is_new_file = stream is not self._stream and isinstance(stream, (io.TextIOWrapper, codecs.StreamWriter))
         return is_new_file and self._descriptor is not None and _descriptor_of(stream) == self._descriptor
 
 
 def _descriptor_of(stream: Any) -> int | None:
-    """Return the descriptor of a stream, or None unless it has an open one."""
+    """Return a stream's file descriptor, or None if it has no open descriptor."""
     try:
         descriptor: int = stream.fileno()
         os.fstat(descriptor)
-    except Exception:  # the app may have put any object there
+    except Exception:  # the app may have replaced the stream with any object
         return None
     return descriptor

@@ -1,6 +1,6 @@
-"""Starts and watches a process of :mod:`multiprocessing`, however the host has configured this one.
+"""Starts and watches a :mod:`multiprocessing` process, however the host program has configured that module.
 
-That module takes its settings from global state, and changes some of it. The host gets that state back.
+That module reads its settings from global state, and changes some of them. They are restored after each start.
 """
 
 from __future__ import annotations
@@ -23,17 +23,18 @@ __all__ = ["read_exit_code", "start_process"]
 LOST_EXIT_CODE: Final = 255
 """Stands for an exit code that cannot be read, as in asyncio."""
 
-_starting: Final = Turn()
+_start_lock: Final = Turn()
 
 
 def start_process(process: BaseProcess) -> None:
     """Start a process of the context ``spawn``. Raises OSError."""
-    with _starting.taken(), contextlib.ExitStack() as undo:
-        # A daemon process may have no children, because they would outlive it. Ours exit with their parent.
+    with _start_lock.taken(), contextlib.ExitStack() as undo:
+        # multiprocessing forbids children in a daemon process, because they would outlive it. Our children exit with
+        # their parent, so lift that restriction.
         parent = multiprocessing.current_process()
         undo.callback(setattr, parent, "daemon", parent.daemon)
         parent.daemon = process.daemon = False
-        if multiprocessing.get_start_method(allow_none=True) is None:  # the host may still want to choose one
+        if multiprocessing.get_start_method(allow_none=True) is None:  # the host may want to set the method later
             undo.callback(multiprocessing.set_start_method, None, force=True)
         # The start of the resource tracker unblocks SIGINT and SIGTERM.
         undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, signal.pthread_sigmask(signal.SIG_BLOCK, ()))
@@ -53,7 +54,7 @@ def start_process(process: BaseProcess) -> None:
 def read_exit_code(process: BaseProcess) -> int | None:
     """Return the exit code, or None while the process is alive.
 
-    If the host ignores SIGCHLD or collects all its children, ``process.exitcode`` alone would stay None forever.
+    If the host ignores SIGCHLD or reaps all its children, ``process.exitcode`` alone would stay None forever.
     """
     assert process.pid is not None, "it has started"
     if process.exitcode is None:

@@ -28,7 +28,7 @@ __all__ = ["QueueCounter"]
 TIME_SHARE_MAX: Final = 1 / 20
 """The share of all time that counts may take. Their wall time is measured, because it includes the store's work."""
 TIME_SHARE_TARGET: Final = 1 / 100
-"""The pause between counts aims at this share of all time, within ``PAUSE_SECONDS_MIN`` and ``PAUSE_SECONDS``."""
+"""The share of time that counting should take. The pause stays between ``PAUSE_SECONDS_MIN`` and ``PAUSE_SECONDS``."""
 PAUSE_SECONDS_MIN: Final = 1.0
 PAUSE_SECONDS: Final = 5.0
 """The pause between two counts is longer than this only to stay within ``TIME_SHARE_MAX``."""
@@ -55,7 +55,7 @@ class QueueCounter:
         """When the last successful count began, and when the next one may."""
         self._last_seconds = math.inf
         self._paid_at = -math.inf
-        """The time by which all counts so far will have taken ``TIME_SHARE_MAX``."""
+        """The time at which all counts so far will amount to only ``TIME_SHARE_MAX`` of the elapsed time."""
         self._counting: asyncio.Task[None] | None = None
         self._expiry: asyncio.TimerHandle | None = None
 

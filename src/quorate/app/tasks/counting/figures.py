@@ -258,7 +258,8 @@ class QueueHistory:
         first = next((sample for sample in samples[:-1] if last.at - sample.at <= RATE_SECONDS), samples[-2])
         seconds, ends = last.at - first.at, last.ended - first.ended
         arrivals = max(last.open - first.open + ends, 0)
-        # The depth also falls when tasks only move to another stage, or were counted twice. That does not last.
+        # The depth also falls when tasks only move to another stage, or were counted twice. Such a drop is temporary,
+        # so the estimate uses no more than the excess of ends over arrivals.
         fall = min(first.depth - last.depth, ends - arrivals)
         until_empty = 0.0 if not last.depth else seconds * last.depth / fall if fall > 0 else None
         return Trend(depths, arrivals / seconds, ends / seconds, until_empty)

@@ -18,7 +18,7 @@ from quorate.client.keys import prefix_end
 __all__ = ["add_undeclared_runs"]
 
 _OPEN_RUNS: Final = QUEUED_RUNS, prefix_end(index_prefix("by_status", 1))
-"""The index ends with the statuses queued, running and stuck."""
+"""The range of open runs in the index: the statuses queued, running and stuck sort last."""
 
 
 async def add_undeclared_runs(client: Client, table: Table, store: StateStore, backlog: dict[str, Backlog]) -> None:

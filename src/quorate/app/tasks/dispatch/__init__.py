@@ -1,4 +1,4 @@
-"""The way from a waiting run to its attempt.
+"""Dispatches waiting tasks to the workers that execute them.
 
 ::
 

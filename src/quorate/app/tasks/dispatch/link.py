@@ -61,8 +61,8 @@ class QueueLink:
         self._waiting: dict[str, None] = {}
         """The tasks that may have waiting runs."""
         self._refused: dict[str, None] = {}
-        """The tasks whose offers were given back since the last poll that brought none. Each poll describes them too,
-        or two tasks that share a limit would be offered and refused in turns without a pause."""
+        """The tasks whose offers were refused since the last empty poll. Each poll describes the room for them too.
+        Otherwise two tasks that share a limit would be offered and refused alternately in a busy loop."""
         self._held: dict[TaskRow, Execution] = {}
         self._changes: dict[TaskRow, bool] = {}
         """The rows that are not reported yet, each with whether it exists."""

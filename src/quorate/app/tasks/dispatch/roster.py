@@ -55,7 +55,7 @@ def counters_of(table: Table) -> list[Worker]:
 
 
 def is_unattended(table: Table, task: str) -> bool:
-    """Return whether no worker has a task. The runs that are stored as executing then wait for the next worker."""
+    """Return whether no worker declares or owns this task. Runs stored as executing then wait for the next worker."""
     return not table.claims.get(task) and not any(task in worker.offers for worker in table.workers.values())
 
 

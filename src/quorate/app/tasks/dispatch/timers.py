@@ -1,8 +1,8 @@
 """The delays, pauses and deadlines of a queue's backlog. Only the earliest of each task are in memory.
 
-When a time has come, the dispatcher tells the run's owner, whose own clock decides. A lane is sorted by the
-times of different owners, so it is read by the clock that is furthest ahead. A row whose owner's clock has not reached
-it yet is *early*. It waits outside of its window, and so holds up no later row.
+When a row is due, the dispatcher tells the run's owner, whose own clock decides. A lane is sorted by the times of
+different owners, so it is read by the clock that is furthest ahead. A row whose owner's clock has not reached the row's
+time yet is *early*. It waits outside of its window, and so holds up no later row.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 1.0
 """The pauses before an owner is told again, if it was not reached or its clock is behind."""
 EARLY_ROWS_MAX: Final = 20_000
-"""Further early rows stay in their windows."""
+"""The maximum number of early rows that wait outside their windows. Any others stay in their windows."""
 
 
 @final
@@ -50,10 +50,10 @@ class BacklogTimers:
         self._pausing_count = 0
         self._early: dict[str, dict[TaskRow, None]] = {}
         """The early rows by task."""
-        self._early_alarms: TimerHeap[TaskRow] = TimerHeap(self._clock, lambda row, _: self._recall(row))
-        self._recalled: dict[TaskRow, None] = {}
+        self._early_alarms: TimerHeap[TaskRow] = TimerHeap(self._clock, lambda row, _: self._requeue_early(row))
+        self._rows_to_requeue: dict[TaskRow, None] = {}
         """The early rows that return to their windows as soon as no read is under way."""
-        self._offsets.listeners.append(self._follow_clocks)
+        self._offsets.listeners.append(self._on_offsets_changed)
 
     @property
     def is_idle(self) -> bool:
@@ -62,7 +62,7 @@ class BacklogTimers:
 
     def close(self) -> None:
         """Stop all timers."""
-        self._offsets.listeners.remove(self._follow_clocks)
+        self._offsets.listeners.remove(self._on_offsets_changed)
         self._early_alarms.close()
         self._alarms.close()
         for task in self._due.values():
@@ -100,7 +100,7 @@ class BacklogTimers:
 
     def wanted_reads(self) -> list[RangeRead]:
         """Set the alarms after a change, and return what has to be read. Call this again until it returns nothing."""
-        for row in list(self._recalled):
+        for row in list(self._rows_to_requeue):
             self._forget_early(row)
             self.add(row)
         reads = []
@@ -131,19 +131,19 @@ class BacklogTimers:
             else:
                 self._alarms.add(lane, due)
 
-    def _recall(self, row: TaskRow) -> None:
-        self._recalled[row] = None
+    def _requeue_early(self, row: TaskRow) -> None:
+        self._rows_to_requeue[row] = None
         self._on_low()
 
     def _forget_early(self, row: TaskRow) -> None:
         if row in self._early.get(row.task, ()):
             del self._early[row.task][row]
             self._early_alarms.discard(row)
-            self._recalled.pop(row, None)
+            self._rows_to_requeue.pop(row, None)
 
-    def _follow_clocks(self) -> None:
+    def _on_offsets_changed(self) -> None:
         for rows in self._early.values():
-            self._recalled |= rows
+            self._rows_to_requeue |= rows
         self._changed_lanes |= dict.fromkeys(self._lanes.values())
         self._on_low()
 

@@ -1,4 +1,4 @@
-"""The way from ``enqueue()`` to a stored run.
+"""Turns the calls of ``enqueue()`` into stored runs.
 
 ::
 

@@ -1,7 +1,7 @@
 """Keeps the starts of tasks from outrunning the early erasure of ``min_retention``, which begins at 80% of a limit.
 
 Each read of the store's size allows as many starts as fit. Above ``BRAKING_SHARE``, starts wait a moment for the
-erasure. This refuses nothing; ``headroom.py`` does.
+erasure. This module only delays starts; ``headroom.py`` refuses them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ TASK_BYTES: Final = 2048
 """The room that a start is assumed to need."""
 ALLOWED_STARTS_MIN: Final = 8
 SAMPLE_SECONDS: Final = 1.0
-"""How long the size of the store is trusted."""
+"""How long a measurement of the store's size stays valid."""
 POLL_SECONDS: Final = 0.02
 WAIT_SECONDS = 2.0
 """The longest wait of a start."""
@@ -37,7 +37,7 @@ OFF_TIME_FACTOR: Final = 10.0
 
 @final
 class StartBrake:
-    """The brake of one worker. ``count_erasable`` returns the number of runs that are past their ``min_retention``."""
+    """Throttles one worker's starts. ``count_erasable`` returns the number of runs past their ``min_retention``."""
 
     def __init__(
         self, tasks: Tasks, table: Table, read_usage: Callable[[], Awaitable[Mapping[Limit, StoreUsage]]],
@@ -60,10 +60,10 @@ class StartBrake:
     async def _renew(self) -> None:
         began, fitting = time.monotonic(), -1.0
         with contextlib.suppress(QuorateError):  # the starts report an outage themselves
-            if (fitting := await self._count_fitting()) < 0 and await self._count_erasable():
+            if (fitting := await self._count_tasks_that_fit()) < 0 and await self._count_erasable():
                 while fitting < 0 and time.monotonic() < began + WAIT_SECONDS:
                     await asyncio.sleep(POLL_SECONDS)
-                    fitting = await self._count_fitting()
+                    fitting = await self._count_tasks_that_fit()
         now = time.monotonic()
         if fitting < 0:
             self._allowed_starts, self._allowed_until = math.inf, now + POLL_SECONDS + OFF_TIME_FACTOR * (now - began)
@@ -71,7 +71,7 @@ class StartBrake:
             self._allowed_starts = max(fitting / max(len(self._table.workers), 1), ALLOWED_STARTS_MIN)
             self._allowed_until = now + SAMPLE_SECONDS
 
-    async def _count_fitting(self) -> float:
+    async def _count_tasks_that_fit(self) -> float:
         """Return how many tasks fit below ``BRAKING_SHARE``. The number is negative if the store is fuller."""
         counts = (
             (BRAKING_SHARE * most - used) / (TASK_KEYS if limit is Limit.KEYS else TASK_BYTES)

@@ -27,7 +27,7 @@ from quorate.app.model.context import Runtime, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.functions import resolve, wait
 from quorate.app.tasks.intake.rows import VERSION, IncomingRow, Rows, lane_for, store_rows
-from quorate.app.tasks.intake.shared_writes import store_shared
+from quorate.app.tasks.intake.shared_writes import store_rows_batched
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.replay import RunContext
@@ -61,15 +61,15 @@ class Destination(Protocol):
 
 
 class Recorder(abc.ABC):
-    """The destination of ``quorate.testing.capture()``. It also takes the tasks that are started in other ways."""
+    """Records the tasks inside ``quorate.testing.capture()``, whether they are enqueued or started in another way."""
 
     @abc.abstractmethod
     async def start(self, run: WorkflowHandle[Any, Any], input: Any, options: StartOptions) -> WorkflowHandle[Any, Any]:
-        """Take the place of :meth:`TaskHandle.start`."""
+        """Record a start in place of :meth:`TaskHandle.start`."""
 
     @abc.abstractmethod
     def record(self, task: str, id: str, method: str, arguments: bytes) -> WorkflowHandle[Any, Any]:
-        """Take the message that would start a task, and return a handle that refuses all requests."""
+        """Record the message that would start a task, and return a handle that refuses all requests."""
 
     @abc.abstractmethod
     def find_input(self, task: str, id: str) -> Any:
@@ -113,7 +113,7 @@ class Enqueuer:
 
     @property
     def recorder(self) -> Recorder | None:
-        """The substitute, if it is that of ``capture()``."""
+        """The recorder of the active ``capture()``, or None."""
         return self.substitute if self.substitute is not None and isinstance(self.substitute, Recorder) else None
 
     def store(self, rows: Rows, timeout: float | None) -> None:
@@ -130,7 +130,7 @@ class Enqueuer:
         if (other := self.substitute or _workers.get((self.app, os.getpid()))) is not None:
             await other.astore(rows, timeout)
         elif (client := self._find_client()) is not None and client._runner._loop is loop:
-            await store_shared(client, rows, timeout)
+            await store_rows_batched(client, rows, timeout)
         else:
             await _runner_of(loop).run(store_rows(self._connect() if client is None else client._core, rows, timeout))
 
@@ -151,7 +151,7 @@ class Enqueuer:
 
     def _connect(self) -> Core:
         configured = next(filter(None, (find(self.app) for find in url_finders)), "")
-        if not configured or is_refused(inherited_url(configured)):  # a test may have set the variable
+        if not configured or is_refused(inherited_url(configured)):  # a test may have set QUORATE_URL
             configured = environment_url() or configured
             refuse_real_url(configured)
         if not (url := configured.strip()):

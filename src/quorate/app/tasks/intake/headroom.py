@@ -103,7 +103,7 @@ class Headroom:
         return None
 
     async def _count_tasks_without_room(self) -> int:
-        """Count the open tasks, except those for whose outcomes early erasure can make room."""
+        """Count the open tasks, minus the number of outcomes for which early erasure can make room."""
         if not (tasks := await self._count_tasks()):
             return 0
         return max(tasks - await self._count_erasable() // RUNS_PER_OUTCOME, 0)

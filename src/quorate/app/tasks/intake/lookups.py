@@ -10,7 +10,7 @@ from quorate.aio import Client
 from quorate.app.core.batches import in_batches
 from quorate.app.delivery.row_starts import SourceRow
 from quorate.app.health.status import WorkCount
-from quorate.app.tasks.intake.listing import listed_rows_of
+from quorate.app.tasks.intake.listing import name_cache_of
 from quorate.app.tasks.intake.rows import INCOMING, end_of, folder_of, lane_of, level_of, task_of, time_of
 from quorate.client.keys import prefix_end
 from quorate.client.native import NativeBackend
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
 __all__ = ["count_enqueued", "has_enqueued_rows"]
 
 SAMPLED_LANES: Final = 16
-"""A task's age is that of the oldest row in its first lanes, and in the first lane of as many further priorities."""
+"""To find a task's oldest row, read this many lanes, and then the first lane of up to this many lower priorities."""
 READS_AT_ONCE: Final = 64
 
 _END: Final = prefix_end(INCOMING)
 
 
 async def count_enqueued(client: Client, now: float) -> dict[str, WorkCount]:
-    """Return the number and the age of the rows, by task. On Consul, those of many rows may be a while old."""
-    if (listed := listed_rows_of(client)) is not None:
-        await listed.refresh()
+    """Return the number and the age of the rows, by task. On Consul, the figures of a large backlog may lag."""
+    if (name_cache := name_cache_of(client)) is not None:
+        await name_cache.refresh()
 
     async def find_next(start: bytes) -> list[bytes]:
-        if listed is not None:
-            return listed.names(start, _END, 1)
+        if name_cache is not None:
+            return name_cache.names(start, _END, 1)
         return [row.key for row in await client.range(start, _END, limit=1)]
 
     piles: dict[str, WorkCount] = {}
@@ -42,7 +42,7 @@ async def count_enqueued(client: Client, now: float) -> dict[str, WorkCount]:
     while names := await find_next(start):
         name = names[0]
         if (task := task_of(name)) not in piles:
-            count = await (listed or client).count(folder_of(task), prefix_end(folder_of(task)))
+            count = await (name_cache or client).count(folder_of(task), prefix_end(folder_of(task)))
             piles[task], samples = WorkCount(count, 0.0), 0
         piles[task].age = max(piles[task].age, now - (time_of(name) or now))
         samples += 1
@@ -59,7 +59,7 @@ async def has_enqueued_rows(client: Client, rows: list[SourceRow]) -> list[bool]
     if client.capabilities.service != "quorate":
         keys, existing = [core.prefix + folder_of(task) + id for task, id in rows], set[bytes]()
         for batch in in_batches(keys, READS_AT_ONCE):
-            reading = cast("ServiceBackend", core.backend).get_listed(batch, core.seconds(None))
+            reading = cast("ServiceBackend", core.backend).get_existing(batch, core.seconds(None))
             existing.update(row.key for row in await client._runner.run(reading))
         return [key in existing for key in keys]
     if isinstance(backend := core.backend, NativeBackend):

@@ -1,7 +1,7 @@
 """Finds out whether the rows that ``enqueue`` has stored up to some moment have become runs.
 
-That moment is a revision of the coordination service. The names of the rows cannot tell it, because they follow
-priorities, groups and the clocks of the senders.
+That moment is a revision of the coordination service. The names of the rows do not show which rows are earlier, because
+they are sorted by priorities, groups and the clocks of the senders.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterator
 from typing import Final, final
 
 from quorate.aio import Client
-from quorate.app.calling.arrival import Arrival
+from quorate.app.calling.arrival import RunWaitResult
 from quorate.app.delivery.row_starts import RowSources
 from quorate.app.model.retry import backoff
 from quorate.app.placement.table import COMPONENTS, Table
-from quorate.app.tasks.intake.listing import RowReader, listed_rows_of, open_rows, peek_rows
+from quorate.app.tasks.intake.listing import RowReader, name_cache_of, open_row_reader, peek_rows
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import folder_of
 from quorate.client.keys import prefix_end
@@ -37,8 +37,8 @@ READ_PAUSE_SECONDS: Final = 0.02
 class EarlierRows:
     """The rows of a task that were stored up to a ``revision``.
 
-    No such row can appear any more, so a check continues where the last one has stopped. It reads one row while the
-    first of them waits, however many follow. All checks together pass each later row once.
+    No such row can be added, so each check continues where the previous check stopped. A check reads only one row as
+    long as the first of these rows remains. Rows with later revisions are skipped only once, over all checks.
     """
 
     def __init__(self, client: Client, task: str, revision: int) -> None:
@@ -49,11 +49,11 @@ class EarlierRows:
         self._end = prefix_end(self._start)
 
     async def are_gone(self, deadline: float = math.inf) -> bool:
-        """Return whether all are deleted. Returns False if that is still unknown at the ``deadline``."""
-        listed = listed_rows_of(self._client) if self._reader is None else None
-        if listed is not None and await listed.knows_earlier_row(self._start, self.revision):
+        """Return whether all these rows are deleted. Returns False if that is still unknown at the ``deadline``."""
+        name_cache = name_cache_of(self._client) if self._reader is None else None
+        if name_cache is not None and await name_cache.sample_has_earlier_row(self._start, self.revision):
             return False  # Consul would send all names to open the reader
-        self._reader, limit = self._reader or await open_rows(self._client, self._start), 1
+        self._reader, limit = self._reader or await open_row_reader(self._client, self._start), 1
         while rows := await self._reader.range(self._start, self._end, limit=limit):
             for row in rows:
                 if row.create_revision <= self.revision:
@@ -70,7 +70,7 @@ class EarlierRows:
 
 @final
 class _SharedCheck:
-    """Checks one task's rows for many requests. Those that arrive during a pass over the rows share the next pass."""
+    """Checks one task's rows for many requests. Requests that arrive during a scan share the next scan."""
 
     def __init__(self, client: Client, task: str) -> None:
         self.request_count = 0
@@ -95,7 +95,7 @@ class _SharedCheck:
 
 @final
 class PendingStarts:
-    """Serves the requests of ``calling/arrival.py`` in one worker. It keeps nothing while none waits."""
+    """Serves the requests of ``calling/arrival.py`` in one worker. It has no state while no request waits."""
 
     def __init__(self, client: Client, sources: RowSources, table: Table) -> None:
         self._client, self._sources, self._table = client, sources, table
@@ -103,7 +103,7 @@ class PendingStarts:
 
     async def wait(
         self, task: str, key: bytes, has_run: Callable[[], bool], seconds: float, revision: int | None
-    ) -> Arrival:
+    ) -> RunWaitResult:
         """Wait until a key has a run, or cannot get one from the rows up to ``revision``, which defaults to now."""
         deadline, folder = time.monotonic() + seconds, folder_of(task)
         has_rows, latest_revision = await peek_rows(self._client, folder)
@@ -114,11 +114,11 @@ class PendingStarts:
                 # miss one that moves meanwhile.
                 has_rows = has_rows and not await check.are_gone(revision, deadline)
                 if not (has_rows or await self._may_be_message(task, key) or has_run()):
-                    return Arrival("absent")
+                    return RunWaitResult("absent")
                 if (seconds_left := deadline - time.monotonic()) <= 0 and not has_run():
-                    return Arrival("pending", revision)
+                    return RunWaitResult("pending", revision)
                 await asyncio.sleep(min(backoff(check_count := check_count + 1, *PAUSE_SECONDS), seconds_left))
-        return Arrival("started")
+        return RunWaitResult("started")
 
     @contextlib.contextmanager
     def _share_check(self, task: str) -> Iterator[_SharedCheck]:

@@ -31,10 +31,10 @@ from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.placement.table import HOSTING_FORMAT, Table
 from quorate.app.stats.problems import first_line
-from quorate.app.tasks.intake.listing import listed_rows_of, unwatch_rows
+from quorate.app.tasks.intake.listing import name_cache_of, unwatch_rows
 from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.tasks.intake.rows import INCOMING, VERSION, IncomingRow, task_of
-from quorate.app.tasks.intake.turns import RowTurns, in_fair_order
+from quorate.app.tasks.intake.turns import FairRowReader, in_fair_order
 from quorate.app.tasks.stand_ins import is_stand_in
 from quorate.app.workflows.workflow import ID_BYTES_MAX
 from quorate.errors import Moved, QuorateError
@@ -45,13 +45,13 @@ __all__ = ["RELAY", "IncomingTasks", "find_missing_relay"]
 RELAY: Final = "outbox::enqueue"
 """The name of the relay's component. No database can have the name ``:enqueue``."""
 TASK_MESSAGES_MAX: Final = 1024
-"""How many starts of one task may wait as messages. Further starts that fail stay rows, and are passed over."""
-REST_SECONDS: Final = 1.0
-"""A row that was passed over *rests*: the relay skips it for up to this long."""
-RESTING_MAX: Final = 10_000
-"""If more rows than this are resting, the relay tries them all again."""
+"""How many starts of one task may wait as messages. If more starts fail, their rows stay, and are skipped."""
+SKIP_SECONDS: Final = 1.0
+"""How long the relay skips a row whose start has failed, at most."""
+SKIPPED_ROWS_MAX: Final = 10_000
+"""If more rows than this are being skipped, the relay tries them all again."""
 DELETIONS_AT_ONCE: Final = 4
-"""How many transactions share one timeout. Consul needs 14 for a page, and commits them one after another."""
+"""How many transactions are sent at once, and so share a timeout. Consul needs 14 per page, and runs them serially."""
 WAIT_SECONDS: Final = 0.05
 """The pause if all rows wait for something that is usually brief, such as the delivery of earlier starts."""
 BLOCKED_SECONDS: Final = 0.5
@@ -75,7 +75,7 @@ class IncomingTasks:
         self.outbox: Final = outbox
         self.relays: Final[dict[str, Relay]] = {}
         self.started_rows: Final[list[bytes]] = []
-        """The rows that have runs, until their deletion is certain. A new instance of the relay must not read them."""
+        """The rows that have runs, but may not be deleted yet. A new instance of the relay deletes them first."""
         self._definitions = definitions
         self._table = table
         self._clock = clock
@@ -116,10 +116,10 @@ class IncomingRelay(Relay):
     async def on_activate(self) -> None:
         """Start the rounds."""
         self._client = self.incoming.client
-        self._turns = RowTurns(self._client, self)
-        self._resting: set[bytes] = set()
+        self._turns = FairRowReader(self._client, self)
+        self._skipped_rows: set[bytes] = set()
         """The rows that could not be started in the last second or so."""
-        self._rest_ends_at = 0.0
+        self._skip_until = 0.0
         self._found_obstacles: dict[str, str] = {}
         self._watch: asyncio.Task[None] | None = None
         self._watched_bytes = 0
@@ -140,8 +140,8 @@ class IncomingRelay(Relay):
         await self._delete(self._undeleted)
         await self._delete(self.incoming.started_rows)
         await self._recount_in_flight()
-        if began >= self._rest_ends_at or len(self._resting) > RESTING_MAX:
-            self._resting, self._rest_ends_at = set(), began + REST_SECONDS
+        if began >= self._skip_until or len(self._skipped_rows) > SKIPPED_ROWS_MAX:
+            self._skipped_rows, self._skip_until = set(), began + SKIP_SECONDS
         self._found_obstacles = {}
         turn = await self._turns.read_next({cast(bytes, row.id) for row in self._starts.open.values()})
         # Except on nodes, a watch keeps a copy of all rows of its prefix, and of their last changes.
@@ -163,16 +163,16 @@ class IncomingRelay(Relay):
             if self._last_activity_at >= began or self._starts.open:
                 return Round(0.0)
         if not turn.has_read_all:
-            # Passing over rows that cannot be started takes at most a quarter of the time.
+            # Pause, so that skipping the rows that cannot be started takes at most a quarter of the time.
             await asyncio.sleep(min(max(3 * (time.monotonic() - began), WAIT_SECONDS / 10), BLOCKED_SECONDS))
-            return Round(0.0, is_idle=bool(self._resting))
+            return Round(0.0, is_idle=bool(self._skipped_rows))
         if may_watch and (self._watch is None or self._watch.done()):
             self._watch = self._activation.environment.tasks.start(self._wake_at_change(turn.revision))
         if not turn.is_empty:
             is_brief = turn.rows or self._key.latest.unsent
             return Round(WAIT_SECONDS if is_brief else BLOCKED_SECONDS, is_idle=True)
         self._suspects_left = 0
-        # A later round corrects the count of the messages, in case it has missed a delivery.
+        # While messages are in flight, poll anyway: a later round corrects their count if a delivery was missed.
         return Round(BLOCKED_SECONDS if self._in_flight.totals.total() else math.inf, is_idle=True)
 
     # Choosing rows
@@ -196,7 +196,7 @@ class IncomingRelay(Relay):
                 f"the row {row.key!r} does not fit into the app's store: delete it"
             )
             return True
-        return row.key in self._resting
+        return row.key in self._skipped_rows
 
     def _choose_rows(self, rows: list[KeyValue]) -> list[RelayedRow]:
         """Decode the rows of a turn, and return them in the order in which they are relayed."""
@@ -222,11 +222,11 @@ class IncomingRelay(Relay):
                 counts[row.message.component] += not row.message.error
                 fitting.append(row)
             elif self._key.slot.storage.formats.format >= HOSTING_FORMAT:
-                self._resting.add(cast(bytes, row.id))
+                self._skipped_rows.add(cast(bytes, row.id))
         await super()._store_messages(fitting)
 
     async def _settle_started(self, row_ids: list[bytes]) -> None:
-        """Delete the rows without a commit. They are in the same service as this relay's claim, which is the fence."""
+        """Delete the rows without a commit. The relay's claim is in the same service, so it can fence the deletion."""
         self.incoming.started_rows.extend(row_ids)
         await self._delete(self.incoming.started_rows)
 
@@ -234,7 +234,7 @@ class IncomingRelay(Relay):
         """Delete rows, and clear the list of their names. Raises Moved if another worker has the relay."""
         while part := names[: DELETIONS_AT_ONCE * (self._client.capabilities.transaction_operations - 1)]:
             await self._delete_at_once(part)
-            if names[: len(part)] == part:  # an earlier instance of the relay may have been faster
+            if names[: len(part)] == part:  # an earlier instance of the relay may have removed them already
                 del names[: len(part)]
 
     async def _delete_at_once(self, names: list[bytes]) -> None:
@@ -248,8 +248,8 @@ class IncomingRelay(Relay):
                 raise result
             if not result.succeeded:
                 raise Moved("another worker relays the enqueued tasks now")
-        if (listed := listed_rows_of(self._client)) is not None:
-            listed.forget(names)
+        if (name_cache := name_cache_of(self._client)) is not None:
+            name_cache.forget(names)
 
     async def _wake_at_change(self, revision: int) -> None:
         history = WatchedHistory(self._client._core, INCOMING, True, revision)

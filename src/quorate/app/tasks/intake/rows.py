@@ -118,7 +118,7 @@ def lane_of(name: bytes) -> bytes:
 
 
 def rank_of(name: bytes) -> bytes:
-    """Return bytes that sort rows by falling priority."""
+    """Return bytes that sort rows by descending priority."""
     return match[3] if (match := _LANE.match(name)) else _DEFAULT_RANK
 
 

@@ -1,7 +1,7 @@
-"""Lets concurrent calls of ``aenqueue`` share a transaction, which costs much more than a further row.
+"""Batches concurrent calls of ``aenqueue`` into one transaction, which is much cheaper than one for each row.
 
-Only the calls of one pass of the event loop share one, and only while another write is under way. So no call waits for
-an earlier write, and a lone call is not delayed at all.
+Only the calls of one pass of the event loop are batched, and only while another write is under way. So no call waits
+for an earlier write, and a lone call is not delayed at all.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from quorate.aio import Client
 from quorate.app.core.batches import in_batches
 from quorate.app.tasks.intake.rows import Rows, store_rows, task_of
 
-__all__ = ["store_shared"]
+__all__ = ["store_rows_batched"]
 
 ROWS_MAX: Final = 32
 ROW_BYTES_MAX: Final = 1024
-"""Such rows fit into one transaction of any service, so all of them are stored or none."""
+"""A batch within both limits fits into one transaction of any service, so it is stored atomically."""
 
 _Group: TypeAlias = list[tuple[tuple[bytes, bytes], asyncio.Future[None]]]
 
-_by_client: Final[dict[Client, _SharedWrites]] = {}
+_by_client: Final[dict[Client, _WriteBatcher]] = {}
 """The clients that have a call under way."""
 
 
-async def store_shared(client: Client, rows: Rows, timeout: float | None) -> None:
-    """Do the same as :func:`store_rows` with a client in an app's namespace that belongs to the running event loop."""
-    writes = _by_client.get(client) or _by_client.setdefault(client, _SharedWrites(client))
+async def store_rows_batched(client: Client, rows: Rows, timeout: float | None) -> None:
+    """Like :func:`store_rows`, but batched. ``client`` is in the app's namespace, and belongs to the running loop."""
+    writes = _by_client.get(client) or _by_client.setdefault(client, _WriteBatcher(client))
     writes.calls += 1
     try:
         await writes.store(rows, timeout)
@@ -40,7 +40,7 @@ async def store_shared(client: Client, rows: Rows, timeout: float | None) -> Non
 
 
 @final
-class _SharedWrites:
+class _WriteBatcher:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._row_bytes_max = min(ROW_BYTES_MAX, client.capabilities.value_max // 4 // ROWS_MAX)
@@ -76,7 +76,7 @@ class _SharedWrites:
         except Exception as error:
             for _, stored in group:
                 if not stored.done():
-                    stored.set_exception(copy.copy(error))  # each caller adds its id
+                    stored.set_exception(copy.copy(error))  # a copy, because each caller adds its task's id
         finally:  # the event loop may be shutting down
             for _, stored in group:
                 stored.cancel()

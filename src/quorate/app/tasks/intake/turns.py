@@ -4,8 +4,8 @@
 the first rows of a few lanes, and its next turn goes on with the following lanes. So a turn costs the same however many
 rows wait. Each lane is read from its beginning, because a sender with a slow clock may add a row there at any time.
 
-Rows that cannot be started would hide those behind them. So a turn that may have met some also reads one more page of
-a *search*, which goes through the whole section.
+Rows that cannot be started would hide those behind them. So a turn that may have met such rows also reads one more page
+of a *search*, which goes through the whole section.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from typing import Final, NamedTuple, Protocol, final
 from quorate.aio import Client
 from quorate.api.core import Found
 from quorate.app.delivery.relay import COMMIT_BYTES
-from quorate.app.tasks.intake.listing import RowReader, listed_rows_of
+from quorate.app.tasks.intake.listing import RowReader, name_cache_of
 from quorate.app.tasks.intake.rows import INCOMING, end_of, lane_for, lane_of, level_of, rank_of, section_of, task_of
 from quorate.client.keys import prefix_end
 from quorate.store import KeyValue
 
-__all__ = ["RowTurn", "RowTurns", "in_fair_order"]
+__all__ = ["FairRowReader", "RowTurn", "in_fair_order"]
 
 PAGE_ROWS: Final = 254
 """On Quorate's nodes, deleting a full page takes exactly two transactions."""
 FIRST_PAGE_ROWS: Final = 16
-"""Rows come with their values, whose size is not known before the first page."""
+"""The first page is small, because a read returns the values too, and their size is not known yet."""
 LANES_PER_TURN: Final = 16
 
 _END: Final = prefix_end(INCOMING)
@@ -47,7 +47,7 @@ class RowTurn(NamedTuple):
 
 
 class RowFilter(Protocol):
-    """What the relay knows about the rows."""
+    """Tells the reader which rows the relay can start."""
 
     def may_start(self, task: str) -> bool:
         """Return whether any row of a task can be started now."""
@@ -56,12 +56,12 @@ class RowFilter(Protocol):
         """Return whether a row cannot be started now, although others of its task can."""
 
     def has_many_failures(self, task: str) -> bool:
-        """Return whether the rows of a task stay in place if their starts fail."""
+        """Return whether so many starts of a task have failed that further failures leave their rows in place."""
 
 
 @final
-class _Section:
-    """Where the next turn of a section with many rows goes on."""
+class _SectionCursor:
+    """The positions at which the next turn continues in a section that has more than a page of rows."""
 
     def __init__(self) -> None:
         self.next_lanes: dict[bytes, bytes] = {}
@@ -72,25 +72,25 @@ class _Section:
 
 
 @final
-class RowTurns:
-    """The reads of one relay. ``client`` is in the app's namespace."""
+class FairRowReader:
+    """Reads one relay's rows, a turn at a time. ``client`` is in the app's namespace."""
 
     def __init__(self, client: Client, filter: RowFilter) -> None:
-        self._listed = listed_rows_of(client)
-        self._reader: RowReader = self._listed or client
+        self._name_cache = name_cache_of(client)
+        self._reader: RowReader = self._name_cache or client
         self._filter = filter
         self._position = INCOMING
         """Where the next turn begins to read."""
         self._page_rows = FIRST_PAGE_ROWS
-        self._sections: dict[bytes, _Section] = {}
-        self._open_names: Collection[bytes] = ()
+        self._sections: dict[bytes, _SectionCursor] = {}
+        self._unanswered_names: Collection[bytes] = ()
 
-    async def read_next(self, open_names: Collection[bytes]) -> RowTurn:
-        """Return the rows of the next turn, without the ``open_names``, whose starts have no answer yet."""
-        self._open_names = open_names
+    async def read_next(self, unanswered_names: Collection[bytes]) -> RowTurn:
+        """Return the rows of the next turn, without the ``unanswered_names``, whose starts have no answer yet."""
+        self._unanswered_names = unanswered_names
         has_many_rows = False
-        if self._listed is not None:
-            await self._listed.refresh()
+        if self._name_cache is not None:
+            await self._name_cache.refresh()
         # Read from the position to the end, and then from the beginning, until a page has rows that can be relayed.
         is_whole_pass, is_searching, revision = self._position == INCOMING, False, 0
         while True:
@@ -117,7 +117,7 @@ class RowTurns:
             is_whole_pass |= not page.more
 
     async def _read_new_section(self, task: str) -> list[KeyValue]:
-        """If the rows of a task that Quorate 0.6 has named just had a turn, return the next of its other rows.
+        """After reading a task's section of Quorate 0.6, return the next rows of its section with new-style names.
 
         Both sections have to share a turn. Otherwise the old rows would use up all starts that the task is allowed.
         """
@@ -129,12 +129,12 @@ class RowTurns:
         return await self._read_section(prefix, page) if page.more else self._select(page)
 
     async def _read(self, start: bytes, end: bytes, count: int) -> Found:
-        """Return at least ``count`` rows besides the open ones, if the range has so many."""
+        """Return at least ``count`` rows, if the range has that many. Rows with unanswered starts do not count."""
         page = await self._reader.range(start, end, limit=count)
-        if page.more and page[0].key in self._open_names:
+        if page.more and page[0].key in self._unanswered_names:
             lane = lane_of(page[0].key)
             page = await self._reader.range(
-                start, end, limit=count + sum(name.startswith(lane) for name in self._open_names)
+                start, end, limit=count + sum(name.startswith(lane) for name in self._unanswered_names)
             )
         if page:
             fitting = 1 + COMMIT_BYTES // max([len(row.value) + 1 for row in page])
@@ -147,12 +147,12 @@ class RowTurns:
         return [
             row
             for row, task in zip(rows, tasks, strict=True)
-            if may_start[task] and row.key not in self._open_names and not self._filter.is_blocked(row)
+            if may_start[task] and row.key not in self._unanswered_names and not self._filter.is_blocked(row)
         ]
 
     async def _read_section(self, prefix: bytes, page: Found) -> list[KeyValue]:
-        """Return the turn of a section whose first rows have filled a page."""
-        section, usable = self._sections.setdefault(prefix, _Section()), self._select(page)
+        """Return the rows for this turn from a section that is larger than ``page``, its first page."""
+        section, usable = self._sections.setdefault(prefix, _SectionCursor()), self._select(page)
         # The levels that end within the page need no turns.
         level = level_of(page[-1].key)
         urgent = [row for row in usable if not row.key.startswith(level)]
@@ -176,7 +176,7 @@ class RowTurns:
             section.search = b""
         return self._select(list({row.key: row for row in urgent + rows}.values()))
 
-    async def _search(self, section: _Section, start: bytes, end: bytes) -> Found:
+    async def _search(self, section: _SectionCursor, start: bytes, end: bytes) -> Found:
         page = await self._read(start, end, self._page_rows)
         section.search = page[-1].key + b"\0" if page.more else b""
         return page

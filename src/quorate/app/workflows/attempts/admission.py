@@ -7,7 +7,7 @@ from typing import Protocol
 
 import msgspec
 
-from quorate.app.calling.arrival import Arrival
+from quorate.app.calling.arrival import RunWaitResult
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.client import Ticket
 
@@ -32,7 +32,7 @@ class StartWaiter(Protocol):
 
     async def wait(
         self, task: str, key: bytes, has_run: Callable[[], bool], seconds: float, revision: int | None
-    ) -> Arrival:
+    ) -> RunWaitResult:
         """See ``tasks/intake/pending.py``."""
 
 

@@ -1,4 +1,4 @@
-"""Says which frozen or absent workers the runs of this worker wait for, for their status and the app's health."""
+"""Reports the frozen or absent workers for which this worker's runs wait, in the runs' status and in health."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.machine.decision import FindKeptAttempts
 from quorate.app.workflows.machine.run import RunState
 
-__all__ = ["explain_awaited", "find_awaited"]
+__all__ = ["explain_awaited_worker", "find_awaited_workers"]
 
 
-def explain_awaited(engine: Engine, run: RunState, processes: list[str]) -> str:
+def explain_awaited_worker(engine: Engine, run: RunState, processes: list[str]) -> str:
     """Return why a run has to wait for one of these processes, or an empty string."""
     if reason := next(filter(None, map(engine.absences.explain, processes)), ""):
         return reason
@@ -21,7 +21,7 @@ def explain_awaited(engine: Engine, run: RunState, processes: list[str]) -> str:
     return ""
 
 
-def find_awaited(engine: Engine) -> dict[str, AwaitedWorker]:
+def find_awaited_workers(engine: Engine) -> dict[str, AwaitedWorker]:
     """Return the workers that have no session but are waited for, by the ids of their processes."""
     awaited = {process: AwaitedWorker(text, {}) for process, text in engine.absences.describe().items()}
     drivers: Any = engine.busy if awaited else ()

@@ -1,7 +1,8 @@
 """The attempts that execute in this worker, but do not belong to a run that is loaded here.
 
-They are tasks from a queue, or their runs have moved, or they were *kept* when a failed commit or a lost session
-unloaded their runs. ``handover.py`` has the code with which a run's owner finds such an attempt and fetches its result.
+An attempt is detached if it is a task from a queue, if its run has moved, or if it was *kept* running when a failed
+commit or a lost session unloaded its run. ``handover.py`` has the code with which a run's owner finds such an attempt
+and fetches its result.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ RESULT_RETENTION_SECONDS: Final = 3600.0
 UNLOADING_SECONDS: Final = 0.1
 
 Interest: TypeAlias = Literal["awaited", "undecided", "unwanted"]
-"""What a run says of an attempt: its token is in the journal, may still get there, or never will."""
+"""Whether a run wants an attempt: the attempt's token is in the journal, may still be added, or never will be."""
 
 
 def token_of(holder: Holder, step: str) -> str:
-    """Return the token of a step's attempt under a holder. An owner can name it without asking a frozen holder."""
+    """Return the token of a holder's attempt at a step. A later owner can compute it even if the holder is frozen."""
     return f"{holder[0]}/{holder[1]}/{step}"
 
 
@@ -50,7 +51,7 @@ def _holder_of(token: str) -> Holder | None:
 
 
 class ListKept(msgspec.Struct, tag=True):
-    """Asks a worker what it has kept of a run. The reply is that of :meth:`DetachedAttempts.list_kept`."""
+    """Asks a worker for the attempts that it has kept of a run; see :meth:`DetachedAttempts.list_kept`."""
 
     holder: Holder
 
@@ -115,7 +116,7 @@ class HoldingRun(Protocol):
 
 
 class Origin(NamedTuple):
-    """Where a detached attempt belongs. ``holder`` is set if it has begun without a token."""
+    """The run and step to which a detached attempt belongs. ``holder`` is set if the attempt began without a token."""
 
     workflow: str
     key: bytes
@@ -154,7 +155,7 @@ class DetachedAttempts:
         self.attempts: Final[dict[str, LocalAttempt]] = {}
         self.origins: Final[dict[str, Origin]] = {}
         self.holding_runs: Final[dict[Holder, HoldingRun]] = {}
-        """The loaded runs that have begun attempts here, and so may still leave some to be kept."""
+        """The loaded runs that have begun attempts here. Those attempts are kept if their run is unloaded."""
         self.lost_sessions = 0
         self.has_new_doubts: Final = asyncio.Event()
         self._deadlines = deadlines
@@ -175,7 +176,7 @@ class DetachedAttempts:
             self._deadlines.add(time.monotonic() + RESULT_RETENTION_SECONDS, self._expire, token)
 
     def _expire(self, token: str) -> None:
-        if self.origins[token].runner.process:  # an outage may last longer
+        if self.origins[token].runner.process:  # an outage may have delayed the owner, so ask before dropping it
             self.doubt(token)
             self._expire_later(token)
         else:
@@ -190,7 +191,7 @@ class DetachedAttempts:
     async def collect(self, request: Collect, until: float) -> Collected:
         """Wait for an attempt, and return its result. If it has not ended by ``until``, report that it is running."""
         if (attempt := self.attempts.get(request.token)) is None:
-            if _holder_of(request.token) in self.holding_runs:  # the attempt may still be detached
+            if _holder_of(request.token) in self.holding_runs:  # the loaded run may yet detach the attempt
                 await asyncio.sleep(UNLOADING_SECONDS)
                 return Collected(is_running=True)
             return Collected()
@@ -234,12 +235,12 @@ class DetachedAttempts:
                 self.forget(token)
 
     def forget_all(self) -> None:
-        """Interrupt and drop all attempts, and keep none of those that loaded runs still have. No run awaits them."""
+        """Interrupt and drop all detached attempts, and prevent the loaded runs from leaving any more to be kept."""
         self.holding_runs.clear()
         for token in list(self.attempts):
             self.forget(token)
 
-    # Doubts
+    # Attempts in doubt
 
     def doubt(self, token: str) -> None:
         """Mark an attempt as *in doubt*, so that ``inquiries.py`` asks the run's owner whether it is still wanted."""
@@ -248,7 +249,7 @@ class DetachedAttempts:
         self.has_new_doubts.set()
 
     def confirm(self, token: str) -> None:
-        """End the doubt about an attempt, if there is one."""
+        """Mark an attempt as no longer in doubt."""
         if self._attempts_in_doubt and (origin := self.origins.get(token)) is not None:
             run = origin.workflow, origin.key
             if self._attempts_in_doubt.get(run, {}).pop(token, None) and not self._attempts_in_doubt[run]:

@@ -48,7 +48,7 @@ class Emitter:
         self._is_open = True
 
     async def run(self, proceed: Callable[[], Awaitable[Any]], flush: Callable[[Emitter], Awaitable[None]]) -> Any:
-        """Run the step's code, await ``flush`` if items are not durable yet, and then return or raise as the code."""
+        """Run the step's code, and await ``flush`` if items are not durable yet. Pass on the code's result or error."""
         attempts, key = {} if self._output_log is None else self._output_log.attempts, self._step.key
         self._context.emit, attempts[key] = self._emit, self._attempt_id
         try:

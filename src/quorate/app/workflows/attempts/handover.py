@@ -5,8 +5,8 @@ token are stored in the step's journal entry. The owner sends the token to the r
 the journal entry with the result, and then tells the runner to forget the attempt. The token identifies one attempt,
 and is no longer in the journal afterward. So only that attempt's result is accepted, and only once.
 
-An owner that loses a run unexpectedly cannot store tokens. The run's record names it as the *holder*, so the next owner
-asks it for the tokens of the attempts that it has kept, and stores them. That owner may be the same worker.
+An owner that loses a run unexpectedly cannot store tokens. The run's record names that owner as the *holder*. The next
+owner, which may be the same worker, asks the holder for the tokens of the attempts that it has kept, and stores them.
 
 While a runner or holder has no session, the owner waits as ``placement/patience.py`` says. If it does not come back, or
 does not know the token, the step is repeated.
@@ -106,7 +106,7 @@ class RemoteAttempt(AttemptResult):
                 return
 
     def _convert_times(self, offset: float) -> None:
-        """Express the result by this worker's clock, which decides when a retry is due."""
+        """Convert the result's times to this worker's clock, which decides when a retry is due."""
         entry = self.entry
         entry.started -= offset
         entry.until = None if entry.until is None else entry.until - offset
@@ -127,27 +127,27 @@ class RemoteAttempt(AttemptResult):
 async def find_kept_attempts(
     engine: Engine, action: FindKeptAttempts, epoch: int, is_wanted: Callable[[], bool]
 ) -> dict[str, JournalEntry]:
-    """Wait until a run's holder lists the attempts that it has kept. Return none if they are given away."""
+    """Wait for a run's holder to list the attempts that it has kept. The result is empty if they were given away."""
     table, (process, _) = engine.table, action.holder
     while is_wanted():
         kept, worker = None, next((worker for worker in table.workers.values() if worker.process == process), None)
         if process == engine.process:
             kept = engine.detached.list_kept(action.holder)
         elif table.revision < epoch:
-            pass  # the table may still show a session of the holder in which it begins attempts
+            pass  # wait for the table, which may still show an old session in which the holder begins attempts
         elif worker is not None:
             with contextlib.suppress(QuorateError):
                 reply = await _ask_worker(engine, worker.name, ListKept(action.holder))
                 kept = msgspec.msgpack.decode(reply, type=dict[str, JournalEntry] | None)
         elif not engine.absences.is_awaited(process, action.time_limit):
-            kept = _presume_kept(action, table.processes[process].worker) if process in table.processes else {}
+            kept = _assume_attempts_kept(action, table.processes[process].worker) if process in table.processes else {}
         if kept is not None:
             return kept
         await engine.watcher.change(RETRY_SECONDS)
     return {}
 
 
-def _presume_kept(action: FindKeptAttempts, worker: str) -> dict[str, JournalEntry]:
+def _assume_attempts_kept(action: FindKeptAttempts, worker: str) -> dict[str, JournalEntry]:
     holder = action.holder
     return {
         key: msgspec.structs.replace(entry, runner=AttemptToken(worker, 0, token_of(holder, key), holder[0]))

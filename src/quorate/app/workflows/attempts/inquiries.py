@@ -1,4 +1,4 @@
-"""Asks the owners of runs whether they still want the detached attempts of this worker, and drops the others.
+"""Asks the owners of runs whether they still want this worker's detached attempts, and drops the unwanted attempts.
 
 Normally an owner tells the worker to forget an attempt. It cannot do so while the worker has no session, or if it has
 never heard of the attempt. An owner may also die after it has stored the result, and before it has told the worker.
@@ -19,14 +19,14 @@ from quorate.errors import QuorateError
 __all__ = ["Inquiries"]
 
 PAUSE_SECONDS: Final = 0.5
-OWNER_SECONDS: Final = 5.0
+REQUEST_SECONDS: Final = 5.0
 REQUESTS_MAX: Final = 64
 """How many requests are in flight at a time."""
 
 
 @final
 class Inquiries:
-    """Call :meth:`ask_owners` whenever ``engine.detached.has_new_doubts`` is set."""
+    """Resolves the attempts in doubt. Call :meth:`ask_owners` whenever ``engine.detached.has_new_doubts`` is set."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine, self._detached = engine, engine.detached
@@ -34,7 +34,7 @@ class Inquiries:
     async def ask_owners(self) -> float:
         """Ask about each attempt that is in doubt. Returns the seconds until the next round."""
         engine, detached = self._engine, self._detached
-        if engine.is_stopping:  # the stop waits for each result that is kept here
+        if engine.is_stopping:  # each kept result delays the stop, so ask whether it is still wanted
             for token, attempt in detached.attempts.items():
                 if attempt.task.done():
                     detached.doubt(token)
@@ -55,7 +55,7 @@ class Inquiries:
 
     async def _ask(self, origin: Origin) -> Interest:
         definition = self._engine.definitions[origin.workflow]
-        run = self._engine.caller.reference(definition, origin.key, definition.slot_of(origin.key), OWNER_SECONDS)
+        run = self._engine.caller.reference(definition, origin.key, definition.slot_of(origin.key), REQUEST_SECONDS)
         if origin.runner.process:
             interest: Interest = await run.interest_in(origin.step, origin.runner.token, origin.holder)
             return interest

@@ -70,7 +70,7 @@ def to_datetime(seconds: float) -> datetime:
 def enqueue_time(record: RunRecord) -> float:
     """Return the time from which the age of a run counts. It is never after ``started``, whatever the sender's clock.
 
-    In a record that Quorate 0.6.0 has written, only a task's position in its queue can tell of an earlier time.
+    Records of Quorate 0.6.0 lack ``enqueued``. For those, a task's due time is the best available estimate.
     """
     return min(record.enqueued or record.due or record.started, record.started)
 
@@ -277,7 +277,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
     enqueued: datetime = _UNKNOWN_TIME
 
     def __post_init__(self) -> None:
-        if self.enqueued is _UNKNOWN_TIME:  # the worker is of Quorate 0.6.0 or earlier
+        if self.enqueued is _UNKNOWN_TIME:  # the status comes from Quorate 0.6.0 or earlier
             msgspec.structs.force_setattr(self, "enqueued", self.started)
         if self.status == "running" and self.waits[:1] and self.waits[0].startswith(_QUEUED_PREFIXES):
             msgspec.structs.force_setattr(self, "status", "queued")

@@ -50,10 +50,10 @@ EXPIRY_MARGIN_SECONDS: Final = 60.0
 """If a run has a stored call result that expires within this time, the background task that deletes expired results may
 be changing that row. The erasure then deletes none of the run's rows itself, and leaves them to background tasks."""
 ROW_PAUSES_SECONDS: Final = (0.005, 0.02, 0.1, 0.5)
-"""An erasure waits for the deletion of the row that has started its run, and looks again after each of these pauses."""
+"""The pauses between checks while an erasure waits for the deletion of the row that started the run."""
 ROW_RETRY_SECONDS: Final = 5.0
 ROW_RETRY_SECONDS_MAX: Final = 3600.0
-"""If that row remains, the erasure is retried. The pause equals the time that it is overdue, within these bounds."""
+"""Bounds of the delay before the erasure is retried if the row remains. The delay equals how overdue the erasure is."""
 CALLERS_MAX: Final = 10_000
 """How many callers :meth:`Retention.note_start` remembers. At this number, it forgets them all."""
 
@@ -141,34 +141,36 @@ class Retention(WorkKind):
         delay = 0.0 if self._clock.is_manual else min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
         return Done(due=None if next_due == math.inf else max(next_due, now + delay))
 
-    async def find_gone_rows(self, workflow: str, states: list[KeyState]) -> set[bytes]:
-        """Return those of the runs' ``RunRecord.row`` that can start no run again; see ``delivery/row_starts.py``."""
+    async def find_deleted_source_rows(self, workflow: str, states: list[KeyState]) -> set[bytes]:
+        """Return the runs' source rows (``RunRecord.row``) that are gone for good; see ``delivery/row_starts.py``."""
         rows = {state.address.key: row for state in states if state.is_loaded and (row := record_of(state.latest).row)}
-        remaining = await self.sources.find_remaining(workflow, rows)
+        remaining = await self.sources.find_unerasable_runs(workflow, rows)
         for seconds in ROW_PAUSES_SECONDS:
             if remaining:
                 await asyncio.sleep(seconds)
-                remaining = await self.sources.find_remaining(workflow, {key: rows[key] for key in sorted(remaining)})
+                remaining = await self.sources.find_unerasable_runs(
+                    workflow, {key: rows[key] for key in sorted(remaining)}
+                )
         return {row for key, row in rows.items() if key not in remaining}
 
     async def _erase_all(
         self, owned: OwnedSlot, rows: list[Due], options: RetentionOptions, spared: list[Due]
     ) -> list[QuorateError]:
-        """Erase runs, and add those to ``spared`` whose incoming rows remain."""
+        """Erase runs. A run whose incoming row still exists is added to ``spared`` instead."""
         if owned.closing:
             raise Moved(f"the slot of {owned.definition.name} is moving")
         states = [owned.open(row.key) for row in rows]
         try:
             loads = [state.load() for state in states if not state.prefetch()]
             await asyncio.gather(*loads, return_exceptions=True)
-            for state in states:  # a prefetch may still be under way, and only its record names the row
+            for state in states:  # finish loading, because only a run's record names its source row
                 if not state.is_loaded:
                     with contextlib.suppress(QuorateError):  # the loop below reports an error that lasts
                         await state.load()
             errors, slow_erasures = list[BaseException | None](), []
             note_outcome = errors.append
             try:
-                gone_rows = await self.find_gone_rows(owned.definition.name, states)
+                gone_rows = await self.find_deleted_source_rows(owned.definition.name, states)
             except QuorateError as error:
                 errors.append(error)
                 gone_rows = set()
@@ -208,7 +210,8 @@ class Retention(WorkKind):
 
         async def erase() -> None:
             rows = await self.read_rows(state, other_entries=1)
-            # Another erasure may have made way for a new run meanwhile. The end of that run makes the slot due again.
+            # The run may have been erased meanwhile, and a new run started with its id. Leave the new run alone: its
+            # end schedules the slot again.
             if (record := record_of(state.latest)).row in (b"", gone_row):
                 await self._erase(state, record, name, options, rows).wait()
 
@@ -238,7 +241,7 @@ class Retention(WorkKind):
     def _erase(
         self, state: KeyState, record: _RecordFields, name: bytes, options: RetentionOptions, rows: list[Entry] | None
     ) -> Batch:
-        """Queue the erasure of a loaded key if it is due. ``name`` is the name of the reminder that says so."""
+        """Queue the erasure of a loaded key if it is due. ``name`` is the name of the key's erasure reminder."""
         changes = Changes(Entry("reminder", name, None))
         changes.may_use_reserve = True
         # The run was resumed after this reminder was set, or it still has to send its outcome to a parent. Keep the
@@ -291,7 +294,7 @@ class Retention(WorkKind):
 
 
 def retentions_of(owned: OwnedSlot) -> RetentionOptions:
-    """Return the options of a slot's workflow."""
+    """Return the retention options of a slot's workflow."""
     options: RetentionOptions = owned.definition.cls.__quorate_program__  # type: ignore[attr-defined]
     return options
 
@@ -302,7 +305,7 @@ def may_have_rows(head: Head, record: _RecordFields) -> bool:
 
 
 def record_of(head: Head) -> _RecordFields:
-    """Return the fields of a key's run. They have their defaults if there is none."""
+    """Decode the run record in a key's head. All fields have their defaults if the key has no run."""
     try:
         return _decode(head.value[0]) if head.value else _RecordFields()
     except msgspec.DecodeError:  # the key belongs to a component that once had this workflow's name

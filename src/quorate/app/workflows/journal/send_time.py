@@ -1,7 +1,8 @@
 """The header in which an outbox's relay passes the time of a row to the run that the row starts.
 
 The method and its arguments stay as they were sent, because middleware and operators see them. The run's owner removes
-the header. An owner of Quorate 0.6.0 passes it on to the run's own messages instead, so the header names its run.
+the header. An owner of Quorate 0.6.0 passes it on to the run's own messages instead, so the header also identifies the
+run for which it is meant.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ HEADER: Final = "quorate-enqueued"
 
 def with_send_time(headers: dict[str, str] | None, workflow: str, id: bytes, sent_at: float) -> dict[str, str]:
     """Return a copy of a start's headers that also says when its outbox row was written."""
-    return {**(headers or {}), HEADER: f"{_identify(workflow, id)} {sent_at!r}"}
+    return {**(headers or {}), HEADER: f"{_run_digest(workflow, id)} {sent_at!r}"}
 
 
 def pop_send_time(headers: dict[str, str], workflow: str, id: bytes) -> float | None:
     """Remove the header, and return its time if it is meant for this run."""
     run, _, sent_at = headers.pop(HEADER, "").partition(" ")
-    if run and run == _identify(workflow, id):
+    if run and run == _run_digest(workflow, id):
         with contextlib.suppress(ValueError):  # another program may have written the row
             return float(sent_at) if float(sent_at) > 0 else None
     return None
 
 
-def _identify(workflow: str, id: bytes) -> str:
+def _run_digest(workflow: str, id: bytes) -> str:
     return xxhash.xxh3_64_hexdigest(b"%b/%b" % (workflow.encode(), id))

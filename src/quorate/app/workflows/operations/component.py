@@ -27,7 +27,7 @@ from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.values import flags
 from quorate.app.workflows.attempts.admission import AttemptPermit
-from quorate.app.workflows.attempts.awaited import explain_awaited
+from quorate.app.workflows.attempts.awaited import explain_awaited_worker
 from quorate.app.workflows.attempts.detached import Interest
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.handover import RemoteAttempt
@@ -198,13 +198,17 @@ class Runs(Component[str]):
             if not engine.is_finalized:
                 await stored.state.prepare("a workflow", format=3)
             queues = engine.queues if program.queued is not None and engine.has_queues else None
-            if queues is not None and queues.is_room_in_doubt() and await queues.check_room(is_relayed=_is_stored()):
+            if (
+                queues is not None
+                and queues.is_room_in_doubt()
+                and await queues.check_room(is_relayed=_is_start_stored())
+            ):
                 stored.state.edit().advances_task = True
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
             row = context.row if type(context) is RowStart else b""
             if headers is not None or (options is not None and options.since is not None):
-                options = self._count_from_row(options, headers or {})
+                options = self._backdate_options(options, headers or {})
                 if headers and (row_header := headers.pop(ROW_HEADER, "")) and not row and _is_message():
                     row = row_header.encode("latin-1", "replace")
                 headers = headers or None
@@ -216,10 +220,10 @@ class Runs(Component[str]):
             raise Refused(error) from None
         return True
 
-    def _count_from_row(self, options: StartOptions | None, headers: dict[str, str]) -> StartOptions | None:
-        """If the start has waited as a row, return options that count from the time of that row."""
+    def _backdate_options(self, options: StartOptions | None, headers: dict[str, str]) -> StartOptions | None:
+        """If the start has waited as a row, return options whose times count from when the row was stored."""
         sent_at = pop_send_time(headers, self.__quorate_program__.name, self._activation.key)
-        # The sender's clock is unknown, and most likely agrees with those of most workers.
+        # The offset of the sender's clock is unknown, so assume the median of the workers' offsets.
         offset = self.engine.environment.clock_offsets.median
         if options is not None and options.since is not None:
             return msgspec.structs.replace(options, since=options.since - offset).counted_from(self.engine.clock.now())
@@ -283,7 +287,7 @@ class Runs(Component[str]):
         """Return why no worker takes a waiting task, or which absent worker the run awaits, or an empty string."""
         if (queues := self.engine.queues) is not None and record.stage == "waiting":
             return queues.explain_wait(self.__quorate_program__.name)
-        return explain_awaited(self.engine, self._driver.run, self._driver.awaited_processes())
+        return explain_awaited_worker(self.engine, self._driver.run, self._driver.awaited_processes())
 
     def _describe_overdue_thread(self) -> str:
         """Describe a thread of this run that is still running past its time limit, or return an empty string."""
@@ -639,8 +643,8 @@ def _copy_secret_flags(input: bytes) -> bytes:
     return flags.copy_flags(input, original if flags.is_secret(original) else flags.items_of(original)[0])
 
 
-def _is_stored() -> bool:
-    """Return whether the running start takes room in the cluster already. A row of an outbox can wait where it is."""
+def _is_start_stored() -> bool:
+    """Return whether the current start already takes room in the cluster. A row of an outbox does not."""
     context = current.get()
     return context.row.startswith(ENQUEUE_SOURCE) if type(context) is RowStart else _is_message()
 

@@ -296,7 +296,7 @@ def _steps_of(journal: Journal, under_way: dict[str, JournalEntry]) -> Iterator[
     if not under_way:
         for entry in journal.record.waits:
             if entry.kind in ("sleep", "signal", "child"):
-                yield _report_of(msgspec.structs.replace(entry, failures=()), "waiting")  # its step lists those
+                yield _report_of(msgspec.structs.replace(entry, failures=()), "waiting")  # the step lists the failures
 
 
 def _report_of(entry: JournalEntry, state: Any) -> StepReport:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from quorate.app.calling.arrival import Arrival
+from quorate.app.calling.arrival import RunWaitResult
 from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry
 from quorate.app.model.methods import call, read, stream
 from quorate.app.runtime.invocation import Refused
@@ -111,11 +111,14 @@ class TaskRuns(Runs):
         return entry is not None and entry.runner == runner
 
     @stream
-    async def arrival(self, seconds: float, revision: int | None) -> AsyncIterator[Arrival]:
-        """Wait for the start of an enqueued run; see ``calling/arrival.py``. A stream leaves the key's turn free."""
+    async def arrival(self, seconds: float, revision: int | None) -> AsyncIterator[RunWaitResult]:
+        """Wait for the start of an enqueued run; see ``calling/arrival.py``.
+
+        This is a stream, because a call would hold the key's turn, and so block the start.
+        """
         stored, queues = (await self._load()).stored, self.engine.queues
         if queues is None:
-            yield Arrival("absent")
+            yield RunWaitResult("absent")
             return
         task, key = self.__quorate_program__.name, self._activation.key
         try:

@@ -14,7 +14,7 @@ from typing import Any, Final, TypeAlias, final
 
 from quorate.app.core._core import BaseRunLoop, Step
 from quorate.app.values.exceptions import members_of
-from quorate.app.workflows.replay.timeouts import correct_timeouts
+from quorate.app.workflows.replay.timeouts import patch_asyncio_timeout
 from quorate.errors import Canceled
 
 __all__ = ["RunLoop", "RunTask", "Watcher", "creator_of", "is_cancellation"]
@@ -219,4 +219,4 @@ class RunLoop(BaseRunLoop, asyncio.AbstractEventLoop):  # type: ignore[misc]  # 
 
 for _name in _IO_METHODS:
     setattr(RunLoop, _name, RunLoop._refuse_io)
-correct_timeouts(RunLoop)
+patch_asyncio_timeout(RunLoop)

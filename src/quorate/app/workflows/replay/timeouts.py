@@ -15,12 +15,12 @@ import functools
 import sys
 from typing import Any, Final, final
 
-__all__ = ["correct_timeouts"]
+__all__ = ["patch_asyncio_timeout"]
 
 
 @final
 class _TaskWithoutEarlierCancels:
-    """What a timeout sees of its task: only the cancels since its block began."""
+    """A proxy for a timeout's task that counts only the cancellations since the timeout's block began."""
 
     def __init__(self, task: Any) -> None:
         self._task: Final = task
@@ -33,8 +33,8 @@ class _TaskWithoutEarlierCancels:
         return max(int(self._task.uncancel()) - self._earlier_cancels, 0)
 
 
-def correct_timeouts(loop_class: type) -> None:
-    """Correct the timeouts on event loops of this class, if this Python needs that."""
+def patch_asyncio_timeout(loop_class: type) -> None:
+    """Patch ``asyncio.timeout`` for event loops of this class, if this version of Python has the bug."""
     if not (3, 11) <= sys.version_info < (3, 11, 3):
         return
     timeout_class: Any = asyncio.Timeout  # type: ignore[attr-defined, unused-ignore]

@@ -25,8 +25,8 @@ REPORT_SECONDS: Final = 3.0
 """How long ``status`` waits for a worker."""
 REASONS_MAX: Final = 10
 ROWS_MAX: Final = 10
-"""How many rows ``status`` prints of a table that may have one for each task."""
-FEW_COMPONENTS: Final = 5
+"""The maximum number of rows that ``status`` prints of a table that grows with the number of tasks."""
+LISTED_COMPONENTS_MAX: Final = 5
 """In an app with more components, ``status`` lists only those whose slots move or lack an owner."""
 BACKLOG_KINDS: Final = {
     "incoming": "enqueued tasks",
@@ -92,7 +92,7 @@ def _reason_lines(reasons: list[dict[str, str]]) -> list[str]:
     """Return the first reasons of each kind. Without workers, each of a thousand tasks has the same one."""
     lines = []
     kinds = dict.fromkeys(reason["kind"] for reason in reasons)
-    for kind in sorted(kinds, key=lambda kind: kind != "no_worker"):  # that one is the cause of the others
+    for kind in sorted(kinds, key=lambda kind: kind != "no_worker"):  # first, because it causes the other reasons
         texts = [reason["text"] for reason in reasons if reason["kind"] == kind]
         lines += texts[:REASONS_MAX]
         if more := texts[REASONS_MAX:]:
@@ -110,7 +110,7 @@ def _show_first_rows(columns: list[str], rows: list[list[str]]) -> None:
 
 def _show_slots(components: list[dict[str, Any]], *, has_workers: bool) -> None:
     columns = ["slots", "owned", "moving"]
-    if len(components) > FEW_COMPONENTS:
+    if len(components) > LISTED_COMPONENTS_MAX:
         total, owned, moving = (sum(row[column] for row in components) for column in columns)
         moves = f"; {moving:,} moving" if moving else ""
         console().print(f"slots: {owned:,} of {total:,} owned, in {len(components):,} components{moves}")

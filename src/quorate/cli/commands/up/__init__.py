@@ -25,7 +25,7 @@ from quorate.cli.output.tables import console, is_terminal
 from quorate.cli.processes.children import shell_exit_code, start_errno
 from quorate.cli.processes.console import console_process
 from quorate.cli.processes.signals import TERMINATING, handling
-from quorate.client.urls import COMMAND_VARIABLE, VARIABLE
+from quorate.client.urls import COMMAND_URL_VARIABLE, VARIABLE
 from quorate.errors import ConfigError
 
 __all__ = ["run_cluster", "up"]
@@ -126,7 +126,7 @@ def _run_command(command: Sequence[str], url: str, nodes: Nodes) -> int:
     """Wait for a leader, run the command, and return its exit code."""
     while nodes.leader is None:
         nodes.poll()
-    environment = {**os.environ, VARIABLE: url, COMMAND_VARIABLE: url}
+    environment = {**os.environ, VARIABLE: url, COMMAND_URL_VARIABLE: url}
     process = guard = None
     try:
         with _deferring_signals():  # an interrupt inside Popen would leave a process that nothing stops
