@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, Typ
 from quorate._switches import check_switch
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
-from quorate.app.core.django_tests import inherited_url, note_environment, refuse_real_url
+from quorate.app.core.django_tests import inherited_url, refuse_real_url, register_environment_url
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.names import is_printable, list_names
 from quorate.app.core.records.processes import FROZEN_SECONDS
@@ -138,7 +138,7 @@ class App:
         self.extensions = Extensions()
         self._statistics = CallStatistics()
         self._is_django = False
-        note_environment()
+        register_environment_url()
         self._running: list[Running] = []
         runtime = RuntimeFinder(self._running, lambda: self.running.runtime)
         self._enqueuer = Enqueuer(name, self._running)
@@ -780,7 +780,7 @@ class App:
         ``target`` is the URL of the cluster; by default the one in QUORATE_URL. Entering the block raises ConfigError
         if it is invalid.
         """
-        # A module may connect at its import, so in a test of Django only the use of the connection is refused.
+        # A module may connect while it is imported. So a Django test is refused only when it uses the connection.
         return SyncRunning(functools.partial(Running, self, target, None))
 
     async def broadcast(self, topic: str, value: object) -> int:

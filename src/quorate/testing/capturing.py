@@ -16,7 +16,7 @@ import msgspec
 
 from quorate.app.calling.reference import Reference
 from quorate.app.tasks.intake.enqueuing import Recorder
-from quorate.app.tasks.intake.rows import IncomingRow, Rows, row_bytes_max, task_of, too_long
+from quorate.app.tasks.intake.rows import IncomingRow, Rows, row_bytes_max, row_too_long_error, task_of
 from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
@@ -131,7 +131,7 @@ class _RefusingCaller:
 
 def _check_size(task: str, data: bytes) -> None:
     if len(data) > (bytes_max := row_bytes_max(QUORATE)):
-        raise too_long(task, len(data), bytes_max)
+        raise row_too_long_error(task, len(data), bytes_max)
 
 
 def _to_dict(options: StartOptions) -> dict[str, Any]:

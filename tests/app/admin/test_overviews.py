@@ -68,7 +68,7 @@ async def test_killed_attempt_waits_while_no_worker_runs(names):
         await shop.start(*names)
         await until(lambda: shop.begun == ["long"] and reader.has_index("work", "by_status"))
         await rig.kill(rig.workers[0])
-        await until(lambda: not admin.table.workers and reader.is_idle("work"))
+        await until(lambda: not admin.table.workers and reader.has_no_owners("work"))
         [jobs] = (await read_queues(admin))["queues"]
         assert (jobs["executing"], jobs["waiting"], jobs["oldest_wait"] > 0) == (0, len(names), True)
         status = await shop.queue.status()
@@ -86,7 +86,7 @@ async def test_cancel_of_waiting_tasks_spares_the_attempt_of_an_absent_worker(mo
 
     async def lose_the_worker(*_):
         await rig.kill(rig.workers[0])
-        await until(lambda: not admin.table.workers and reader.is_idle("work"))
+        await until(lambda: not admin.table.workers and reader.has_no_owners("work"))
 
     shop = Shop()
     monkeypatch.setattr(runs, "wait_for_arrivals", lose_the_worker)

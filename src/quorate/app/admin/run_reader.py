@@ -115,7 +115,7 @@ class AppRuns:
         names = {name for name in table.declarations if name.startswith(RELAY_PREFIX)}
         return sorted(names | {RELAY} if table.has_incoming else names)
 
-    def is_idle(self, workflow: str) -> bool:
+    def has_no_owners(self, workflow: str) -> bool:
         """Return whether no worker owns any run of a workflow, so that the stored stages do not change."""
         return not self.admin.table.claims.get(workflow)
 
@@ -199,7 +199,7 @@ class AppRuns:
             return workflow
         if decode_head((await self.store.load(self._address(workflow, id.encode(errors="backslashreplace"))))[1]).value:
             return workflow
-        if not self.is_idle(workflow):
+        if not self.has_no_owners(workflow):
             await RunControl(admin.name, admin.caller(), admin.table, admin.timeout).wait_for_run(workflow, id)
         elif await admin.client.range(prefix=folder_of(workflow), limit=1):
             raise NoSuchRun(
@@ -299,7 +299,7 @@ class AppRuns:
             record = self._without_lost_attempt(run.workflow, run.record)
             # The counts of queues treat a due task as waiting, and so will the next worker when it cancels tasks. A
             # search for retrying tasks still finds due tasks, because their errors may be why the workers were stopped.
-            if filter.stage in ("delayed", "waiting") and self.is_idle(run.workflow) and _is_due(record):
+            if filter.stage in ("delayed", "waiting") and self.has_no_owners(run.workflow) and _is_due(record):
                 record = msgspec.structs.replace(record, stage="waiting", is_queued=False)
             if not filter.matches_record(record):
                 continue
@@ -372,7 +372,7 @@ class AppRuns:
         ``name`` is as in :meth:`workflow_of`. Raises NoSuchRun.
         """
         admin, workflow = self.admin, await self.find_run(name, id)
-        if not self.is_idle(workflow):
+        if not self.has_no_owners(workflow):
             try:
                 return await RunControl(admin.name, admin.caller(), admin.table, admin.timeout).read(workflow, id)
             except NotHappened:  # the owner may be dead, or this store may be a copy of the owner's

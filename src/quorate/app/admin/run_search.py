@@ -116,7 +116,9 @@ def find_spans(reader: AppRuns, workflow: str, filter: RunFilter) -> list[Span]:
     # The filter is about enqueue times, but the index has start times. A relay may start a run much later.
     start = b"" if filter.since is None else encode_part(filter.since.timestamp() - ROUNDING_SECONDS)
     end = b"\xff" if filter.before is None or reader.relays else encode_part(filter.before.timestamp())
-    statuses = ("queued", "running") if filter.stage == "waiting" and reader.is_idle(workflow) else filter.statuses
+    statuses = (
+        ("queued", "running") if filter.stage == "waiting" and reader.has_no_owners(workflow) else filter.statuses
+    )
     prefixes = [group + encode_part(status) for status in statuses]
     return [Span(workflow, index, prefix + start, prefix + end) for prefix in prefixes]
 

@@ -18,8 +18,13 @@ from quorate.client.urls import COMMAND_URL_VARIABLE, VARIABLE, parse_url
 from quorate.errors import ConfigError
 
 __all__ = [
-    "add_real_url", "environment_url", "inherited_url", "is_django_test", "is_refused", "note_environment",
+    "add_real_url",
+    "environment_url",
+    "inherited_url",
+    "is_django_test",
+    "is_refused",
     "refuse_real_url",
+    "register_environment_url",
 ]  # fmt: skip
 
 _OPT_OUT_SETTING: Final = "QUORATE_URL_IN_TESTS"
@@ -54,7 +59,7 @@ def _is_url_of_quorate_up(url: str) -> bool:
 
 
 @functools.cache
-def note_environment() -> None:
+def register_environment_url() -> None:
     """Register QUORATE_URL as a real URL. Only the first call has an effect, because tests may replace the variable."""
     add_real_url(environment_url())
 

@@ -170,7 +170,7 @@ class ChildQueue:
     def _call_function(self, input: bytes, *_: object) -> str:
         state, size_max = self._decode_input(input)
         value = self._caller.call(state, size_max, lambda code: asyncio.run(run_async_task(code)))
-        if not was_interrupted.is_set():  # or else the worker discards the result, and reports the failure
+        if not was_interrupted.is_set():  # after an interruption, the worker reports a failure instead
             self._caller.send_success(state, value)
         return value
 

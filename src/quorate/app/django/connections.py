@@ -17,7 +17,7 @@ from django.db import close_old_connections, connections, reset_queries
 from quorate import Node
 from quorate.api.sharing import socket_path
 from quorate.app import App, CallInfo, Database
-from quorate.app.core.django_tests import add_real_url, environment_url, note_environment
+from quorate.app.core.django_tests import add_real_url, environment_url, register_environment_url
 from quorate.app.database.drivers import Dialect, pool_of
 from quorate.app.model.extensions import Finish, Observer
 from quorate.client.urls import VARIABLE
@@ -125,7 +125,7 @@ def _usable_alias(alias: str) -> str:
 @functools.cache  # a test that overrides INSTALLED_APPS sets the installed apps up again
 def register_real_settings() -> None:
     """Note the URLs and the databases that tests must not reach. Call this while Django is set up."""
-    note_environment()
+    register_environment_url()
     add_real_url(environment_url())  # the settings may have loaded a .env file after the first call
     if isinstance(configured := getattr(settings, VARIABLE, None), str):
         setattr(settings, VARIABLE, add_real_url(configured))

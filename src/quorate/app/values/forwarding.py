@@ -12,12 +12,12 @@ from typing import Any, Final
 
 from quorate.app.values.flags import copy_flags
 
-__all__ = ["forwarded_result", "keeping_flags"]
+__all__ = ["forwarded_result", "with_forwarded_flags"]
 
 forwarded_result: Final = ContextVar("quorate.app forwarded result", default=b"")
 """The first encoding of the current attempt's result."""
 
 
-def keeping_flags(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
+def with_forwarded_flags(encode: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
     """Return an encoder of results that adds the flags of :data:`forwarded_result`."""
     return lambda result: copy_flags(encode(result), forwarded_result.get())

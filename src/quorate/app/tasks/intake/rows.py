@@ -48,11 +48,11 @@ __all__ = [
     "level_of",
     "rank_of",
     "row_bytes_max",
+    "row_too_long_error",
     "section_of",
     "store_rows",
     "task_of",
     "time_of",
-    "too_long",
 ]
 
 INCOMING: Final = b"incoming/"
@@ -153,7 +153,7 @@ def row_bytes_max(service: Capabilities) -> int:
     return run_value_max(service) - OVERHEAD_BYTES_MAX
 
 
-def too_long(task: str, size: int, size_max: int) -> LimitExceeded:
+def row_too_long_error(task: str, size: int, size_max: int) -> LimitExceeded:
     """Return the error for a row that exceeds :func:`row_bytes_max`."""
     return LimitExceeded(
         f"{task}.enqueue(): arguments of {size:,} bytes are too long: at most {size_max:,} bytes fit; store the data "
@@ -169,7 +169,7 @@ def _transactions(core: Core, rows: Rows) -> Iterator[list[bytes]]:
     size = 0
     for name, value in rows:
         if len(value) > value_max:
-            raise too_long(task_of(name), len(value), value_max)
+            raise row_too_long_error(task_of(name), len(value), value_max)
         if puts and (len(puts) == service.transaction_operations - 1 or size + len(value) > service.value_max // 4):
             yield puts
             puts, size = [], 0

@@ -29,7 +29,7 @@ from quorate.app.model.retry import Retry
 from quorate.app.runtime._stacks import FrameCopy
 from quorate.app.values.annotations import Field, name_of
 from quorate.app.values.fidelity import SCALARS
-from quorate.app.values.forwarding import keeping_flags
+from quorate.app.values.forwarding import with_forwarded_flags
 from quorate.app.values.hidden import conceal_error, needs_concealing
 from quorate.app.values.shapes import Shapes
 from quorate.app.values.tuples import ignoring_removed_fields
@@ -136,9 +136,9 @@ class Program:
         self.retention: Final = retention
         """How long an ended run is kept, in seconds."""
         self.failed_retention = retention
-        """How long a failed run is kept instead."""
+        """How long a failed run is kept, in place of ``retention``."""
         self.min_retention: float | None = None
-        """How long a completed or canceled run is kept if the store needs its room. None if that changes nothing."""
+        """How long a completed or canceled run is kept if the store needs room. None disables early erasure."""
         members = members_of(cls, FunctionType)
         self._policies: dict[StepPolicy, str] = {
             getattr(member, POLICY): attribute for attribute, member in members.items() if hasattr(member, POLICY)
@@ -186,7 +186,7 @@ class Program:
         return tuple(sorted({name for member in self._members.values() for name in _patches_of(member)}))
 
     def retention_of(self, status: str) -> float:
-        """Return how many seconds a run is kept that has ended with this status."""
+        """Return the retention, in seconds, of a run that has ended with this status."""
         return self.failed_retention if status == "failed" else self.retention
 
     def method(self, policy: StepPolicy) -> Method:
@@ -204,7 +204,7 @@ class Program:
             # uses_thread makes an attempt wait for the workflow's pool. With process=True, that pool holds processes.
             method.uses_thread |= bool(self.queued and self.queued.child)
             if (policy.transaction or (self.queued and self.queued.child)) and needs_concealing(method.result_type):
-                method.encode_result = keeping_flags(method.encode_result)
+                method.encode_result = with_forwarded_flags(method.encode_result)
         return method
 
     def function_types(self) -> list[FunctionTypes]:
