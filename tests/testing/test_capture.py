@@ -5,9 +5,11 @@ import collections
 import contextlib
 import os
 import sqlite3
+import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
+import pydantic
 import pytest
 import sqlalchemy
 from asyncpg.protocol.protocol import _create_record
@@ -15,7 +17,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 import quorate.app as q
 from quorate import ConfigError, InvalidArgument, LimitExceeded
-from quorate.testing import CapturedTask, capture, run_app_sync, run_inline
+from quorate.testing import CapturedTask, capture, run_app, run_app_sync, run_inline
 
 app = q.App("captured")
 shop = app.database("shop")
@@ -79,6 +81,37 @@ def test_id_is_listed_once():
         with pytest.raises(InvalidArgument, match="other arguments"):
             WAYS["start"](greet.at(id), "Ben")
     assert [task.id for task in tasks] == [id]
+
+
+@pytest.mark.parametrize("way", ["enqueue", "aenqueue", "send", "send_sync"])
+def test_id_with_other_arguments_warns_because_that_task_would_never_run(way):
+    with capture(app) as tasks:
+        WAYS[way](greet.at("one"), "Anna")
+        with pytest.warns(RuntimeWarning, match="greet.*'one'.*other arguments"):
+            WAYS[way](greet.at("one"), "Ben")
+    assert [task.arguments["name"] for task in tasks] == ["Anna"]
+
+
+class Letter(pydantic.BaseModel):
+    stamp: uuid.UUID = pydantic.Field(default_factory=uuid.uuid4)
+
+
+def test_generated_field_is_ignored_as_by_a_worker():
+    app = q.App("letters")
+
+    @app.task(slots=1)
+    def post(name: Letter) -> None: ...
+
+    with capture(app) as tasks:
+        for way in ("enqueue", "enqueue", "start"):
+            WAYS[way](post.at("one"), Letter())
+    assert len(tasks) == 1
+
+    async def start_twice():
+        async with run_app(app):
+            return [(await post.at("one").start(Letter())).id for _ in range(2)]
+
+    assert asyncio.run(start_twice()) == ["one", "one"]
 
 
 def test_innermost_block_gets_the_task(monkeypatch):

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import os
 import threading
+import warnings
 from collections.abc import Iterator
 from typing import Any, NoReturn, final
 
@@ -15,14 +16,14 @@ from quorate.app import App  # first, because it says what to install if msgspec
 import msgspec
 
 from quorate.app.calling.reference import Reference
+from quorate.app.core.records.runs import RunRecord
 from quorate.app.tasks.intake.enqueuing import Recorder
 from quorate.app.tasks.intake.rows import IncomingRow, Rows, row_bytes_max, row_too_long_error, task_of
-from quorate.app.values.shapes import has_default
 from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
+from quorate.app.workflows.replay.program import Program
 from quorate.client.capabilities import QUORATE
 from quorate.errors import ConfigError, InvalidArgument
-from quorate.mapping import models
 
 __all__ = ["CapturedTask", "capture"]
 
@@ -60,7 +61,8 @@ def capture(app: App) -> Iterator[list[CapturedTask]]:
     [CapturedTask(name='greet', id='first', arguments={'name': 'Anna'}, options={'after': 60.0}, queue='default')]
 
     This needs no cluster. The arguments are checked, encoded and decoded as for a worker, and an id is listed only
-    once. Waiting for a result raises ConfigError. Raises InvalidArgument if ``app`` is not an app.
+    once. If it comes again with other arguments, ``start`` raises as usual, and the other ways issue a RuntimeWarning.
+    Waiting for a result raises ConfigError. Raises InvalidArgument if ``app`` is not an app.
     """
     if not isinstance(app, App):
         raise InvalidArgument(f"cannot capture the tasks of {app!r}: pass a q.App, or the `app` of Django's backend")
@@ -96,13 +98,22 @@ class _ListRecorder(Recorder):
     async def start(self, run: WorkflowHandle[Any, Any], input: Any, options: StartOptions) -> WorkflowHandle[Any, Any]:
         name, method = run.definition.name, run.definition.methods["start_with"]
         _check_size(name, data := method.encode_message((input, options), {}))
-        handle = self.record(name, run.id, "start_with", data)
-        inputs = self._inputs[name, run.id], method.decode_arguments(data)[0]
-        if len({method.codec.digest(one, models.is_generated, has_default) for one in inputs}) > 1:
+        handle, has_conflict = self._add(name, run.id, "start_with", data)
+        if has_conflict:
             raise InvalidArgument(f"{run!r} was started with other arguments: use another id")
         return handle
 
     def record(self, task: str, id: str, method: str, arguments: bytes) -> WorkflowHandle[Any, Any]:
+        handle, has_conflict = self._add(task, id, method, arguments)
+        if has_conflict:  # a real enqueue succeeds too, and pytest would hide a log record of a test that passes
+            warnings.warn(
+                f"{handle!r} exists with other arguments, so workers would set this task aside: use another id",
+                RuntimeWarning, stacklevel=1,
+            )  # fmt: skip
+        return handle
+
+    def _add(self, task: str, id: str, method: str, arguments: bytes) -> tuple[WorkflowHandle[Any, Any], bool]:
+        """List a task if its id is new. Return its handle, and whether the id is listed with other arguments."""
         if os.getpid() != self._process:
             raise ConfigError(f"capture() cannot list the task {task} of a forked process: call capture() in that one")
         definition = self._app.definitions[task]
@@ -115,7 +126,8 @@ class _ListRecorder(Recorder):
             if (task, id) not in self._inputs:
                 self._inputs[task, id] = input
                 self.tasks.append(captured)
-        return handle
+                return handle, False
+        return handle, _differs(handle._program, self._inputs[task, id], input)
 
     def find_input(self, task: str, id: str) -> Any:
         return self._inputs.get((task, id))
@@ -127,6 +139,13 @@ class _RefusingCaller:
 
     def call(self, reference: Reference, *request: object) -> NoReturn:
         raise ConfigError(f"{reference!r} has no run, because capture() only lists tasks: test this with run_app()")
+
+
+def _differs(program: Program, first: Any, second: Any) -> bool:
+    """Compare two inputs as a worker does, which ignores the fields that a ``default_factory`` has filled."""
+    digest, shape = program.describe_input(first)
+    record = RunRecord("", version=0, status="running", started=0, epoch=0, digest=digest, shape=shape)
+    return program.input_difference(second, record, program.extensions.codec.encode(first)) is not None
 
 
 def _check_size(task: str, data: bytes) -> None:
