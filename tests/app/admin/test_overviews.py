@@ -54,6 +54,19 @@ def test_status_summarizes_the_slots_that_are_in_order(url, shell, capsys):
     assert stopped.index("no worker runs") < stopped.index("task_")
 
 
+def test_queues_give_the_same_advice_once(url, shell):
+    app = q.App("prints")
+    for name, labels in {"mail": [], "pdf": [], "scan": ["gpu"], "sms": []}.items():
+        app.task(name=name, queue=app.queue(name), slots=1, where=labels)(lambda: None)
+    with SyncRunning(lambda: app.run(url, labels=["gpu"])):
+        pass
+    assert shell.run("queues prints").stderr.splitlines()[:3] == [
+        "no worker executes the queue mail: start one with `quorate app run MODULE:APP --queue mail`",
+        "the same applies to: pdf, sms",
+        "no worker executes the queue scan: start one with `quorate app run MODULE:APP --queue scan --label gpu`",
+    ]
+
+
 def test_health_names_the_queue_with_the_oldest_wait_first():
     queues = [q.QueueStatus("a", is_paused=True), q.QueueStatus("b", is_paused=True, waiting=1, oldest_wait=9)]
     reasons = judge(Table(), {}, list(map(load_of, queues))).reasons

@@ -74,7 +74,7 @@ def test_queues_are_counted_with_workers_and_without_them(shell, url, store, mon
         monkeypatch.setenv("QUORATE_APP_STORE", store)
         status = caller.call(shop.pdf.status())
         assert (tuple(getattr(status, stage) for stage in STAGES), status.workers) == (counts["pdf"], ())
-    assert "start one with `quorate app run MODULE:APP --queue pdf`" in shell.run("queues shop").stderr
+    assert "`quorate app run MODULE:APP --queue default`\nthe same applies to: pdf" in shell.run("queues shop").stderr
     if store != "cluster":
         assert (
             "pass the URL of that database with --store" in shell.run("queues shop --store=cluster", code=None).output

@@ -127,12 +127,26 @@ def _show_queues(document: Document) -> None:
     columns = ["queue", "state", *COUNT_COLUMNS, "oldest", "workers", "in/s", "out/s", "empty in"]
     spare = ("in/s", "out/s", "stuck", "workers", "empty in", "delayed", "retrying")
     out.print(fitted(out, columns, rows, left=2, spare=spare) if rows else "no queues")
-    notes = [queue["no_worker"] for queue in document["queues"] if queue["no_worker"]] + document["notes"]
+    notes = _worker_advice(document["queues"]) + document["notes"]
     notes += {queue["unreachable"] for queue in document["queues"] if queue["unreachable"]}
     if rows and document["age"] > FRESH_SECONDS:
         notes.append(f"counted {_duration(document['age'])} ago")
     for note in notes:
         click.echo(visible(note), err=True)
+
+
+def _worker_advice(queues: list[Document]) -> list[str]:
+    """Return the advice for the queues that lack a worker. Texts that differ only in the queue's name appear once."""
+    groups: dict[str, list[Document]] = {}
+    for queue in queues:
+        if queue["no_worker"]:
+            groups.setdefault(queue["no_worker"].replace(f"queue {queue['name']}", "queue"), []).append(queue)
+    lines = []
+    for first, *others in groups.values():
+        lines.append(first["no_worker"])
+        if others:
+            lines.append(f"the same applies to: {', '.join(queue['name'] for queue in others)}")
+    return lines
 
 
 def _show_tasks(tasks: list[Document], attempts: list[Document]) -> None:
