@@ -9,7 +9,19 @@
 The events are timed requests and faults. ``idioms.py`` adds both statements and events.
 """
 
-from simulator import arrivals, coincidences, enqueuing, erasures, hosting, outbox, policies, queues, schedules, tasks
+from simulator import (
+    arrivals,
+    coincidences,
+    defaults,
+    enqueuing,
+    erasures,
+    hosting,
+    outbox,
+    policies,
+    queues,
+    schedules,
+    tasks,
+)
 from simulator.features import FAULTS, LONG_SECONDS, Features
 from simulator.idioms import IDIOMS, Draft
 from simulator.plot import Plot
@@ -45,6 +57,8 @@ def generate(seed):
 
 
 def generate_with_starts(seed):
+    if seed >= defaults.SEEDS.start:
+        return defaults.add_to(generate_with_starts(enqueuing.SEEDS.start + seed - defaults.SEEDS.start))
     if seed >= erasures.SEEDS.start:
         return erasures.add_to(
             generate_with_starts(tasks.SEEDS.start + (seed - erasures.SEEDS.start) * tasks.SEEDS.step)

@@ -22,6 +22,7 @@ _BODY_OPTIONS = ("seconds", "plan", "emits", "acquires", "calls", "padding", "is
 _BOUNDS = {"concurrency", "per_group"}
 """The options of a limit, besides ``rate``, that restrict its permits."""
 _START_OPTIONS = ("group", "priority", "after", "deadline")
+_LOOSE_PARAMETERS = "tags: list[str] = None, pause: int = 0.5, mark: int = ..."
 
 
 def _keywords(options, names):
@@ -145,7 +146,7 @@ class Program:
             keywords += f", queue={task.options.get('queue', 'jobs')}"
         self._add(0, "")
         self._add(0, f"@app.task(slots={task.options.get('slots', 1)}{_keywords(task.options, RETENTIONS)}{keywords})")
-        self._add(0, f"async def {name}({connection}order: Order) -> str:")
+        self._add_header(0, name, f"{connection}order: Order")
         self._add(1, f"return await work(None, {name!r}, '0', order.token{body_options})")
         if has_queue and "threads" in self.story.queues:
             self._add(0, f"count_as_thread({name})")
@@ -154,8 +155,16 @@ class Program:
         keywords, connection, body_options = self._step_source_parts(name, options)
         self._add(0, "")
         self._add(1, f"@q.step({keywords[2:]})" if keywords else "@q.step")
-        self._add(1, f"async def {name}(self, {connection}at: str, last: str = '', order: Order | None = None) -> str:")
+        self._add_header(1, name, f"self, {connection}at: str, last: str = '', order: Order | None = None")
         self._add(2, f"return await work(self, {name!r}, at, last{body_options})")
+
+    def _add_header(self, depth, name, parameters):
+        """Write the ``def`` line of a task or step, and the check of its defaults."""
+        if self.story.has_loose_defaults:
+            self._add(depth, f"async def {name}({parameters}, {_LOOSE_PARAMETERS}) -> str:")
+            self._add(depth + 1, "assert (tags, pause, mark) == (None, 0.5, ...)")
+        else:
+            self._add(depth, f"async def {name}({parameters}) -> str:")
 
     def _step_source_parts(self, name, options):
         """Return three pieces of a step's source: decorator options, connection parameter, and options for ``work``."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from simulator import (
     arrivals,
     coincidences,
+    defaults,
     enqueuing,
     erasures,
     hosting,
@@ -26,7 +27,9 @@ from simulator import (
 from simulator.generator import generate
 from simulator.laws.keeping import LEASE_SECONDS
 
-_EXTENSIONS = (schedules, outbox, tasks, policies, queues, enqueuing, arrivals, hosting, coincidences, erasures)
+_EXTENSIONS = (
+    schedules, outbox, tasks, policies, queues, enqueuing, arrivals, hosting, coincidences, erasures, defaults,
+)  # fmt: skip
 ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
 """For bugs of ``old_bugs.py``, a seed that catches each."""

@@ -293,7 +293,7 @@ def _segment_for_write(history, write):
 
 def _convert_task_journal(task, entries):
     """Make a task's journal look like a one-step workflow's, and unwrap its input, which is a list of arguments."""
-    (order,) = entries["input"].value
+    order, *_ = entries["input"].value
     entries["input"].value = order
     for entry in entries.values():
         if entry.kind == "step":

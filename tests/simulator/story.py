@@ -24,6 +24,7 @@ SETTINGS = {
     "accounts": None,  # the options of accounts.declare_accounts(); None leaves its components out
     "schedules": None,  # the options of schedules.declare(); None leaves them out
     "uses_pydantic": False,  # whether a run's input is a pydantic model, with a field whose default is random
+    "has_loose_defaults": False,  # whether tasks and steps have parameters such as `tags: list[str] = None`
     "value_max": 1 << 20,  # the largest value that the "database" store accepts, in bytes
     "outbox": None,  # the options of AppDatabase, the app's own SQL database; None leaves it out
     "is_observed": False,  # whether the app declares a middleware and app.statistics()

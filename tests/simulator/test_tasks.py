@@ -80,6 +80,16 @@ BUGS = {
         "the run follows the model",
         story([BOOK, Node("undo", transaction=True)], LOST_ANSWER, CANCEL),
     ),
+    "a task receives None in place of its default": (
+        Edit("quorate.app.model.function_types", "arguments[name] = default", "pass"),
+        "StepFailed means that the attempts are used up",
+        story([Node("step", attempts=1)], kind="task", has_loose_defaults=True),
+    ),
+    "a step refuses its own default": (
+        Edit("quorate.app.values.defaults", "if _fits_by_class(parameter):", "if True:"),
+        "a run is stuck only for a reason of the manual",
+        story([BOOK], has_loose_defaults=True),
+    ),
 }  # fmt: skip
 """For each bug: the edit of Quorate's source that causes it, the rule that it breaks, and a story that exposes it."""
 FOUND_FAULTS = {
