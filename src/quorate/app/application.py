@@ -34,6 +34,7 @@ from quorate.app.model.component import Component
 from quorate.app.model.definition import Declarer, Definition, StateMode
 from quorate.app.model.extensions import Extensions, Middleware, ThreadMiddleware
 from quorate.app.model.index import list_keys
+from quorate.app.model.introspection import read_signature
 from quorate.app.model.listing import Listing
 from quorate.app.model.methods import Method, cast
 from quorate.app.model.resources import Lifespan, Provided
@@ -511,7 +512,7 @@ class App:
         Raises ConfigError if the function does not take two arguments.
         """
         try:
-            inspect.signature(function).bind(None, None)
+            read_signature(function).bind(None, None)
         except TypeError:
             raise ConfigError(f"invalid middleware {function!r}: expected `async def name(call, proceed)`") from None
         self.extensions.middleware.append(function)
@@ -527,7 +528,7 @@ class App:
         """
         advice = f"invalid thread middleware {function!r}: expected a plain `def name(call, proceed)`"
         try:
-            inspect.signature(function).bind(None, None)
+            read_signature(function).bind(None, None)
         except TypeError:
             raise ConfigError(advice) from None
         if inspect.iscoroutinefunction(function) or inspect.isgeneratorfunction(function):

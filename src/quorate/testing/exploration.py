@@ -21,6 +21,7 @@ from typing import Any, Final, TypeAlias, final
 
 from quorate.app import App
 from quorate.app.core.durations import Duration, to_seconds
+from quorate.app.model.introspection import read_signature
 from quorate.errors import Canceled, InvalidArgument, RunEnded
 from quorate.testing._injector import Injector, Point
 from quorate.testing.apps import AppRig, run_app
@@ -257,7 +258,7 @@ class _Explorer:
     def _scenario_arguments(self, resources: object) -> dict[str, object]:
         """Return the resources that the scenario takes."""
         named = resources if isinstance(resources, Mapping) else {}
-        signature = inspect.signature(self._scenario)
+        signature = read_signature(self._scenario)
         arguments = {name: named[name] for name in list(signature.parameters)[1:] if name in named}
         try:
             signature.bind(None, **arguments)

@@ -104,6 +104,18 @@ def test_default_is_sent_with_a_codec_that_is_declared_later():
     assert tasks[0].arguments == {"value": {"folder": "a"}}
 
 
+def test_warning_at_the_declaration_allows_for_a_later_codec(caplog):
+    app = q.App("shop")
+    task = app.task(function_with(Fraction))
+    app.codec(Fraction, encode=str, decode=Fraction)
+    task._types.check()
+    [warning] = caplog.messages
+    assert "without a codec, and none is declared so far" in warning
+    with capture(app) as tasks:
+        task.enqueue(Fraction(1, 3))
+    assert tasks[0].arguments == {"value": Fraction(1, 3)}
+
+
 @in_event_loop
 async def test_method_does_not_receive_the_placeholder_of_a_resource():
     app = q.App("shop")
@@ -229,6 +241,12 @@ def test_missing_attribute_in_an_annotation_is_both_errors(annotation):
     with pytest.raises(ConfigError, match=r"work\.start.*'Day'.*circular import") as raised:
         q.App("shop").task(function_with(annotation))
     assert isinstance(raised.value, AttributeError)
+
+
+def test_missing_name_in_an_annotation_is_both_errors():
+    with pytest.raises(ConfigError, match=r"work\.start.*'Day'.*TYPE_CHECKING") as raised:
+        q.App("shop").task(function_with("Day"))
+    assert isinstance(raised.value, NameError)
 
 
 def test_circular_import_is_explained(tmp_path):

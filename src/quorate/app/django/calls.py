@@ -18,6 +18,7 @@ from django.db import connections
 import quorate.app as q
 from quorate.app.django.results import Enqueued, TaskState
 from quorate.app.django.task_api import base, normalize_json, signals, task_backends
+from quorate.app.model.introspection import read_signature
 from quorate.app.model.methods import Method
 from quorate.app.model.threads import current_place
 from quorate.app.stats.sentry import uses_sentry
@@ -63,8 +64,8 @@ class TaskCaller(NamedTuple):
         task, (args, kwargs) = self.find_task(enqueued.task), json.loads(enqueued.arguments)
         try:
             function = functools.partial(task.func, None) if task.takes_context else task.func
-            bound = inspect.signature(function).bind(*args, **kwargs)
-        except (NameError, TypeError):  # Django checks neither annotations nor arguments, and a decorator may add some
+            bound = read_signature(function).bind(*args, **kwargs)
+        except TypeError:  # Django does not check the arguments, and a decorator may add some
             return task, enqueued.task, {"args": tuple(args), "kwargs": kwargs}
         bound.apply_defaults()
         return task, enqueued.task, bound.arguments

@@ -12,6 +12,7 @@ from typing import Any
 from quorate.app.jobs.record import JobPolicy
 from quorate.app.jobs.schedule import Schedule
 from quorate.app.model.functions import call_function
+from quorate.app.model.introspection import read_signature
 from quorate.app.model.resources import Resources, parameter_class
 
 __all__ = ["Job", "Run", "create_job"]
@@ -64,7 +65,7 @@ class Job:
 
 def create_job(name: str, function: Callable[..., Any], schedule: Schedule, policy: JobPolicy) -> Job:
     """Return a job. Its first parameter takes the run, unless it has a default or the type of a resource."""
-    first = next(iter(inspect.signature(function).parameters.values()), None)
+    first = next(iter(read_signature(function).parameters.values()), None)
     takes_run = (
         first is not None
         and first.default is first.empty

@@ -20,6 +20,7 @@ from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime, current
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.index import indexes_of
+from quorate.app.model.introspection import read_signature
 from quorate.app.model.members import members_of
 from quorate.app.model.methods import Method, get_method_options
 from quorate.app.values.codec import custom_classes, with_base_classes
@@ -313,7 +314,7 @@ def _check_hooks(cls: type[Component[Any]]) -> None:
     for name in ("on_activate", "on_deactivate", "on_reminder", "health"):
         if not inspect.iscoroutinefunction(inspect.unwrap(getattr(cls, name))):
             raise ConfigError(f"{cls.__name__}.{name} is awaited: write `async def {name}`")
-    for parameter in list(inspect.signature(cls.__init__).parameters.values())[1:]:
+    for parameter in list(read_signature(cls.__init__).parameters.values())[1:]:
         if parameter.default is parameter.empty and parameter.kind not in (
             parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD,
         ):  # fmt: skip

@@ -12,12 +12,13 @@ from collections.abc import Callable, Sequence
 from types import GenericAlias, SimpleNamespace
 from typing import Any, Final, ParamSpecArgs, ParamSpecKwargs, final, get_args, get_origin, get_type_hints
 
+from quorate.app.model.introspection import read_annotations
 from quorate.app.values.annotations import NO_DEFAULT, Field, ambiguities
 from quorate.app.values.codec import Codec
 from quorate.app.values.defaults import admit_default, refused_defaults
 from quorate.errors import ConfigError
 
-__all__ = ["FunctionTypes", "parameters_of"]
+__all__ = ["FunctionTypes"]
 
 _log = logging.getLogger("quorate.app")
 
@@ -27,7 +28,7 @@ class _MissingAttribute(ConfigError, AttributeError):
 
 
 class _MissingName(ConfigError, NameError):
-    """The same for a name that is missing when Python 3.14 reads a signature."""
+    """The same for a name that does not exist."""
 
 
 @final
@@ -133,22 +134,17 @@ class FunctionTypes:
         return problems
 
 
-def parameters_of(shown: str, function: Callable[..., Any]) -> list[inspect.Parameter]:
-    """Return the parameters of a function. Raises ConfigError, because Python 3.14 evaluates its annotations here."""
-    try:
-        return list(inspect.signature(function).parameters.values())
-    except NameError as error:
-        raise _MissingName(*_unusable(shown, error).args) from error
-    except AttributeError as error:
-        raise _unusable(shown, error) from error
-
-
 def _unusable(shown: str, error: Exception) -> ConfigError:
     problem = f"{shown} cannot be called from other processes"
     if isinstance(error, AttributeError):
         return _MissingAttribute(
             f"{problem}, because an annotation cannot be resolved: {error}. If the cause is a circular import, move "
             "the class to a module that does not import this one, or pass an id instead of the object"
+        )
+    if isinstance(error, NameError):
+        return _MissingName(
+            f"{problem}: {error}. Define or import the type earlier, at the top level of a module, and not under "
+            "TYPE_CHECKING"
         )
     return ConfigError(
         f"{problem}: {error}. Use types that msgspec can encode, and define them at the top level of a module"
@@ -170,7 +166,7 @@ def _to_field(parameter: inspect.Parameter, position: int, hint: Any) -> Field:
 
 def _type_hints(function: Callable[..., Any], names: list[str]) -> dict[str, Any]:
     """Resolve some annotations of a function. The types of resources may exist only for type checkers."""
-    written = inspect.get_annotations(function)
+    written = read_annotations(function)
     chosen = {name: hint for name, hint in written.items() if name in names}
     if len(chosen) == len(written):
         return get_type_hints(function)

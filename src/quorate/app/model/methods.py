@@ -32,8 +32,9 @@ from quorate._switches import check_switch
 from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod, digest_of_scalars
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.call_id import CallId
-from quorate.app.model.function_types import FunctionTypes, parameters_of
+from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.functions import call_function
+from quorate.app.model.introspection import read_signature
 from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts
 from quorate.app.values.checks import Checks
@@ -214,7 +215,7 @@ def tolerates_duplicates(function: Callable[P, R], /) -> Callable[P, R]:
 
 def without_parameters(function: Callable[..., Any], names: Container[str]) -> Any:
     """Return a wrapper of a function whose signature lacks the parameters in ``names``."""
-    wrapper, signature = _as_coroutine_function(function), inspect.signature(function)
+    wrapper, signature = _as_coroutine_function(function), read_signature(function)
     wrapper.__signature__ = signature.replace(
         parameters=[parameter for parameter in signature.parameters.values() if parameter.name not in names]
     )
@@ -229,7 +230,7 @@ def get_method_options(function: object) -> MethodOptions | None:
 
 def types_of(shown: str, function: Callable[..., Any], codec: Codec, sent: int | None = None) -> FunctionTypes:
     """Return the types of a marked function, with its first ``sent`` parameters or all. Raises ConfigError."""
-    options, parameters = get_method_options(function), parameters_of(shown, function)
+    options, parameters = get_method_options(function), list(read_signature(function).parameters.values())
     parameters = parameters[1:] if parameters and parameters[0].name == "self" else parameters
     is_stream = options is not None and options.kind == "stream"
     return FunctionTypes(shown, function, parameters[:sent], codec, is_stream=is_stream)
@@ -237,7 +238,7 @@ def types_of(shown: str, function: Callable[..., Any], codec: Codec, sent: int |
 
 def _restoring_defaults(function: Callable[..., Any], types: FunctionTypes) -> Callable[..., Any]:
     """Return a wrapper of a function that puts back the defaults for which callers send None."""
-    signature = inspect.signature(function)
+    signature = read_signature(function)
 
     @functools.wraps(function)
     def run(*arguments: Any, **named: Any) -> Any:

@@ -22,6 +22,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeAlias, Union, final, g
 
 import msgspec
 
+from quorate.app.model.introspection import read_annotations, read_signature
 from quorate.errors import CallFailed, ConfigError
 
 __all__ = ["RESOURCE", "Lifespan", "Provided", "Resources", "parameter_class", "resource", "resource_names"]
@@ -193,7 +194,7 @@ class Lifespan:
 
 def _parameters(function: Callable[..., Any], skip: int = 0) -> Iterator[tuple[_Need, object]]:
     """Yield the named parameters of a function, with their defaults."""
-    for parameter in list(inspect.signature(function).parameters.values())[skip:]:
+    for parameter in list(read_signature(function).parameters.values())[skip:]:
         if parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             is_required = parameter.default is parameter.empty or parameter.default is RESOURCE
             cls = parameter_class(function, parameter) if is_required else None
@@ -222,12 +223,12 @@ def _attributes(component: type[Any]) -> Iterable[_Need]:
     needs: dict[str, _Need] = {}
     root = next(base for base in reversed(component.__mro__) if "__quorate__" in vars(base))  # Component or Workflow
     bases = component.__mro__[: component.__mro__.index(root)]
-    if not any(map(_annotations, bases)):
+    if not any(map(read_annotations, bases)):
         return []
     assigned = _assigned_by(bases)
     for base in reversed(bases):
         namespace = {**getattr(sys.modules.get(base.__module__), "__dict__", {}), **vars(base)}
-        for name, written in _annotations(base).items():
+        for name, written in read_annotations(base).items():
             annotation = _resolve(written, namespace)
             cls = _class_of(annotation)
             if hasattr(component, name) or (cls and (cls.__module__ == "builtins" or issubclass(cls, _VALUES))):
@@ -235,21 +236,10 @@ def _attributes(component: type[Any]) -> Iterable[_Need]:
             else:
                 is_required = isinstance(annotation, str) or (cls is not None and cls is annotation)
                 needs[name] = _Need(name, cls, is_required and name not in assigned)
-    return [need for name, need in needs.items() if name not in _annotations(root)]
+    return [need for name, need in needs.items() if name not in read_annotations(root)]
 
 
 _attributes_of_base: Final = functools.cache(_attributes)
-
-
-def _annotations(cls: type) -> dict[str, Any]:
-    try:
-        return inspect.get_annotations(cls)
-    except NameError:  # Python 3.14 evaluates them now, and one is imported only for type checkers
-        if sys.version_info >= (3, 14):
-            import annotationlib
-
-            return annotationlib.get_annotations(cls, format=annotationlib.Format.STRING)
-        raise
 
 
 @functools.lru_cache(maxsize=1024)  # all workflows and limits inherit the same methods, and disassembling is slow
@@ -286,6 +276,6 @@ def _is_instance(resource: object, cls: type) -> bool:
     with contextlib.suppress(TypeError):  # a Protocol that is not runtime_checkable, or a TypedDict
         return isinstance(resource, cls)
     protocols = [base for base in cls.__mro__ if getattr(base, "_is_protocol", False)]
-    names = {name for base in protocols for name in (*vars(base), *_annotations(base))}
+    names = {name for base in protocols for name in (*vars(base), *read_annotations(base))}
     members = [name for name in names if not name.startswith("_") or name == "__call__"]
     return bool(members) and all(hasattr(resource, name) for name in members)

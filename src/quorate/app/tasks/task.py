@@ -35,8 +35,9 @@ from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.variables import DirectCall, direct_call
 from quorate.app.limits.limit import Limit
 from quorate.app.model.context import Context, current
-from quorate.app.model.function_types import FunctionTypes, parameters_of
+from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.functions import resolve
+from quorate.app.model.introspection import read_signature
 from quorate.app.model.methods import Method, call, without_parameters
 from quorate.app.model.resources import RESOURCE
 from quorate.app.model.retry import Retry
@@ -111,7 +112,7 @@ class Task(Generic[P, R]):
         name = function.__name__ if name is None else str(name)
         if not re.fullmatch(r"[\w-]{1,100}", name):
             raise ConfigError(f"a task has the invalid name {name!r}: use 1 to 100 letters, digits, '-' and '_'")
-        parameters = parameters_of(f"{name}.start()", function)
+        parameters = list(read_signature(function).parameters.values())
         self.function: Final = function
         self.queue: Final = queue
         """The :class:`TaskQueue` of the task."""

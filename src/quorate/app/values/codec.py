@@ -126,8 +126,9 @@ class Codec:
                 continue
             if not (isinstance(cls, _PydanticStandIn) or models.is_pydantic(cls)):
                 raise TypeError(
-                    f"{cls.__name__} cannot be encoded: use a dataclass, a msgspec.Struct or a pydantic 2 model, or "
-                    f"declare app.codec({cls.__name__}, encode=..., decode=...) before the functions that use it"
+                    f"{cls.__name__} cannot be encoded without a codec, and none is declared so far: use a dataclass, "
+                    f"a msgspec.Struct or a pydantic 2 model, or declare app.codec({cls.__name__}, encode=..., "
+                    "decode=...) before the functions that use it"
                 )
             for opaque in models.opaque_parts(cls.annotation if isinstance(cls, _PydanticStandIn) else cls):
                 raise TypeError(

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, final
 
@@ -23,6 +22,7 @@ from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.limits.client import Ticket
 from quorate.app.model.context import current
+from quorate.app.model.introspection import read_signature
 from quorate.app.model.methods import call, without_parameters
 from quorate.app.model.retry import GiveUp, RetryAfter
 from quorate.app.placement.table import TASKS_FORMAT
@@ -95,7 +95,7 @@ def in_transaction(function: Callable[..., Any]) -> Any:
 
     The wrapper supplies the connection, so its signature lacks that parameter. The wrapper is decorated with ``@call``.
     """
-    names = list(inspect.signature(function).parameters)
+    names = list(read_signature(function).parameters)
     if len(names) < 2:
         raise ConfigError(f"{function.__name__}() has transaction=, so its first parameter must take the connection")
 

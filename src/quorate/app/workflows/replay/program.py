@@ -23,6 +23,7 @@ from quorate.app.limits.limit import Limit
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.function_types import FunctionTypes
+from quorate.app.model.introspection import read_signature
 from quorate.app.model.members import members_of
 from quorate.app.model.methods import Method
 from quorate.app.model.retry import Retry
@@ -178,7 +179,7 @@ class Program:
     @cached_property
     def takes_input(self) -> bool:
         """Whether ``run()`` has a parameter for the input."""
-        return len(inspect.signature(self.cls.run).parameters) > 1
+        return len(read_signature(self.cls.run).parameters) > 1
 
     @cached_property
     def patches(self) -> tuple[str, ...]:
