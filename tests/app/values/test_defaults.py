@@ -1,5 +1,6 @@
 """A parameter takes its own default, and an annotation that no value can pass is reported early."""
 
+import builtins
 import dataclasses
 import datetime
 import sqlite3
@@ -49,7 +50,7 @@ def function_with(annotation, *default):
         (list[str], None), ("list[str]", None), (int, None), (User, None), (User | int, None), (Fraction, None),
         (int, 0.5), (int, ""), (str, 0), (str, False), (bool, 0), (Literal["a"], ""), (Literal["a"], 0),
         (int | None, ""), (dict[str, int], ()), (list[int], [None]), (UUID, ""), (int, MISSING),
-        (int, ...), (User, MISSING),
+        (int, ...), (User, MISSING), *([(int, builtins.sentinel("MISSING"))] if sys.version_info >= (3, 15) else []),
     ],
 )  # fmt: skip
 def test_task_takes_its_default_and_still_refuses_other_values(annotation, default, caplog):

@@ -7,6 +7,7 @@ sent instead, and the worker puts the default back. A default that fits its anno
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 from collections.abc import Hashable, Iterator
 from types import NoneType
@@ -21,6 +22,7 @@ from quorate.app.values.codec import Codec, custom_classes
 __all__ = ["admit_default", "refused_defaults"]
 
 _TYPES_WITH_NONE: Final = (NoneType, Any, object, msgspec.Raw)
+_SENTINEL_CLASSES: Final = (object, getattr(builtins, "sentinel", object))  # Python 3.15 adds sentinel()
 
 
 def admit_default(parameter: Field, codec: Codec) -> Field:
@@ -70,7 +72,7 @@ def _fits_by_class(parameter: Field) -> bool:
 
 def _is_sentinel(value: object) -> bool:
     """Return whether a value only marks a missing argument, so that no codec could encode it."""
-    return value is not NO_DEFAULT and (type(value) is object or value is ... or value is msgspec.UNSET)
+    return value is not NO_DEFAULT and (type(value) in _SENTINEL_CLASSES or value is ... or value is msgspec.UNSET)
 
 
 def _accepts_none(annotation: Any) -> bool:
