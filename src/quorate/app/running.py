@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 import math
 import os
 import signal
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, closing
+from types import FunctionType
 from typing import Any, Final, NamedTuple, Protocol, cast, final
 
 import msgspec
@@ -60,6 +60,7 @@ from quorate.app.model.component import Component
 from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
+from quorate.app.model.members import members_of
 from quorate.app.model.resources import Lifespan, Provided, Resources
 from quorate.app.model.threads import ThreadPool
 from quorate.app.model.topics import Subscription, encode_broadcast
@@ -682,7 +683,7 @@ def _user_functions(app: Blueprint) -> Iterator[tuple[str, Callable[..., Any]]]:
     for name, definition in app.definitions.items():
         if definition.is_workflow:  # its component is Quorate's own, and its program has the user's functions
             continue
-        for attribute, function in inspect.getmembers(definition.cls, inspect.isfunction):
+        for attribute, function in members_of(definition.cls, FunctionType).items():
             if getattr(Component, attribute, None) is not function:
                 yield f"{name}.{attribute}()", function
     for program in programs_of(app.definitions):

@@ -416,8 +416,9 @@ def _annotations(cls: type[Exception]) -> Iterator[tuple[str, Any]]:
     Each item is ``(name, type)``, or ``(name, error)`` if the annotation cannot be resolved. A later item overrides an
     earlier one with the same name.
     """
-    for name, member in inspect.getmembers(cls, lambda member: isinstance(member, property)):
-        yield from ((name, hint) for part, hint in _resolved_annotations(member.fget) if part == "return")
+    for name in dir(cls):  # since Python 3.14, reading __annotations__ evaluates them, which may fail
+        if name != "__annotations__" and isinstance(member := getattr(cls, name, None), property):
+            yield from ((name, hint) for part, hint in _resolved_annotations(member.fget) if part == "return")
     bases = cls.__mro__[::-1]
     for annotated in (*(vars(base).get("__init__") for base in bases), *bases):
         yield from _resolved_annotations(annotated)
