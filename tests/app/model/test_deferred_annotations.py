@@ -55,6 +55,8 @@ shop = app.database("shop")
 
 @app.workflow(slots=1)
 class Flow(q.Workflow[str, None]):
+    pool: HINT
+
     @q.step(transaction=shop)
     def book(self, connection: HINT, name: DefinedLater, cents: int = ...) -> None:
         seen.append(name)
@@ -66,6 +68,24 @@ DefinedLater = str
 
 async def use(rig):
     await Flow.at("one").execute("the pool")
+""",
+    "error": """
+class Base(Exception):
+    __annotations__ = {"code": "int"}  # as in a module that has the import from __future__
+
+@app.error
+class Refused(Base):
+    pool: HINT
+
+@app.task
+def work() -> None:
+    raise Refused("the pool")
+
+async def use(rig):
+    try:
+        await work.execute()
+    except Refused as error:
+        seen.append(str(error))
 """,
     "job": """
 @app.every(60)
