@@ -52,7 +52,11 @@ class ClusterStamps:
     async def is_copied(self, worker: str) -> bool:
         """See ``StampSource``. Only PostgreSQL shows whether a session has been renewed since a restore."""
         service, row = postgres_of(self._client), self._table.workers.get(worker)
-        if service is None or row is None or row.joined >= service.era:
+        if service is None:
+            return False
+        if row is None:  # a copied session may end during the handshake, while its worker still serves the original
+            raise Unreachable("it has left the app")
+        if row.joined >= service.era:
             return False
         deadline = asyncio.get_running_loop().time() + RENEWAL_WAIT_SECONDS
         while not service.was_renewed(row.session) and asyncio.get_running_loop().time() < deadline:
