@@ -33,10 +33,13 @@ def check_default_timeouts_outlive(fault, url, start_workers):
     async def main(running):
         assert await Counter.at("call", timeout=PATIENCE).add() == 1
         assert await Double.at("before", timeout=PATIENCE).execute(1) == 2
+        # A process can take longer to start than a timeout may grow, so the successor is ready before the fault.
+        await asyncio.to_thread(start_workers, "second", program=replaced_app.__file__, ttl=TTL_SECONDS)
         async with serve(api, prefix="") as web:
+            table = app.running.watcher.table
+            assert [table.claim(name, 0).worker for name in ("Counter", "Double")] == ["first", "first"]
             getattr(first, fault)()
-            _, *outcomes, response = await asyncio.gather(
-                asyncio.to_thread(start_workers, "second", program=replaced_app.__file__, ttl=TTL_SECONDS),
+            *outcomes, response = await asyncio.gather(
                 Counter.at("call").add(),
                 Double.at("started").start(2),
                 Double.at("executed").execute(3),
