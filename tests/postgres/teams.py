@@ -123,11 +123,28 @@ async def with_async_psycopg(url, is_pooled):
         yield Team(pool, pool.connection)
 
 
+def close_pg8000(connection):
+    """Close a connection, and the file of its socket.
+
+    pg8000 only drops that file. If the connection has failed, the tracebacks of its errors still refer to the file, so
+    the socket stays open until the garbage collector warns about it, possibly in another test.
+    """
+    file = connection._sock
+    try:
+        connection.close()
+    finally:
+        if file is not None:
+            with contextlib.suppress(OSError):  # the file cannot flush its buffer, but is closed nevertheless
+                file.close()
+
+
 @contextlib.asynccontextmanager
 async def with_alchemy(url, is_pooled, *, has_sessions=False, driver="psycopg"):
     pytest.importorskip(driver, reason=f"{driver} needs libpq", exc_type=ImportError)
     options = {"connect_args": {"prepare_threshold": None}} if is_pooled else {}
     engine = sqlalchemy.create_engine(url.replace("postgresql:", f"postgresql+{driver}:"), **options)
+    if driver == "pg8000":
+        engine.dialect.do_close = close_pg8000
     pool = sqlalchemy.orm.sessionmaker(engine) if has_sessions else engine
     try:
         yield Team(pool, pool.begin)
