@@ -258,7 +258,9 @@ def coverage(session: nox.Session) -> None:
 @stage
 def postgres(session: nox.Session) -> None:
     """Test the oldest and the newest PostgreSQL as the store and alone, with a minute for each run of torture."""
-    session.run("tests/nightly/postgres", *session.posargs, env={"MINUTES": "1", "CI_CURRENT_STAGE": None})
+    with installed_release(session, "60881cc4") as old_python:
+        environment = {"MINUTES": "1", "CI_CURRENT_STAGE": None, "QUORATE_60881CC4_PYTHON": old_python}
+        session.run("tests/nightly/postgres", *session.posargs, env=environment)
 
 
 def active_python() -> str:
