@@ -13,9 +13,13 @@ A host such as uWSGI calls fork(2) and goes on running Python in the child, with
 The last case includes a C library that starts a helper program. So the child finalizes no object of the other threads,
 and resumes our work only if it goes on to run Python.
 
+With some options, uWSGI tells Python itself, but only in the child. Python then discards all other threads, even those
+that the child has started. So the handlers leave that call to uWSGI, and our work resumes only after it.
+
 This file imports nothing of Quorate.
 """
 
+import _imp
 import os
 import sys
 import threading  # no-cython-lint: its fork hook has to run before ours, which start threads
@@ -85,18 +89,33 @@ cdef enum:
     DO_NOTHING
     RUN_OWN_HOOKS
     TELL_PYTHON
+    TELL_PYTHON_IN_PARENT
+    AWAIT_UWSGI
 
 cdef tuple EXEC_MODULES = ("subprocess", "multiprocessing.util")  # they fork only to exec a program
-# With these, uWSGI tells Python, but only in the child.
-cdef tuple UWSGI_OPTIONS = ("py-call-osafterfork", "py-call-fork-hooks", "python-worker-override")
 
 own_pid = getpid()
 
 cdef list hooks = [], paused_work = []
 cdef int renewed_process = getpid()
 cdef int64_t own_interpreter = PyInterpreterState_GetID(PyInterpreterState_Get())
-cdef bint is_uwsgi = "uwsgi" in sys.modules
-cdef bint host_tells_child = any([name in getattr(sys.modules.get("uwsgi"), "opt", ()) for name in UWSGI_OPTIONS])
+cdef object uwsgi = sys.modules.get("uwsgi")
+cdef bint is_uwsgi = uwsgi is not None
+
+
+cdef bint has_uwsgi_option(str name):
+    value = getattr(uwsgi, "opt", {}).get(name, b"false")
+    if isinstance(value, list):  # the option was repeated
+        value = value[len(value) - 1]
+    return not isinstance(value, bytes) or value.lower() not in (b"false", b"off", b"no", b"0")
+
+
+cdef bint uwsgi_tells_at_once = False, uwsgi_tells_all_later = False, uwsgi_tells_workers_later = False
+if has_uwsgi_option("py-call-uwsgi-fork-hooks"):  # it turns the other two cases off
+    uwsgi_tells_at_once = uwsgi.has_threads
+else:
+    uwsgi_tells_all_later = has_uwsgi_option("py-call-osafterfork") or has_uwsgi_option("py-call-fork-hooks")
+    uwsgi_tells_workers_later = has_uwsgi_option("python-worker-override")
 
 
 def after_fork(hook):
@@ -154,7 +173,14 @@ cdef void before_fork() noexcept:
     elif not (is_uwsgi or PyGILState_Check()):
         # Do not wait for the GIL. A library may fork while it holds a mutex for which the GIL's holder waits.
         fork_plan = RUN_OWN_HOOKS
-    elif not has_other_threads() or not may_tell_python():
+    elif has_subinterpreters():  # Python would delete them in the child
+        fork_plan = RUN_OWN_HOOKS
+    elif uwsgi_tells_at_once and PyGILState_Check() and not is_called_by_python():  # it takes the GIL only for workers
+        PyOS_BeforeFork()
+        fork_plan = TELL_PYTHON_IN_PARENT
+    elif (uwsgi_tells_all_later or uwsgi_tells_workers_later) and not is_called_by_python():
+        fork_plan = AWAIT_UWSGI
+    elif not has_other_threads():
         fork_plan = RUN_OWN_HOOKS
     else:
         fork_gil = PyGILState_Ensure()
@@ -170,6 +196,8 @@ cdef void after_fork_in_parent() noexcept:
     if fork_plan == TELL_PYTHON:
         PyOS_AfterFork_Parent()
         PyGILState_Release(fork_gil)
+    elif fork_plan == TELL_PYTHON_IN_PARENT:
+        PyOS_AfterFork_Parent()
 
 
 cdef void after_fork_in_child() noexcept:
@@ -183,19 +211,28 @@ cdef void after_fork_in_child() noexcept:
         PyGILState_Release(fork_gil)
     elif fork_plan == RUN_OWN_HOOKS:
         Py_AddPendingCall(run_hooks_in_own_interpreter, NULL)
+    elif fork_plan == TELL_PYTHON_IN_PARENT:
+        keep_variables_of_other_threads()
+        _imp.release_lock()  # both uWSGI and PyOS_BeforeFork() took it, and Python releases it once
+    elif fork_plan == AWAIT_UWSGI:
+        Py_AddPendingCall(await_uwsgi, NULL)
 
 
 cdef void tell_python_in_child() noexcept:
     """Python deletes the other threads. A finalizer could remove a file or end a connection that the parent uses."""
     cdef bint was_collecting = PyGC_Disable()
+    keep_variables_of_other_threads()
+    PyOS_AfterFork_Child()
+    if was_collecting:
+        PyGC_Enable()
+
+
+cdef void keep_variables_of_other_threads() noexcept:
     cdef PyThreadState *thread = PyInterpreterState_ThreadHead(PyInterpreterState_Main())
     while thread != NULL:
         if thread != PyGILState_GetThisThreadState():
             keep_variables_of(thread)
         thread = PyThreadState_Next(thread)
-    PyOS_AfterFork_Child()
-    if was_collecting:
-        PyGC_Enable()
 
 
 cdef bint has_other_threads() noexcept:
@@ -203,15 +240,26 @@ cdef bint has_other_threads() noexcept:
     return PyInterpreterState_ThreadHead(PyInterpreterState_Main()) != thread or PyThreadState_Next(thread) != NULL
 
 
-cdef bint may_tell_python() noexcept:
-    """In the child, Python deletes all subinterpreters. Told twice, it also frees the threads that hooks have started."""
-    cdef bint has_subinterpreters = own_interpreter != 0 or PyInterpreterState_Head() != PyInterpreterState_Main()
-    return not has_subinterpreters and not host_tells_child
+cdef bint has_subinterpreters() noexcept:
+    return own_interpreter != 0 or PyInterpreterState_Head() != PyInterpreterState_Main()
+
+
+cdef bint is_called_by_python() noexcept:
+    return PyGILState_Check() and PyEval_GetGlobals() != NULL
 
 
 cdef bint is_starting_program() noexcept:
     cdef PyObject *caller_globals = PyEval_GetGlobals()
     return caller_globals != NULL and (<object>caller_globals).get("__name__") in EXEC_MODULES
+
+
+cdef int await_uwsgi(void *unused) noexcept:
+    """Renew the state, but leave the paused work to _conclude() if uWSGI is going to tell Python."""
+    if uwsgi_tells_all_later or uwsgi.worker_id():
+        forget_parent()
+    else:
+        run_hooks()
+    return 0
 
 
 cdef int run_hooks_in_own_interpreter(void *unused) noexcept:

@@ -51,6 +51,28 @@ def application(request, respond):
     respond("200 OK", [])
     return [id.encode()]
 """
+RESUMING_SITE = """
+import os, sys, threading
+from concurrent.futures import ThreadPoolExecutor
+from quorate._forks import after_fork, resume_in_child
+
+def start_thread():
+    threading.Thread(target=threading.Event().wait, name="resumed", daemon=True).start()
+
+def report():
+    threads = [thread.name for thread in threading.enumerate() if thread.daemon]
+    ThreadPoolExecutor().submit(__import__, "colorsys").result()  # needs the import lock
+    with open(f"{os.getpid()}.tmp", "w") as file:
+        print(*calls, *threads, end="", file=file)
+    os.rename(file.name, f"{os.getpid()}.report")
+    threading.Event().wait()
+
+calls, application = [], print
+os.register_at_fork(after_in_child=lambda: calls.append("told"))
+after_fork(lambda: resume_in_child(start_thread))
+sys.setswitchinterval(1000)  # so that the thread is idle when start() returns
+start_thread()
+"""
 AT_IMPORT = {
     "closed connection": "with app.connect_sync(): send.enqueue('import')",
     "plain enqueue": "send.enqueue('import')",
@@ -113,6 +135,27 @@ def enqueue_in_each_worker(at_import, options, url, folder):
 def test_each_enqueued_task_runs(at_import, options, sent, url, tmp_path, capfd):
     asyncio.run(work_off(url, sent, enqueue_in_each_worker(at_import, options, url, tmp_path)))
     assert "Traceback" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--enable-threads",
+        "--py-call-uwsgi-fork-hooks",
+        "--py-call-uwsgi-fork-hooks --enable-threads",
+        "--py-call-uwsgi-fork-hooks --enable-threads --py-call-osafterfork",
+        "--py-call-osafterfork",
+        "--py-call-osafterfork --enable-threads",
+        "--py-call-osafterfork --set=py-call-osafterfork=false",
+        "--python-worker-override=report.py",
+    ],
+)
+def test_python_is_told_once_and_before_threads_resume(options, tmp_path):
+    (tmp_path / "report.py").write_text("import web; web.report()", encoding="utf-8")
+    site = RESUMING_SITE if "report.py" in options else f"{RESUMING_SITE}import uwsgi; uwsgi.post_fork_hook = report"
+    with serve(site, f"--module=web {options}", "", tmp_path):
+        until(lambda: len(list(tmp_path.glob("*.report"))) == 2)
+    assert [path.read_text(encoding="utf-8") for path in tmp_path.glob("*.report")] == ["told resumed"] * 2
 
 
 @pytest.mark.slow
