@@ -150,12 +150,12 @@ cdef void run_hook(hook) noexcept:
 
 # Forks that Python knows about
 
-def _announce():
+def _before_python_fork():
     global fork_is_announced
     fork_is_announced = True
 
 
-def _conclude():
+def _after_python_fork():
     global fork_is_announced
     fork_is_announced = False
     if fork_plan == TELL_PYTHON:
@@ -254,7 +254,7 @@ cdef bint is_starting_program() noexcept:
 
 
 cdef int await_uwsgi(void *unused) noexcept:
-    """Renew the state, but leave the paused work to _conclude() if uWSGI is going to tell Python."""
+    """Renew the state, but leave the paused work to _after_python_fork() if uWSGI is going to tell Python."""
     if uwsgi_tells_all_later or uwsgi.worker_id():
         forget_parent()
     else:
@@ -281,6 +281,6 @@ cdef int run_hooks_in_own_interpreter(void *unused) noexcept:
     return 0
 
 
-os.register_at_fork(before=_announce, after_in_parent=_conclude, after_in_child=_conclude)
+os.register_at_fork(before=_before_python_fork, after_in_parent=_after_python_fork, after_in_child=_after_python_fork)
 if pthread_atfork(before_fork, after_fork_in_parent, after_fork_in_child) != 0:
     raise MemoryError()

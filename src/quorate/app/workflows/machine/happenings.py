@@ -91,7 +91,7 @@ def _advance_on_tick(run: RunState, event: Tick) -> None:
 
 
 @on(Turn, *LOADED)
-def _use_turn(run: RunState, event: Turn) -> None:
+def _handle_turn(run: RunState, event: Turn) -> None:
     if run.awaits is ASK_FOR_TURN:
         assert run.replay is not None, "the run is loaded"
         if run.replay.waits or run.replay.new_waits:
@@ -101,14 +101,14 @@ def _use_turn(run: RunState, event: Turn) -> None:
 
 
 @on(Turn, "repairing")
-def _use_turn_for_repair(run: RunState, event: Turn) -> None:
+def _handle_turn_for_repair(run: RunState, event: Turn) -> None:
     if run.awaits is ASK_FOR_TURN:
         repairing.commit_next(run)
         _end_turn(run)
 
 
 @on(Turn, "closing")
-def _use_turn_for_cancel(run: RunState, event: Turn) -> None:
+def _handle_turn_for_cancel(run: RunState, event: Turn) -> None:
     if run.awaits is ASK_FOR_TURN:
         if run.replay is not None and is_cancel_due(run, run.replay):
             store_cancel(run, run.replay, is_code_behind=is_code_behind(run))
@@ -316,7 +316,7 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
             _update_failing_steps(run, entry)
         return
     is_retried = fault is None and open_step.state == "running"  # the attempt's worker is gone or stopping
-    if is_retried and open_step.runner is not None and _must_void_token(run):
+    if is_retried and open_step.runner is not None and _must_remove_token(run):
         open_step.is_inherited = result.is_inherited
         steps.finish(open_step, entry)
         return
@@ -328,10 +328,11 @@ def _note_attempt_result(run: RunState, open_step: OpenStep, result: AttemptResu
         del steps.by_key[open_step.key]
 
 
-def _must_void_token(run: RunState) -> bool:
+def _must_remove_token(run: RunState) -> bool:
     """Return whether the token of a lost attempt has to leave the journal before the next attempt begins here.
 
-    It would keep a later owner from asking the holder for that next attempt. A task loses it on its way to the backlog.
+    The stale token would keep a later owner from asking the holder about the next attempt. A task's token is removed
+    anyway when the task returns to the backlog.
     """
     has_holder = run.record.holder is not None or run.phase in ("resuming", "retrying")
     return has_holder and run.phase in LOADED and not (run.is_task and run.surroundings.has_queues)
@@ -413,7 +414,10 @@ def _continue_with_kept_attempts(run: RunState, event: KeptAttemptsFound) -> Non
 
 
 def _adopt_attempts(run: RunState, journal: Mapping[str, JournalEntry], kept: Mapping[str, JournalEntry]) -> None:
-    """Wait for the kept attempts that the run still needs. Their process finds out by itself about the others."""
+    """Track the attempts that the former holder has kept, if the run still needs their results.
+
+    The holder drops its other attempts once it has asked the run's owner about them; see ``inquiries.py``.
+    """
     replay, steps, adopted = run.replay, run.steps, {}
     assert replay is not None, "the run is loaded"
     for key, entry in kept.items():
@@ -428,7 +432,7 @@ def _adopt_attempts(run: RunState, journal: Mapping[str, JournalEntry], kept: Ma
 
 
 def _entry_with_token(stored: JournalEntry | None, kept: JournalEntry, now: float) -> JournalEntry:
-    """Return the entry of an adopted attempt. Its result may still be lost, so it counts no more than the journal."""
+    """Return the entry of an adopted attempt. It keeps the journal's counts, because the result may be lost."""
     if stored is None:
         return msgspec.structs.replace(kept, attempts=0, prevented=0, failures=(), traceback="")
     until = stored.until if stored.until is not None and stored.until > now else None

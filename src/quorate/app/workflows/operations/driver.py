@@ -442,12 +442,12 @@ class Driver:
         """Wait until the key's earlier calls have ended, send ``Turn`` to the state machine, and store its commit."""
         commits: list[RunCommit] = []
         # One commit then serves all children whose outcomes are waiting.
-        await self._with_exclusive_access(partial(self._use_turn, commits), lets_messages_pass=True)
+        await self._with_exclusive_access(partial(self._decide_and_commit, commits), lets_messages_pass=True)
         self._engine.failing_since = None
         for commit in commits:
             self._queue_event(Committed(commit))
 
-    async def _use_turn(self, commits: list[RunCommit]) -> None:
+    async def _decide_and_commit(self, commits: list[RunCommit]) -> None:
         rows = await self.read_rows()
         if self._activation.ending is not None:
             raise Moved(f"{self.run.shown} is being deactivated")
