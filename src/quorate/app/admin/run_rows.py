@@ -156,8 +156,9 @@ class RunFilter:
         has_text = text in error.casefold() or text == failure.casefold()
         # A reason wraps the error in standard words, such as "failed after 3 attempts". Search the whole reason only if
         # the search text contains such words too.
-        is_quote = text in reason.casefold() and bool(_ATTEMPTS.search(text) or _GAVE_UP.match(text) or _ADVICE in text)
-        return (has_text or is_quote) and self.failure in ("", failure)
+        has_standard_words = bool(_ATTEMPTS.search(text) or _GAVE_UP.match(text) or _ADVICE in text)
+        matches_reason = has_standard_words and text in reason.casefold()
+        return (has_text or matches_reason) and self.failure in ("", failure)
 
     def explain_mismatch(self, run: WorkflowStatus) -> str:
         """Return why a selected run no longer matches and must be skipped, or an empty string if it still matches.

@@ -62,8 +62,8 @@ OPEN_STARTS_MAX: Final = 512
 OPEN_BYTES_MAX: Final = 4 << 20
 """Limits on the unanswered starts of one workflow: their number, and the total size of their arguments."""
 SUSPECT_ROWS: Final = 512
-"""After a crash, this many waiting rows become messages. One of their starts may have killed the relay's worker, and
-only a message leaves the notes by which ``poison.py`` detects such a crash."""
+"""After a crash, the relay sends this many rows as stored messages instead of starting their runs directly. One of the
+rows may have caused the crash, and ``poison.py`` can trace a crash only to a stored message."""
 
 _log = logging.getLogger("quorate.app")
 

@@ -73,7 +73,7 @@ _decode_record: Final = msgspec.msgpack.Decoder(_RecordFields).decode
 
 
 def message_id_of(row: bytes) -> str:
-    """Return the message id for a row's start. Calls made by middleware derive their ids from this id."""
+    """Return the id of the message that starts a row's run. Calls made by middleware derive their ids from it."""
     return fingerprint(row)[:24]
 
 

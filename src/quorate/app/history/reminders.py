@@ -48,7 +48,8 @@ class ReminderFinder:
                 names.update({address: [entry.name] for address, entry in entries if entry is not None})
                 continue
             async with self._listing_lock:
-                if tried.issuperset(self._former_retentions):  # or another listing has just found a retention to try
+                # While this call waited for the lock, another may have found a new retention. If so, try that first.
+                if tried.issuperset(self._former_retentions):
                     names[missing[0]] = await self._list(missing[0], ends[missing[0]])
         return names
 

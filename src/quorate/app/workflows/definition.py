@@ -42,8 +42,8 @@ _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_exec
 
 Those two classes gained these methods after Quorate 0.3, so older workflows may already use the names.
 """
-_WORKFLOW_NAMES: Final = sorted({*dir(Workflow)} - _UNRESERVED_NAMES - {"__annotations__"})  # see members_of()
-_INVALID_STEP_NAMES: Final = {*_WORKFLOW_NAMES, *vars(WorkflowHandle)} - _UNRESERVED_NAMES
+_RESERVED_NAMES: Final = sorted({*dir(Workflow)} - _UNRESERVED_NAMES - {"__annotations__"})  # see members_of()
+_INVALID_STEP_NAMES: Final = {*_RESERVED_NAMES, *vars(WorkflowHandle)} - _UNRESERVED_NAMES
 _OUTCOME: Final = JournalEntry | None
 """The result of ``execute``. All workflows share this object, so it is analyzed once."""
 _idempotent_call: Final = call(idempotent=True)
@@ -170,7 +170,7 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
             raise ConfigError(f"{cls.__name__}.{name} cannot be a step, because workflows use that name: rename it")
         if get_method_options(member) is not None:
             raise ConfigError(f"{cls.__name__}.{name} cannot be called from outside: use @q.step or a q.Signal")
-    for name in _WORKFLOW_NAMES:
+    for name in _RESERVED_NAMES:
         if isinstance(getattr(cls, name, None), (Signal, Output)):
             role = "a signal" if isinstance(getattr(cls, name), Signal) else "an output"
             raise ConfigError(f"{cls.__name__}.{name} cannot be {role}, because workflows use that name: rename it")

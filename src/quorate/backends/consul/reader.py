@@ -48,7 +48,8 @@ class KeyReader:
         self._agents = agents
         self._absent = absent
         self._shown = shown
-        self._small_until: dict[str, float] = {}
+        self._small_prefixes: dict[str, float] = {}
+        """The prefixes whose last answer fit into one page, each with the time at which its entry expires."""
 
     def get(self, keys: Sequence[bytes], fresh: bool) -> Flow[Found]:
         """See :meth:`quorate.backends.service.Session.get`."""
@@ -85,7 +86,7 @@ class KeyReader:
         name, query = request_of(start, end)
         may_be_large = bool(query) and not keys_only and OWN not in start  # the entries of a permit need a snapshot
         may_be_large = may_be_large and not APP_TABLE.search(start)
-        if may_be_large and self._small_until.pop(name, 0.0) < time.monotonic():
+        if may_be_large and self._small_prefixes.pop(name, 0.0) < time.monotonic():
             for _ in range(LISTINGS_MAX):
                 listing = yield from self._read(name, "keys", fresh)
                 if listing.body and not (yield from self._values_exceed_page(listing.body)):
@@ -94,9 +95,9 @@ class KeyReader:
                     return snapshot
         answer = yield from self._read(name, "keys" if keys_only else query, fresh)
         if may_be_large and answer.size <= PAGE_BYTES:
-            if len(self._small_until) >= SMALL_PREFIXES_MAX:
-                self._small_until.clear()
-            self._small_until[name] = time.monotonic() + SMALL_PREFIX_SECONDS
+            if len(self._small_prefixes) >= SMALL_PREFIXES_MAX:
+                self._small_prefixes.clear()
+            self._small_prefixes[name] = time.monotonic() + SMALL_PREFIX_SECONDS
         if keys_only:
             keys = sorted(set(map(key_of, answer.body or ())))
             rows = [KeyRow(key) for key in keys if start <= key and (not end or key < end)]

@@ -37,7 +37,8 @@ __all__ = ["OPERATIONS_MAX", "WATCH_CONNECTIONS", "AgentConnection", "Agents", "
 THREADS_MAX: Final = 32
 """The maximum number of concurrent requests, not counting watches."""
 WATCH_CONNECTIONS: Final = 64
-"""The default limit on the connections of watches. A client then uses less than half of what an agent accepts."""
+"""The default limit on connections for watches. With ``THREADS_MAX``, it stays below half of the 200 connections that
+an agent accepts from one address."""
 IDLE_SECONDS: Final = 20.0
 """Seconds after which an idle thread ends."""
 OPERATIONS_MAX: Final = 64

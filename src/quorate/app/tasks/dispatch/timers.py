@@ -27,7 +27,7 @@ RETRY_SECONDS: Final = 0.02
 RETRY_SECONDS_MAX: Final = 1.0
 """The pauses before an owner is told again, if it was not reached or its clock is behind."""
 EARLY_ROWS_MAX: Final = 20_000
-"""The maximum number of early rows that wait outside their windows. Any others stay in their windows."""
+"""How many early rows may get a timer of their own. Further ones stay in their ``LaneWindow`` until they are due."""
 
 
 @final
