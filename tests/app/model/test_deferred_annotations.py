@@ -11,7 +11,7 @@ import sqlalchemy
 
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
-from quorate import ConfigError
+from quorate import CallFailed, ConfigError
 from quorate.testing import explore, run_app
 
 HEADER = """
@@ -152,3 +152,19 @@ async def test_scenario_may_have_such_an_annotation(load):
 def test_type_of_a_sent_value_must_exist(load, resource):
     with pytest.raises(ConfigError, match=r"work\.start\(\) cannot be called from other processes"):
         load(f"@app.task\ndef work(value: HINT{resource}): ...")
+
+
+@in_event_loop
+async def test_caller_sees_a_missing_type_as_a_config_error(load):
+    module = load("""
+@app.sharded(slots=1)
+class Plugins(q.Component[str]):
+    @q.call
+    async def load(self) -> None:
+        @q.App("plugin").task
+        def work(value: HINT): ...
+""")
+    async with run_app(module.app):
+        with pytest.raises(CallFailed) as raised:
+            await module.Plugins.at("one").load()
+    assert raised.value.type == "ConfigError"

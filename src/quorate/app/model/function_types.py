@@ -31,6 +31,10 @@ class _MissingName(ConfigError, NameError):
     """The same for a name that does not exist."""
 
 
+# Programs compare ``CallFailed.type`` and ``StepFailed.type`` with the public name.
+_MissingAttribute.__name__ = _MissingName.__name__ = ConfigError.__name__
+
+
 @final
 class FunctionTypes:
     """The resolved annotations of a function, with their decoders. Raises ConfigError if a type has no decoder.
