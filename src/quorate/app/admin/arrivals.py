@@ -69,11 +69,12 @@ async def wait_for_arrivals(
 
 
 async def wait_for_run_with_id(reader: AppRuns, workflows: Collection[str], id: str) -> None:
-    """Wait until one of the workflows has a run with this id, or their earlier rows of ``enqueue`` are all gone.
+    """Wait until one of the workflows has a run with this id, or until no task that was enqueued earlier is left.
 
-    Raises NoSuchRun if such rows remain after the timeout.
+    Raises NoSuchRun if rows that ``enqueue`` stored before this call still remain after the timeout.
     """
-    if len(workflows) > 1:  # an app may have a thousand tasks
+    # An app may have a thousand tasks, so wait only for the tasks that have enqueued rows.
+    if len(workflows) > 1:
         workflows = [task_of(folder) for folder in await _find_folders(reader.admin, workflows)]
     waits = [asyncio.ensure_future(reader.find_run(workflow, id)) for workflow in workflows]
     try:

@@ -107,7 +107,11 @@ class Admin:
         return row is not None and row.value == self._secret
 
     async def store_name(self) -> str:
-        """Return the store's name as operators see it. If it is this client's database, use the client's address."""
+        """Return the name of the app's store for display.
+
+        If the store is the database that this client is connected to, the name has the address that this client uses,
+        which may differ from the recorded address.
+        """
         record = await StoreRecord.read(self.client)
         if self._store_name is None or self._store_name[0] != record:
             service = postgres_of(self.client)
@@ -181,7 +185,11 @@ class Admin:
     async def ask(
         self, worker: Worker, request: Request, result: type[T], seconds: float, *, checks_stamp: bool = True
     ) -> T:
-        """Send a request to one worker. Without ``checks_stamp``, a worker of a copy of the app may answer."""
+        """Send a request to one worker.
+
+        ``checks_stamp=False`` skips the check that the worker uses this cluster and not a copy of it, such as a
+        restored dump; see ``transport/stamps.py``.
+        """
         if worker.format < FORMAT:
             raise Unsupported(f"the worker {worker.name} runs Quorate 0.1, which cannot do this: upgrade or drain it")
         call = Call(0, ADMIN, b"", 0, 0, seconds, msgspec.msgpack.encode(request))
@@ -206,7 +214,9 @@ class Admin:
             stamps = ClusterStamps(self.client, self.table) if checks_stamp else None
             peers = Peers(self.name, name, self._secret, deadlines, encryption, stamps, self._tunnel)
             self._peers[is_encrypted, checks_stamp] = peers
-            if self._tunnel is not None:  # the tunnel cannot detect dead workers, but a Caller closes their connections
+            # The tunnel cannot detect that a worker has died. So create a Caller, which watches the table and closes
+            # the connections to dead workers.
+            if self._tunnel is not None:
                 self._callers[peers] = Caller(self.watcher, peers, Extensions())
         elif peers.encryption is not None:
             peers.encryption.update(self.table.certificates)

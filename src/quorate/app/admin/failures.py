@@ -34,7 +34,8 @@ READS_AT_ONCE: Final = 16
 STEPS_MAX: Final = 1000
 """A longer journal is not read for its traceback."""
 POSTPONED_TITLE: Final = "postponed by RetryAfter, or after the loss of a worker"
-"""The title of the tasks that are retrying without an error. Their records do not distinguish the two causes."""
+"""The title of the group of tasks that are retrying without an error. It names both possible causes, because a run's
+record does not say which applies."""
 
 
 class FailureGroup(msgspec.Struct):
@@ -67,9 +68,9 @@ class FailureGroup(msgspec.Struct):
 
 
 class FailureReport(msgspec.Struct):
-    """The largest groups, largest first. Groups without an error come last.
+    """The largest groups of failures, largest first. Groups without an error come last.
 
-    ``more_groups`` were left out. With ``is_partial``, not all runs were read.
+    ``more_groups`` is the number of groups that were left out. ``is_partial`` is true if not all runs were read.
     """
 
     groups: list[FailureGroup]

@@ -151,10 +151,10 @@ async def resume_queue(admin: Admin, queue: str, task: str | None = None) -> Non
 
 
 async def check_names(admin: Admin, queue: str, task: str | None) -> str:
-    """Raise InvalidArgument for a mistyped name.
+    """Raise InvalidArgument if the app has no such queue or task. Return a warning, or an empty string.
 
-    Before the first worker and after an import, the real names are not stored. This function then returns a warning
-    instead of an empty string.
+    The warning says that the name could not be checked. The app's queues and tasks are unknown until its first worker
+    has started, and again after an import.
     """
     try:
         check_queue_name(queue)

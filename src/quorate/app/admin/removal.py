@@ -69,7 +69,9 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
     if component is not None or job is not None:
         record.check_finished(admin.name)
     if component is not None and not await admin.client.count(prefix=folder_of(component)):
-        admin.declaration(component)  # a task that no worker has ever declared has only enqueued rows
+        # Raise for an unknown component, unless it has enqueued rows: a task can be enqueued although no worker has
+        # ever declared it.
+        admin.declaration(component)
     is_database = record.identity not in ("", CLUSTER) and not record.is_custom
     with open_catalog(admin.name, store_of(admin.client, url) if is_database else CLUSTER) as catalog:
         await check_store_owner(admin.client, record, catalog)

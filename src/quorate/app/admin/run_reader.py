@@ -110,7 +110,10 @@ class AppRuns:
 
     @cached_property
     def relays(self) -> list[str]:
-        """The app's relays, including that of ``enqueue`` even if no worker has declared it yet."""
+        """The names of the app's relays.
+
+        Once a task has been enqueued, this includes the relay of ``enqueue``, even if no worker has declared it yet.
+        """
         table = self.admin.table
         names = {name for name in table.declarations if name.startswith(RELAY_PREFIX)}
         return sorted(names | {RELAY} if table.has_incoming else names)
@@ -193,7 +196,10 @@ class AppRuns:
         return workflow
 
     async def find_run(self, name: str, id: str) -> str:
-        """Like :meth:`workflow_of`, but wait for a task that may still be enqueued. Raises NoSuchRun if rows remain."""
+        """Return the workflow of a run, like :meth:`workflow_of`, but first wait for an enqueued task to get its run.
+
+        Raises NoSuchRun if the run is still missing while earlier enqueued rows of its task remain.
+        """
         admin, workflow = self.admin, await self.workflow_of(name, id)
         if not admin.table.has_incoming or await self.queue_of(workflow) is None:
             return workflow
@@ -297,8 +303,9 @@ class AppRuns:
         rows = []
         for run in runs:
             record = self._without_lost_attempt(run.workflow, run.record)
-            # The counts of queues treat a due task as waiting, and so will the next worker when it cancels tasks. A
-            # search for retrying tasks still finds due tasks, because their errors may be why the workers were stopped.
+            # Without an owner, a delayed or retrying task keeps its stored stage after it becomes due. Treat it as
+            # waiting, as the counts of queues do, and as the next worker will when it cancels tasks. A search for
+            # retrying tasks still finds it, because its error may be why the workers were stopped.
             if filter.stage in ("delayed", "waiting") and self.has_no_owners(run.workflow) and _is_due(record):
                 record = msgspec.structs.replace(record, stage="waiting", is_queued=False)
             if not filter.matches_record(record):
@@ -313,7 +320,7 @@ class AppRuns:
         return rows
 
     def _without_lost_attempt(self, workflow: str, record: RunRecord) -> RunRecord:
-        """Return a record with the stage "waiting" if it says "executing" although no worker has the task."""
+        """Return the record, with the stage "executing" changed to "waiting" if no worker declares or owns the task."""
         may_be_lost = record.stage == "executing" and self._assumes_absent_workers_died
         if not may_be_lost or not is_unattended(self.admin.table, workflow):
             return record

@@ -70,7 +70,7 @@ class RunFilter:
     workflow: str = ""
     """The name of a workflow or task, or the dotted path of a task of Django."""
     status: str = ""
-    """A status, "ended" for all runs that have ended, or "open" for all others."""
+    """The status that a run must have. "ended" matches all runs that have ended, and "open" matches all others."""
     reason: str = ""
     """Text that the error contains, or the error's whole :func:`failure_of`. Case is ignored."""
     line: str = ""

@@ -50,7 +50,8 @@ SPANS_AT_ONCE: Final = 16
 REST_SECONDS_MAX: Final = 0.5
 EXAMPLES_MAX: Final = 100
 ROUNDING_SECONDS: Final = 1e-6
-"""Lists show times rounded to this unit, and filters compare the rounded times."""
+"""The precision of the times that lists show and filters compare. The index has exact times, so a scan begins this much
+earlier than the filter says."""
 
 
 class RowPage(NamedTuple):
@@ -113,7 +114,8 @@ def find_spans(reader: AppRuns, workflow: str, filter: RunFilter) -> list[Span]:
     index, group = (BY_GROUP, encode_part(filter.group)) if has_group else (BY_STATUS, b"")
     if len(filter.statuses) == len(STATUSES) and not has_times:
         return [Span(workflow, index, group, group + b"\xff")]
-    # The filter is about enqueue times, but the index has start times. A relay may start a run much later.
+    # The filter applies to enqueue times, but the index is sorted by start times. A relay may start a run long after it
+    # was enqueued, so `before` cannot end the scan if the app has a relay.
     start = b"" if filter.since is None else encode_part(filter.since.timestamp() - ROUNDING_SECONDS)
     end = b"\xff" if filter.before is None or reader.relays else encode_part(filter.before.timestamp())
     statuses = (

@@ -197,7 +197,8 @@ async def _examine(admin: Admin, seconds: float) -> dict[str, Report | str]:
 async def _ask_for_report(admin: Admin, worker: Worker, request: Examine, seconds: float) -> Report:
     """Ask a worker for its health report.
 
-    A worker cannot write its stamp during an outage, so a report of an outage is accepted without checking the stamp.
+    A worker normally proves that it uses this cluster by writing a stamp; see ``transport/stamps.py``. It cannot write
+    during an outage, so a report of an outage is accepted without that proof.
     """
     try:
         return await admin.ask(worker, request, Report, seconds)

@@ -119,8 +119,8 @@ class StoppedApp:
             if before.identity:
                 await self._write_record(before)
             raise
-        # Delete the rows of all processes. They have opened an earlier generation of the store and can never rejoin, so
-        # no run should wait for their attempts.
+        # Delete the rows of all worker processes. Those processes opened an earlier generation of the store and can
+        # never rejoin, so no run should wait for their attempts.
         await self._write_all([op.delete(row.key) for row in await self.client.range(prefix=PROCESSES)])
         await self.update(**changes)
 

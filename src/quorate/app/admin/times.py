@@ -11,9 +11,9 @@ from quorate.errors import InvalidArgument
 
 __all__ = ["parse_time"]
 
-# By itself, fromisoformat() takes any character after the date for the "T". It would read the offset of a date as the
-# time of day, and a Unix time in milliseconds as a day in the 19th century. In Python 3.10, it also accepts only a few
-# formats.
+# Splits a time into parts, from which parse_time() builds a normalized text. fromisoformat() alone is not enough,
+# because it accepts any character after the date in place of the "T". It would read the offset of a date as the time of
+# day, and a Unix time in milliseconds as a day in the 19th century. In Python 3.10, it also accepts only a few formats.
 _TIME: Final = re.compile(
     r"(?P<date>\d{4}-?(?:\d\d-?\d\d|W\d\d-?\d?))"
     r"(?:[^\d+-](?P<clock>\d[\d:]*)(?:[.,](?P<fraction>\d+))?)?"

@@ -38,7 +38,7 @@ class Breaker:
     def __init__(self, seconds: float, *, is_canceled_first: bool = False) -> None:
         self.has_cut = False
         self.has_borrowed = False
-        """Whether the block has borrowed a connection, even if the driver had already closed its socket."""
+        """Whether the ``with`` block has borrowed a connection from a pool, even one with a closed socket."""
         self._task = asyncio.current_task() if is_canceled_first else None
         self._seconds = min(seconds, FOREVER_SECONDS)
         self._attached_at = math.inf

@@ -1,4 +1,7 @@
-"""Recognizes the errors of all drivers, without importing any. SQLAlchemy, Django or a step may have wrapped them."""
+"""Classifies the errors of all database drivers, without importing any driver.
+
+An error is also recognized if SQLAlchemy, Django or a step has wrapped it in another exception.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +21,16 @@ MISSING_TABLE: Final = "42P01"
 NO_SAVEPOINT: Final = "3B001"
 NO_TRANSACTION: Final = "25P01"
 CONFLICTS: Final = ("40001", "40P01", "busy", "locked")
-"""A serialization failure, a deadlock, and SQLite's errors for a second writer."""
+"""The results of :func:`sqlstate` that mean a conflict with another transaction: a serialization failure, a deadlock,
+and SQLite's two errors for a second writer."""
 _DISCONNECT_PREFIXES: Final = ("08", "57P")
 """The prefixes of the codes with which a server or a pooler ends a connection."""
 
 _WRAPPERS: Final = ("sqlalchemy", "django")
 _SQLITE_DRIVERS: Final = ("sqlite3", "pysqlite3")
 _LIBRARIES: Final = (*_WRAPPERS, *_SQLITE_DRIVERS, "asyncpg", "pg8000", "psycopg", "psycopg2")
-# SQLite has no codes for the first two errors, and Python 3.10 shows no codes at all.
+# SQLite's errors are recognized by their text. The first two have no codes of their own, and Python 3.10 exposes no
+# codes at all.
 _SQLSTATES_BY_SQLITE_TEXT: Final = {
     "no such table": MISSING_TABLE,
     "no such savepoint": NO_SAVEPOINT,
@@ -52,9 +57,9 @@ def sqlstate(error: BaseException) -> str:
 
 
 def is_caused_by_conflict(error: BaseException, is_deliberate: Callable[[BaseException], bool]) -> bool:
-    """Return whether an error is one of ``CONFLICTS``, or follows from one.
+    """Return whether an error, or an error that caused it, has one of the codes in ``CONFLICTS``.
 
-    An error for which ``is_deliberate`` is true is the outcome that a step has chosen, whatever has caused it.
+    ``is_deliberate`` returns whether a step raised an error on purpose. The causes of a deliberate error are ignored.
     """
     errors, seen = [error], set()
     for link in errors:

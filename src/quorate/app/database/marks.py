@@ -56,7 +56,8 @@ REMOVAL_DELAY_SECONDS: Final = 0.05
 BATCH_MAX: Final = 1000
 """How many rows of ``quorate_marks`` :meth:`DatabaseMarks.sweep` reads at a time."""
 STALE_CONNECTIONS_MAX: Final = 32
-"""How many closed connections an attempt skips at most, if the pool has no maximum size."""
+"""How often an attempt asks the pool for another connection after getting one that the server has closed. If the pool
+has a maximum size, that size is the limit instead."""
 
 _INSERT: Final = (
     "INSERT INTO quorate_marks (app, step, workflow, run, entry) VALUES (?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"

@@ -1,4 +1,4 @@
-"""A parameter of an SQL statement that is not printed."""
+"""Keeps the contents of an SQL statement's parameter out of errors and logs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,10 @@ __all__ = ["OpaqueBytes"]
 
 @final
 class OpaqueBytes(bytes):
-    """Encoded values, which may have hidden parts. SQLAlchemy puts the ``repr()`` of parameters in errors and logs."""
+    """Bytes whose ``repr()`` shows only their length.
+
+    Encoded values may contain secrets, and SQLAlchemy puts the ``repr()`` of parameters in errors and logs.
+    """
 
     __slots__ = ()
 

@@ -315,7 +315,7 @@ class OutboxRelay(Relay):
         if not self._has_checked_rights:
             await databases.run(self._name, tables.warn_of_public_rights(self._pool.dialect, self._name))
             self._has_checked_rights = True
-        # Delete the last rows again after an error, to be safe.
+        # If the previous round failed, delete all settled rows again, in case their deletion did not take effect.
         relayed_ids: list[Any] = RelayState.of(self._key.committed).settled
         to_delete = relayed_ids if self._failures else to_delete
         await self._recount_in_flight()
@@ -341,7 +341,9 @@ class OutboxRelay(Relay):
                 "a deleted row of quorate_outbox is still there: remove the table's policies and triggers"
             )
         self._undeleted = []
-        if not databases.has_session():  # starts are not fenced, and could overtake the next relay's message
+        # Without a session, another worker may have become the relay. Direct starts are not fenced, so a start from
+        # this worker could overtake a message of the new relay.
+        if not databases.has_session():
             raise Moved("another worker may relay these rows now")
         await self._relay(
             [self._decode(row, messages[row[:2]]) for row in selection.rows.values() if row[:2] in messages]

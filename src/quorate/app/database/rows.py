@@ -163,7 +163,7 @@ class OutboxTable(NamedTuple):
         return {(number, id): _as_bytes(message) for number, id, message in stored}
 
     def find(self, rows: Sequence[RowId]) -> Script[set[RowId]]:
-        """Return the stored rows that have the numbers of ``rows``."""
+        """Look up ``rows`` by number alone, and return the number and id of each row that is found."""
         yield from self.set_transaction_options()
         numbers = ",".join([str(number) for number, _ in rows])
         stored = yield f"SELECT number, id FROM quorate_outbox WHERE number {_IN_LIST[self.dialect]}", numbers

@@ -20,13 +20,16 @@ from quorate.errors import Unreachable
 __all__ = ["SourceReader"]
 
 RELAY_SECONDS: Final = 10.0
-"""The timeout of a request to a relay. It allows for a failover."""
+"""The timeout of a request to a relay. It is long enough for another worker to take over the relay."""
 _OUTBOX_ROW: Final = re.compile(rb"(-?[0-9a-f]{1,16})\.(-?[0-9a-f]{1,16})")
 
 
 @final
 class SourceReader:
-    """Looks rows up for ``RowSources``. It asks the relay of an outbox, so the worker need not have that database."""
+    """Checks for ``RowSources`` whether rows exist.
+
+    For the rows of an outbox it asks the outbox's relay, so this worker needs no access to the outbox's database.
+    """
 
     def __init__(self, app: Declarer, client: Client, table: Table, caller: Caller, storage: Storage) -> None:
         self._app, self._client, self._table, self._caller, self._storage = app, client, table, caller, storage
@@ -38,7 +41,8 @@ class SourceReader:
             return await has_enqueued_rows(self._client, rows)
         database = relay.removeprefix(RELAY_PREFIX)
         if not any(relay in worker.offers for worker in self._table.workers.values()):
-            # The app has dropped the database, and may declare it again.
+            # No worker declares the database, but a later version of the app may. If the relay did not shut down
+            # cleanly, the outbox may still hold rows that have started runs, and would start them again.
             if (
                 relay in self._table.declarations
                 and RelayState.of(await read_relay_head(self._storage, relay)).is_sending

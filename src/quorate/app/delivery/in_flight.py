@@ -24,7 +24,7 @@ class InFlight:
         self.receivers: dict[str, Counter[bytes]] = {}
         self.totals = Counter[str]()
         self.starting: Container[tuple[str, bytes]] = ()
-        """The components and receivers whose rows have to wait for the answer to a start."""
+        """The pairs of component and receiver that have an unanswered start. Their other rows wait for the answer."""
         self.saturated: Container[str] = ()
         """The components that have too many unanswered starts."""
 

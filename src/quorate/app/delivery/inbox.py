@@ -220,7 +220,7 @@ class Inbox:
         arrived_at: float,
         owned: Mapping[SlotId, OwnedSlot],
     ) -> RowStart:
-        """Return the invocation of a start that a relay has read in a row. ``owned`` has the worker's slots."""
+        """Return the invocation for a relay's request to start a row's run. ``owned`` has the worker's slots."""
         return RowStart(call, method, line, send, arrived_at, self.sources, owned)
 
     def receive_step(self, call: Call, method: Method, line: Line, send: SendAnswer, arrived_at: float) -> StepCall:

@@ -1,4 +1,4 @@
-"""The base of the singletons that let rows outside of the app's store take effect, exactly once.
+"""The base class of the singletons that turn rows from outside the app's store into runs and messages, exactly once.
 
 Such a *relay* has one source of rows: the outbox table of a database, or the tasks that were enqueued. It works in
 *rounds*. Each round deletes the rows that the previous one has settled, and reads the next rows:
@@ -95,9 +95,9 @@ class Relay(Component[None]):
         self.wake = asyncio.Event()
         self._starts = StartSender(outbox, self._activation.environment.tasks, self.wake.set)
         self._stored_value: object = None
-        """The singleton's value as this instance has last read or written it."""
+        """The encoded :class:`RelayState` that this instance last read or wrote. None forces a reload."""
         self._undeleted: list[Any] = []
-        """The ids in ``RelayState.settled`` whose rows may not be deleted yet."""
+        """The ids in ``RelayState.settled`` whose rows may still exist, and have to be deleted."""
         self._is_sending, self._suspects_left = False, 0
         # If the previous instance is still registered, it ended without on_deactivate(), so stop it now.
         if (former := relays.get(name)) is not None:
@@ -151,7 +151,8 @@ class Relay(Component[None]):
         """Make one round, and return the pause before the next, in seconds."""
         waiter_count = len(self._waiters)
         if self._activation.ending is not None:
-            with contextlib.suppress(QuorateError):  # the next relay then goes on as after a crash
+            # If this fails, the next relay recovers as it would after a crash.
+            with contextlib.suppress(QuorateError):
                 await self._finish_sending()
             self._stop()
             return math.inf
@@ -187,7 +188,7 @@ class Relay(Component[None]):
     async def _relay(self, rows: Sequence[RelayedRow]) -> None:
         """Send each row as a start or store it as a message, and wait briefly for the answers to the starts.
 
-        No receiver of these rows may have an unanswered start.
+        The caller must leave out any row whose receiver still has an unanswered start.
         """
         starts, others = self._find_direct_starts(rows)
         if others:
@@ -201,7 +202,7 @@ class Relay(Component[None]):
     def _find_direct_starts(self, rows: Sequence[RelayedRow]) -> tuple[list[RelayedRow], list[RelayedRow]]:
         """Split rows into those that can go straight to their runs, and those that need messages.
 
-        Only messages keep the order of several rows for one receiver.
+        Several rows for the same receiver always become messages, because direct starts could arrive out of order.
         """
         in_flight = self._in_flight
         is_counted = self._key.latest.unsent == in_flight.totals.total()
@@ -256,7 +257,7 @@ class Relay(Component[None]):
         A message that has an ``error`` is set aside. Raises Moved if the state has changed since the rows were read.
         """
         key, storage, expected = self._key, self._key.slot.storage, self._stored_value
-        self._stored_value = None  # after an error, the next round goes on as a new instance would
+        self._stored_value = None  # if this commit fails, the next round reloads the state
         if not storage.formats.is_ready_for_messages:
             await storage.formats.prepare_message()
             await storage.formats.require("the outbox of a database")

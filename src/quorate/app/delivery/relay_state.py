@@ -12,10 +12,11 @@ __all__ = ["RelayState"]
 
 
 class RelayState(msgspec.Struct, frozen=True):
-    """The value of a relay's singleton."""
+    """The state that a relay stores as the value of its singleton component."""
 
     settled: list[bytes | tuple[int, int]] = []
-    """The ids of rows that have to be deleted before any row is read."""
+    """The ids of the rows that have already become runs or messages. The relay deletes them before it reads more
+    rows."""
     is_sending: bool = False
     """Whether rows that are not in ``settled`` may have started runs. A relay clears this in a clean shutdown."""
 

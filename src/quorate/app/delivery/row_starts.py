@@ -1,12 +1,13 @@
 """The start of a run from a row of ``enqueue`` or of an outbox, as the run's owner sees it.
 
-From format 7 on, a relay stores no message for such a start. The run is its own receipt, by three rules:
+From format 7 on, a relay sends the start directly, and stores no message. The run itself proves that its row was
+delivered. Three rules keep a row from starting a second run:
 
 1. The owner starts the run only if it finds no run, and *then* finds the row. Both happen in one turn of the key.
 2. The run's record names the row, and the relay deletes the row only after that record is durable.
 3. The run is erased only after its row is gone, and after any message that the relay has made of that row.
 
-So a copy of the start, however late, finds either the run or no row. This needs no transaction across stores.
+So a duplicate start, however late, finds either the run or no row. This needs no transaction across stores.
 
 The owner declines every unusual case, such as an id that is taken. The relay then makes an ordinary message of the
 row, as it does after any error. Retries, crashes of workers and setting aside are therefore left to ``outbox.py``.
@@ -47,9 +48,10 @@ __all__ = [
 RELAY_PREFIX: Final = "outbox:"
 """The name of a relay's component is this prefix plus its source: the name of a database, or ``:enqueue``."""
 ENQUEUE_SOURCE: Final = b":enqueue/"
-"""The prefix of ``RunRecord.row`` for a row of ``enqueue``. No database can have this name."""
+"""The prefix of ``RunRecord.row`` for a row of ``enqueue``. No database can be named ``:enqueue``."""
 ROW_HEADER: Final = "quorate-row"
-"""Names the row of a start that has become a message. Its value is that of ``RunRecord.row``, decoded as Latin-1."""
+"""The header that names the source row when a start is sent as a stored message. Its value is ``RunRecord.row``,
+decoded as Latin-1."""
 STARTED: Final = msgspec.Raw(msgspec.msgpack.encode(None))
 DECLINED: Final = msgspec.Raw(msgspec.msgpack.encode(False))
 """The two answers to a :class:`RowStart`."""
@@ -98,7 +100,10 @@ class RowSources:
             await batcher.close()
 
     def has_row(self, workflow: str, row: bytes) -> asyncio.Future[bool]:
-        """Return whether a row exists. Checks share a read, which always begins after this call."""
+        """Return a future that says whether a row exists.
+
+        Concurrent checks are batched into one read. That read begins after this call, so its result is never stale.
+        """
         source, _, id = row.partition(b"/")
         if source not in self._batchers:
             self._batchers[source] = Batcher(functools.partial(self._read, _relay_of(source)))

@@ -96,7 +96,10 @@ class StartSender:
             await asyncio.wait(self._batches, timeout=seconds)
 
     def take_answers(self) -> tuple[list[RelayedRow], list[RelayedRow]]:
-        """Return the rows whose runs are durable, and the rows that may or may not have runs."""
+        """Remove the finished starts from ``open``, and return their rows in two lists: succeeded and failed.
+
+        The run of a successful start is durable. A failed start may or may not have created a run.
+        """
         started, failed, self._started, self._failed = self._started, self._failed, [], []
         for _, message, _ in started + failed:
             del self.open[message.component, message.key]

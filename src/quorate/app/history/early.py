@@ -1,7 +1,7 @@
 """Implements ``min_retention``: while the nodes are nearly full, the oldest completed and canceled runs are erased.
 
-One worker chooses the runs, so that their order holds across slots and tasks. Their owners check each choice again, so
-two workers that both choose for a moment do no harm.
+A single worker selects the runs, so that the oldest go first across all slots and tasks. A run's owner checks again
+whether the run may be erased, so it does no harm if two workers briefly select at the same time.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ ERASE_ABOVE_SHARE: Final = 0.8
 BATCH_RUNS_MIN: Final = 8
 BATCH_RUNS_MAX: Final = 1024
 BATCH_GROWTH: Final = 4
-"""The sizes of runs are unknown, so each batch may be only this many times as large as the last one."""
+"""The largest factor by which a batch may exceed the previous batch. Batches grow gradually because the sizes of runs
+are unknown, so a large first batch could erase more than necessary."""
 KEYS_PER_SECOND: Final = 100_000
 BYTES_PER_SECOND: Final = 100 << 20
 """The fastest expected growth of the store. Its size is read again before it could reach a limit at these rates."""
@@ -40,7 +41,7 @@ PAUSE_SECONDS_MAX: Final = 2.0
 SCAN_SECONDS: Final = 60.0
 """After this long the search restarts from the oldest run, and so retries the runs that could not be erased."""
 SEARCH_PAUSE_FACTOR: Final = 10.0
-"""A search that has found too few runs is followed by a pause this many times as long."""
+"""The pause after a search that could not fill a batch, as a multiple of the search's duration."""
 OWNER_WAIT_SECONDS: Final = 5.0
 """How long a batch waits for the new owner of a slot. Skipping that slot would erase younger runs first."""
 REQUEST_SECONDS: Final = 10.0

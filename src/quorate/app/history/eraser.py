@@ -25,7 +25,8 @@ from quorate.errors import InvalidArgument, Rejected
 __all__ = ["RunEraser"]
 
 ROUNDING_SECONDS: Final = 2e-6
-"""The tolerance for the end time in a request, because an operator's list rounds times to microseconds."""
+"""By how much the end time in a request may differ from the run's stored end time. An operator's request takes its
+times from a list of runs, which rounds them to microseconds."""
 POLL_SECONDS: Final = 0.02
 ERASABLE_WAIT_SECONDS: Final = 10.0
 """How long the erasure of a single run waits for the deletion of its row and the delivery of its outcome."""

@@ -19,7 +19,7 @@ __all__ = ["RUN_KEYS", "add_history_sizes", "add_history_starts", "count_erasabl
 SAMPLE_RUNS: Final = 8
 SAMPLE_ROWS: Final = 1000
 RUN_KEYS: Final = 3
-"""The rows that each ended run has: its head, its status in the index, and the reminder of its erasure."""
+"""The number of rows that every ended run has: its head, its status in the index, and the reminder of its erasure."""
 ROW_BYTES: Final = 120
 """The approximate size of a row without its value."""
 
@@ -51,7 +51,10 @@ async def add_history_sizes(table: Table, store: IndexStore, growth: StoreGrowth
 
 
 async def count_erasable_runs(store: IndexStore, programs: Sequence[Program], now: Callable[[], float]) -> int:
-    """Count the runs that are older than their ``min_retention``. Ages count from starts, as in the index."""
+    """Count the completed and canceled runs that are older than their ``min_retention``.
+
+    A run's age is measured from its start here, not from its end, because the index has only start times.
+    """
     cutoffs = {program.name: now() - program.min_retention for program in programs if program.min_retention is not None}
 
     async def count(workflow: str) -> int:

@@ -26,12 +26,12 @@ ERASABLE_STATUSES: Final = ("completed", "canceled")
 FIRST_PAGE_RUNS: Final = 8
 PAGE_RUNS: Final = 256
 BUFFERED_RUNS_MAX: Final = 20_000
-"""How many runs may wait in memory for others that started later, but may have ended earlier. If more runs have
-overlapped, the order approaches that of their starts."""
+"""How many runs are buffered in order to sort them by end time. If more runs than this overlapped in time, they are
+returned roughly in the order of their start times instead."""
 
 
 class EndedRun(NamedTuple):
-    """A run and its end time. A different end time shows that the run was resumed, or that its id was reused."""
+    """A run and its end time. If the stored end time differs later, the run was resumed or its id was reused."""
 
     ended: float
     workflow: str
@@ -78,7 +78,7 @@ def decode_times(match: Match) -> RunTimes | None:
 class OldestRuns:
     """One pass over completed and canceled runs. ``cutoffs`` has the latest end time to include, by workflow.
 
-    An incomplete index only hides some runs until a later pass.
+    If an index is still being built, this pass misses some runs, and a later pass finds them.
     """
 
     def __init__(self, store: IndexStore, cutoffs: Mapping[str, float]) -> None:
@@ -93,7 +93,7 @@ class OldestRuns:
         self._runs_max = BUFFERED_RUNS_MAX + PAGE_RUNS * len(ranges)
 
     async def take(self, count: int) -> list[EndedRun]:
-        """Return the next runs. The pass has ended if they are fewer than ``count``, or if the store raises."""
+        """Return up to ``count`` more runs, oldest first. A shorter list, or an error of the store, ends the pass."""
         oldest: list[EndedRun] = []
         runs, cursors = self._runs, self._cursors
         while len(oldest) < count and (runs or cursors):

@@ -1,8 +1,8 @@
 """Finds the reminders that would erase ended runs later, so that an earlier erasure can delete them too.
 
-Such a reminder is named after the run's end plus the retention at that time, which is not stored. Listing the reminders
-of one key reads its whole slot in the cluster store. So the finder tries the known retentions first, and lists only to
-discover an unknown retention.
+A reminder's name contains its due time: the run's end time plus the retention that applied when the run ended. That
+retention is not stored, and listing the reminders of one key reads the key's whole slot in the cluster store. So the
+finder first guesses the name from the retentions that it knows, and lists reminders only if all guesses fail.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ __all__ = ["ReminderFinder"]
 
 FORMER_RETENTIONS_MAX: Final = 8
 REMINDERS_PER_RUN_MAX: Final = 3
-"""A resumed run has a reminder for each time it ended. A reminder that the finder misses is deleted when it is due."""
+"""How many reminders are listed for one run. A resumed run has a reminder for each time it ended. A reminder that the
+finder misses is deleted when it is due."""
 
 
 @final

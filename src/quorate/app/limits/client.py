@@ -35,7 +35,8 @@ UPDATE_TIMEOUT_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.05
 RETRY_SECONDS_MAX: Final = 1.0
 STREAM_SECONDS_MIN: Final = 0.1
-"""A stream that ends sooner than this has failed to open: a server that cannot write ends every stream at once."""
+"""How long a stream must last to count as opened. After a shorter stream, the client pauses before it reconnects,
+because a server that cannot write ends every stream at once."""
 NEW_TICKETS_MAX: Final = 1000
 """The maximum number of new tickets in one request. Each takes less than 1 KiB."""
 
@@ -323,7 +324,8 @@ class LimitClients:
         self.waiters: Final[dict[asyncio.Future[bool], object]] = {}
         """Maps the future of each waiting ``acquire()`` to its context. The result says whether it got the permit."""
         self.tickets_of_steps: Final[dict[Ticket, object]] = {}
-        """Maps tickets of ``acquire()`` to the ids of their steps, for permits that end with the session."""
+        """Maps each ticket that a step requested with ``acquire()`` to the step's id. It covers only limits with
+        ``concurrency`` or ``per_group``, whose permits are lost when the worker's session ends."""
         self.count_waiting_tasks: Callable[[str], Awaitable[dict[str, int]]] | None = None
         """Returns how many runs wait in the backlog, for each task with a limit. Few of them have a ticket."""
         self._tasks: list[asyncio.Task[None]] | None = None

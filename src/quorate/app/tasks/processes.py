@@ -1,4 +1,7 @@
-"""The error for a dead child process. Stored results of Django's tasks name it by this module, so it cannot move."""
+"""The error for a dead child process.
+
+The class has to stay in this module, because the stored results of Django's tasks refer to it by its import path.
+"""
 
 from quorate.app.model.retry import mark_retried
 

@@ -333,9 +333,10 @@ class Task(Generic[P, R]):
 
 
 def call_directly(run_id: str | None, function: Callable[..., Any], /, *arguments: Any, **named: Any) -> Any:
-    """Call a task's function without a worker, so that ``q.step_id()`` and its relatives still work in it.
+    """Call a task's function without a worker. ``q.run_id()``, ``q.step_id()`` and ``q.attempt()`` work inside it.
 
-    Without a ``run_id``, the call belongs to the run of the calling task, as in a worker, or else gets a random one.
+    If ``run_id`` is None, the call inherits the run id of the calling task, as it would in a worker. If no task is
+    calling, it gets a random run id.
     """
     if run_id is None:
         run_id = new_message_id() if (outer := direct_call.get()) is None else outer.run_id
@@ -453,7 +454,10 @@ class TaskHandle(Generic[P, R]):
         return _await_with_worker_advice(run.execute(input, **self._options))
 
     def _find_recorder(self) -> Recorder | None:
-        """Return the recorder of ``capture()``, except in ``run()``, whose journal must have each start."""
+        """Return the recorder of the active ``capture()``, or None.
+
+        A start inside a workflow's ``run()`` is never captured, because it has to be written to the journal.
+        """
         return None if isinstance(current.get(), RunContext) else self._task._enqueuer.recorder
 
     @hides_locals
@@ -506,7 +510,11 @@ class TaskHandle(Generic[P, R]):
         return self.run.result(timeout=timeout, missing=missing)
 
     def status(self) -> Coroutine[Any, Any, WorkflowStatus]:
-        """Return the status of the run. Raises NoSuchRun, but first waits for the earlier rows of ``enqueue``."""
+        """Return the status of the run.
+
+        If the run does not exist, wait until earlier calls of ``enqueue`` for this task have become runs. Raises
+        NoSuchRun if the run is still missing then, or after the timeout.
+        """
         return self.run.status()
 
     @_forward_to_workflow_handle

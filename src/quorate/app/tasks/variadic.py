@@ -65,7 +65,7 @@ class VariadicParameters:
         except TypeError as error:
             names = ", ".join(map(str, self._signature.parameters.values()))
             raise InvalidArgument(f"{self._task}.start(): {error}; the parameters are: {names}") from None
-        # Method adds the defaults of the other parameters.
+        # Only *args and **kwargs get defaults here. Method.check_arguments() adds those of the other parameters.
         empty: dict[str | None, Any] = {self._args_name: (), self._kwargs_name: {}}
         return {name: value for name, value in empty.items() if name} | bound.arguments
 

@@ -42,7 +42,8 @@ _UNRESERVED_NAMES: Final = {"leave_limit", "resume", "events", "execute", "_exec
 
 Those two classes gained these methods after Quorate 0.3, so older workflows may already use the names.
 """
-_RESERVED_NAMES: Final = sorted({*dir(Workflow)} - _UNRESERVED_NAMES - {"__annotations__"})  # see members_of()
+# __annotations__ is left out because, since Python 3.14, reading it evaluates the annotations, which may fail.
+_RESERVED_NAMES: Final = sorted({*dir(Workflow)} - _UNRESERVED_NAMES - {"__annotations__"})
 _INVALID_STEP_NAMES: Final = {*_RESERVED_NAMES, *vars(WorkflowHandle)} - _UNRESERVED_NAMES
 _OUTCOME: Final = JournalEntry | None
 """The result of ``execute``. All workflows share this object, so it is analyzed once."""

@@ -309,7 +309,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                 raise restore_error(outcome.error, program.extensions.exceptions)
             return program.decode(outcome.value, program.result_type, "the result")
         except Exception as error:
-            del outcome  # like @hides_locals, which would slow down this hot path
+            # Keep the outcome out of the traceback's local variables. @hides_locals would do the same, but would slow
+            # down this hot path.
+            del outcome
             hide_own_locals(error)
             raise
 
@@ -402,7 +404,8 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
 
         The wait continues if the run moves to another worker, if a worker dies, and during outages. After ``timeout``
         it raises RequestTimeout. If no worker serves the run at that time, it raises a subclass of NotHappened instead.
-        Raises NoSuchRun for an unknown id. For a task, it first waits for the rows that ``enqueue`` has stored earlier.
+        Raises NoSuchRun for an unknown id. For a task, the call first waits until earlier calls of ``enqueue`` have
+        become runs.
 
         If ``missing`` is "wait", an unknown id is not an error: the call waits for the run to be started. That is the
         default for a handle from :meth:`Database.send`. Inside another run, "wait" raises InvalidArgument.

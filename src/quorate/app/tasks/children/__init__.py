@@ -6,6 +6,6 @@
     child.py            the child's side
     frames.py           the messages between them
     forwarding.py       how a child enqueues through its worker
-    process_groups.py   keeps the programs of different attempts apart
+    process_groups.py   keeps the subprocesses of different attempts apart
     settings.py         restores the settings of the process after each attempt
 """

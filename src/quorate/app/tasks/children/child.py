@@ -107,7 +107,7 @@ class ChildSettings(NamedTuple):
 
     worker_pid: int
     imports: dict[str, tuple[str, str]]
-    """The module and the attribute of each task, by its name."""
+    """Maps each task's name to the module and the attribute from which the child imports the task."""
     log_levels: dict[str, int]
     django: _DjangoState | None
 
@@ -159,8 +159,8 @@ def serve(
 ) -> None:  # fmt: skip
     """The main function of a child.
 
-    Its first message has the error of each task that it cannot import, and a :class:`GroupChange` or None. Before it
-    begins an attempt, it sends one byte over ``begin_socket``.
+    The child's first message is a pair: the import errors by task, and a :class:`GroupChange` or None. Before each
+    attempt, the child sends one byte over ``begin_socket``, so that the worker knows that the attempt has begun.
     """
     die_with_parent(settings.worker_pid)
     group = OwnGroup()
@@ -323,7 +323,7 @@ def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptO
     current_headers.set(request.headers)
     try:
         task._decode_input(request.input)
-    except Exception as error:  # the worker has accepted this input, so the files have changed
+    except Exception as error:  # the worker has accepted this input, so the code on disk must have changed
         return AttemptOutcome("obstacle", extensions.exceptions.text_of(error))
     call = CallInfo("step", name, request.run_id, name, request.headers)
     try:

@@ -67,7 +67,7 @@ WAIT_SECONDS: Final = 60.0
 """How long an attempt waits for a child, before it leaves its task to other workers."""
 RETRY_SECONDS: Final = 1.0
 RETRY_SECONDS_MAX: Final = 10.0
-"""The pauses between the starts of children while there is an obstacle."""
+"""The first and the longest pause before the pool starts another child, while new children cannot execute some task."""
 
 _ADVICE: Final = "complete the deployment, or restart the worker"
 
@@ -142,7 +142,11 @@ class _Child:
             return False
 
     def forbid_attempts(self) -> None:
-        """Keep the child from calling a task. The child checks this after it has reported that an attempt begins."""
+        """Keep the child from calling a task, by shutting down the worker's sending side of the connection.
+
+        The child first reports that an attempt begins, and then checks for the shutdown. So if no report has arrived
+        after this call, the task's code will not run.
+        """
         self._shut_down(socket.SHUT_WR)
 
     def _check_alive(self) -> None:
@@ -297,7 +301,8 @@ class Processes:
         child.has_begun_new_attempt()
         child.attempt_count += 1
         self._apply_group_change(child, outcome.group_change)
-        # After an obstacle, replace the child, because the code on disk may match the worker's again.
+        # An obstacle here means that the child imported other code than the worker. Replace the child unless it is new,
+        # because the code on disk may have been restored since the child started.
         is_outdated = outcome.kind == "obstacle" and time.monotonic() > child.started_at + RETRY_SECONDS_MAX
         if outcome.ends_child:
             await self._end_and_wait(child, grace)
@@ -308,7 +313,10 @@ class Processes:
         return outcome
 
     def _apply_group_change(self, child: _Child, change: GroupChange | None) -> None:
-        """Watch the group that a child has left, and record its new group. The caller must end a child without one."""
+        """Watch the process group that a child has left, and record the child's new group.
+
+        If ``child.group`` is None afterward, the caller must end the child.
+        """
         if change is None or (former := child.group) is None:
             return
         watch = self._former_groups[former] = Context().run(asyncio.create_task, former.watch())
@@ -396,7 +404,10 @@ class Processes:
             self._end(min(self._idle, key=lambda child: (len(child.tasks), -child.started_at)))
 
     async def _end_and_wait(self, child: _Child, grace_seconds: float) -> None:
-        """End a child and its subprocesses. A cancellation is raised only afterward, so no later step overlaps them."""
+        """End a child and its subprocesses, and wait until they have exited.
+
+        A cancellation of this call is delayed until then, so that no later step runs while they are still alive.
+        """
         self._end(child, grace_seconds)
         if (ending := self._endings.get(child)) is not None and not ending.done():
             try:

@@ -106,7 +106,7 @@ class ProcessGroup:
         self._id: int | None = id
         self._guard = ChildGuard(-id, always=True)
         self._members: set[int] = set()
-        """The result of the last search in ``/proc``."""
+        """The process ids of the group's members, as of the last search in ``/proc``."""
 
     def send(self, number: int) -> bool:
         """Send a signal to the group, and return whether it has a member."""

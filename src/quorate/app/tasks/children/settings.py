@@ -16,7 +16,8 @@ from typing import Any, Final, final
 __all__ = ["ChildState"]
 
 _RESTORED_SIGNALS: Final = (signal.SIGINT, signal.SIGCHLD, signal.SIGPIPE)
-"""Signals that any task may get. The handlers of others are not restored, because a library may set them only once."""
+"""The signals whose handlers are restored after each attempt, because any task may receive them. Other handlers are
+left alone, because a library may install its handler only once."""
 _TIMERS: Final = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)
 
 

@@ -1,6 +1,7 @@
 """Starts and watches a :mod:`multiprocessing` process, however the host program has configured that module.
 
-That module reads its settings from global state, and changes some of them. They are restored after each start.
+:mod:`multiprocessing` keeps its settings in global state, and starting a process changes some of them.
+:func:`start_process` restores the settings afterward.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from quorate.engine.slot import Turn
 __all__ = ["read_exit_code", "start_process"]
 
 LOST_EXIT_CODE: Final = 255
-"""Stands for an exit code that cannot be read, as in asyncio."""
+"""The exit code that is reported if the real code cannot be read. asyncio uses the same value."""
 
 _start_lock: Final = Turn()
 
@@ -44,8 +45,9 @@ def start_process(process: BaseProcess) -> None:
         try:
             os.getcwd()
         except FileNotFoundError:
-            # A deployment has deleted the working directory. The child inherits it anyway, but `spawn` insists on its
-            # name. A chdir() would instead redirect the relative paths of all threads.
+            # A deployment has deleted the working directory. The child can still inherit it, but `spawn` calls
+            # os.getcwd(), which now raises. So give `spawn` a getcwd() that returns ".". Calling chdir() instead would
+            # change the meaning of relative paths in all threads.
             undo.callback(vars(spawn).update, os=os)
             vars(spawn).update(os=SimpleNamespace(**vars(os) | {"getcwd": lambda: os.curdir}))
         process.start()
@@ -62,6 +64,6 @@ def read_exit_code(process: BaseProcess) -> int | None:
             os.kill(process.pid, 0)
         except ProcessLookupError:
             vars(process)["_popen"].returncode = LOST_EXIT_CODE  # so that multiprocessing forgets the process too
-        except PermissionError:  # a task has changed the user
+        except PermissionError:  # the process is alive, but a task has changed its user id
             pass
     return process.exitcode

@@ -28,10 +28,11 @@ __all__ = ["QueueCounter"]
 TIME_SHARE_MAX: Final = 1 / 20
 """The share of all time that counts may take. Their wall time is measured, because it includes the store's work."""
 TIME_SHARE_TARGET: Final = 1 / 100
-"""The share of time that counting should take. The pause stays between ``PAUSE_SECONDS_MIN`` and ``PAUSE_SECONDS``."""
+"""The share of time that counting should take. It determines the pause between two counts, within the range from
+``PAUSE_SECONDS_MIN`` to ``PAUSE_SECONDS``."""
 PAUSE_SECONDS_MIN: Final = 1.0
 PAUSE_SECONDS: Final = 5.0
-"""The pause between two counts is longer than this only to stay within ``TIME_SHARE_MAX``."""
+"""The usual upper limit of the pause between two counts. It is exceeded only to stay within ``TIME_SHARE_MAX``."""
 PAUSE_SECONDS_MAX: Final = 120.0
 LATE_SECONDS: Final = 5.0
 """A count that should have been replaced this long ago is not used, and the request waits for the next one."""
@@ -39,7 +40,7 @@ SMALL_APP_TASKS: Final = 32
 SMALL_APP_RUNS: Final = 10_000
 """An app with at most ``SMALL_APP_TASKS`` tasks and this many runs is counted whenever a request wants fresh counts."""
 BURST_SECONDS: Final = 5.0
-"""By how much time such fresh counts may exceed ``TIME_SHARE_MAX``."""
+"""How many seconds of counting a small app may spend beyond ``TIME_SHARE_MAX`` on requests for fresh counts."""
 
 
 @final

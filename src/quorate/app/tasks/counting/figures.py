@@ -120,7 +120,8 @@ class Trend(msgspec.Struct, frozen=True):
     arrivals_per_second: float | None = None
     ends_per_second: float | None = None
     seconds_until_empty: float | None = None
-    """None also if the depth does not fall, or if no more tasks end than arrive."""
+    """The estimated time until the depth reaches zero. None if there are too few samples, if the depth is not falling,
+    or if tasks arrive at least as fast as they end."""
 
 
 class CountQueues(msgspec.Struct, tag=True):

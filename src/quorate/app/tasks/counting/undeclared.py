@@ -22,7 +22,11 @@ _OPEN_RUNS: Final = QUEUED_RUNS, prefix_end(index_prefix("by_status", 1))
 
 
 async def add_undeclared_runs(client: Client, table: Table, store: StateStore, backlog: dict[str, Backlog]) -> None:
-    """Set ``undeclared_runs`` wherever it is known. Raises the errors of the cluster and of the store."""
+    """Set ``undeclared_runs`` in the backlog of each workflow or task that no worker declares any more.
+
+    The value is the number of open runs, or None if they cannot be counted. Raises the errors of the cluster and of the
+    store.
+    """
 
     async def count(name: str) -> int | None:
         builds = watched_builds(table, name)

@@ -61,8 +61,9 @@ class QueueLink:
         self._waiting: dict[str, None] = {}
         """The tasks that may have waiting runs."""
         self._refused: dict[str, None] = {}
-        """The tasks whose offers were refused since the last empty poll. Each poll describes the room for them too.
-        Otherwise two tasks that share a limit would be offered and refused alternately in a busy loop."""
+        """The tasks whose offers this worker has refused since the last poll that returned no offers. Each poll reports
+        the worker's room for these tasks, as well as for those in ``_waiting``. Otherwise two tasks that share a limit
+        would be offered and refused alternately in a busy loop."""
         self._held: dict[TaskRow, Execution] = {}
         self._changes: dict[TaskRow, bool] = {}
         """The rows that are not reported yet, each with whether it exists."""

@@ -87,7 +87,7 @@ class Messenger:
         self._engine.deadlines.add(time.monotonic() + CHECK_SECONDS, functools.partial(self._check_owner, row), scope)
 
     def _check_owner(self, row: TaskRow, scope: CancelScope) -> None:
-        """End the request for a task if its owner is silent, and otherwise check again later."""
+        """Cancel the request in ``scope`` if the row's owner has stopped answering. Otherwise check again later."""
         owner = self._owner_of(row)
         if owner not in self._silences and owner != self._engine.worker_name() and self._engine.caller.is_silent(owner):
             silence = self._silences[owner] = self._engine.tasks.start(self._wait_for_end_of_silence(owner))

@@ -1,8 +1,9 @@
 """The delays, pauses and deadlines of a queue's backlog. Only the earliest of each task are in memory.
 
-When a row is due, the dispatcher tells the run's owner, whose own clock decides. A lane is sorted by the times of
-different owners, so it is read by the clock that is furthest ahead. A row whose owner's clock has not reached the row's
-time yet is *early*. It waits outside of its window, and so holds up no later row.
+When a row is due, the dispatcher tells the run's owner, which checks the time against its own clock. The rows of a lane
+have different owners, whose clocks may differ, so the dispatcher goes by the clock that is furthest ahead. A row that
+is due by that clock, but not yet by its owner's, is *early*. An early row leaves its window and gets a timer of its
+own, so that it does not hold up later rows.
 """
 
 from __future__ import annotations

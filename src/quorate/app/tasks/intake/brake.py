@@ -1,7 +1,8 @@
 """Keeps the starts of tasks from outrunning the early erasure of ``min_retention``, which begins at 80% of a limit.
 
-Each read of the store's size allows as many starts as fit. Above ``BRAKING_SHARE``, starts wait a moment for the
-erasure. This module only delays starts; ``headroom.py`` refuses them.
+The brake reads the store's size, allows as many starts as fit below ``BRAKING_SHARE`` of each limit, and then reads the
+size again. If the store is fuller, starts wait briefly for the erasure to make room. This module only delays starts;
+``headroom.py`` refuses them.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ __all__ = ["StartBrake"]
 BRAKING_SHARE: Final = 0.88
 TASK_KEYS: Final = 4
 TASK_BYTES: Final = 2048
-"""The room that a start is assumed to need."""
+"""The number of keys and bytes that a new task is assumed to take in the store."""
 ALLOWED_STARTS_MIN: Final = 8
 SAMPLE_SECONDS: Final = 1.0
 """How long a measurement of the store's size stays valid."""
 POLL_SECONDS: Final = 0.02
 WAIT_SECONDS = 2.0
-"""The longest wait of a start."""
+"""The longest time for which the brake delays a start."""
 OFF_TIME_FACTOR: Final = 10.0
-"""If a wait has made no room, the brake stays off for this multiple of that wait's duration."""
+"""How long the brake stays off after it has waited for room in vain, as a multiple of the time that it waited."""
 
 
 @final

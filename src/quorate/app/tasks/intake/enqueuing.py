@@ -107,7 +107,7 @@ class Enqueuer:
         self.numbers: Final = itertools.count()
         """Keeps the order of the rows that this process writes within one tick of its clock."""
         self.substitute: Destination | None = None
-        """Takes the rows in a test that captures its tasks, or runs them inline."""
+        """The destination that receives the rows instead of the cluster, inside ``capture()`` or ``run_inline()``."""
         self._connections = connections
         self._namespace = f".quorate/app/{app}/"
 
@@ -333,7 +333,10 @@ class Enqueuing:
 
 
 def _is_row(item: object) -> bool:
-    """Return whether an item has values by position. The rows of some drivers are not registered as a Sequence."""
+    """Return whether an item can serve as positional arguments, as a tuple or a database row can.
+
+    ``isinstance(item, Sequence)`` would reject the rows of some database drivers.
+    """
     cls = type(item)
     is_text = hasattr(cls, "splitlines") or cls is memoryview  # this includes bytes and lazy translations
     return hasattr(cls, "__len__") and hasattr(cls, "__getitem__") and not (is_text or isinstance(item, Mapping))

@@ -33,11 +33,12 @@ RELAYED_ROOM_MIN: Final = {Limit.KEYS: 100_000, Limit.STORE_BYTES: 8 << 20, Limi
 """Starts that were accepted earlier, as messages or rows, may use half of a limit's reserve. Otherwise a store that
 such rows have filled could never turn one of them into a run."""
 NEARLY_FULL: Final = 0.9
-"""Below this share of each size limit, no start uses the reserve. Another limit must then be the cause of a refusal."""
+"""The share of a size limit above which relayed starts may use the reserve. If the nodes refuse a start while the store
+is below this share of every size limit, the cause must be another kind of limit."""
 SAMPLE_SECONDS: Final = 0.5
 """How often a worker asks for the size of the store while it gets starts."""
 COUNT_PAUSE_FACTOR: Final = 20.0
-"""While starts are refused, the next count of the tasks waits for this multiple of the last count's duration."""
+"""The pause between two counts of the tasks while starts are refused, as a multiple of the last count's duration."""
 
 
 @final

@@ -31,11 +31,13 @@ __all__ = [
 ]  # fmt: skip
 
 SMALL_LISTING_MAX: Final = 500
-"""A listing of up to this many rows or lanes is repeated at each refresh."""
+"""The largest number of rows or lanes that is cheap enough to list again at every refresh."""
 SECONDS_PER_NAME: Final = 0.001
-"""A larger listing is cached for this long per name, so that the traffic does not grow with the number of rows."""
+"""How long a listing above ``SMALL_LISTING_MAX`` is cached, per name in the listing. Longer listings are thus repeated
+less often, and the traffic does not grow with the number of rows."""
 NAMES_PER_REQUEST: Final = 100
-"""A request for one lane takes about as long as this many names in a listing of all rows."""
+"""The cost of one extra request, as the number of names that could be listed in the same time. It decides whether to
+list each new lane separately, or all rows at once."""
 READ_ROWS_MAX: Final = 256
 SAMPLE_NAMES: Final = 16
 LANE_END: Final = b"/0"
@@ -74,7 +76,8 @@ class RowNameCache:
     async def _list_rows(self) -> None:
         self._names, self._revision = await self._list(self._folder)
         self._rows_due_at = _next_listing_at(self._names)
-        self.delay_seconds = 2 * max(self._rows_due_at - time.monotonic(), 0.0)  # a lane listing must be due too
+        # Doubled, because all rows are listed again only when the next listing of the lanes is due as well.
+        self.delay_seconds = 2 * max(self._rows_due_at - time.monotonic(), 0.0)
 
     async def _list_lanes(self) -> None:
         lanes, revision = await self._list(self._folder, LANE_END)
@@ -128,7 +131,10 @@ class RowNameCache:
         return Found(rows[:limit], more=has_more, revision=revision)
 
     async def sample_has_earlier_row(self, folder: bytes, revision: int) -> bool:
-        """Return whether a sample proves that a folder still has a row that was stored up to a revision."""
+        """Return True if a row in the folder's sample still exists, and was stored at or before ``revision``.
+
+        False proves nothing, because the sample has only a few of the folder's rows.
+        """
         sample = self._samples.get(folder, [])
         while oldest := sample[:1]:
             if rows := await self._read(oldest):
@@ -143,7 +149,7 @@ class RowNameCache:
 
 
 RowReader: TypeAlias = Client | RowNameCache
-"""Both have ``range(start, end, limit=)`` and ``count(start, end)``."""
+"""An object that reads rows, with the methods ``range(start, end, limit=)`` and ``count(start, end)``."""
 
 
 def _next_listing_at(names: list[bytes]) -> float:

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 __all__ = ["count_enqueued", "has_enqueued_rows"]
 
 SAMPLED_LANES: Final = 16
-"""To find a task's oldest row, read this many lanes, and then the first lane of up to this many lower priorities."""
+"""How many of a task's lanes are read to estimate the age of its oldest row. After these lanes, only the first lane of
+each lower priority is read, for at most the same number of priorities."""
 READS_AT_ONCE: Final = 64
 
 _END: Final = prefix_end(INCOMING)

@@ -28,17 +28,17 @@ __all__ = ["EarlierRows", "PendingStarts"]
 PAGE_ROWS: Final = 256
 PAGE_BYTES: Final = 1 << 20
 PAUSE_SECONDS: Final = (0.002, 0.5)
-"""The first and the longest pause of a request that waits."""
+"""The first and the longest pause between two checks while a request waits for its run."""
 READ_PAUSE_SECONDS: Final = 0.02
 """The least time between a worker's checks of one task's rows, however many requests wait."""
 
 
 @final
 class EarlierRows:
-    """The rows of a task that were stored up to a ``revision``.
+    """The rows of a task that were stored at or before ``revision``.
 
-    No such row can be added, so each check continues where the previous check stopped. A check reads only one row as
-    long as the first of these rows remains. Rows with later revisions are skipped only once, over all checks.
+    This set can only shrink, so each check continues where the previous check stopped. While the first row of the set
+    remains, a check reads only that row. A newer row that one check has skipped is not read again.
     """
 
     def __init__(self, client: Client, task: str, revision: int) -> None:
@@ -52,7 +52,7 @@ class EarlierRows:
         """Return whether all these rows are deleted. Returns False if that is still unknown at the ``deadline``."""
         name_cache = name_cache_of(self._client) if self._reader is None else None
         if name_cache is not None and await name_cache.sample_has_earlier_row(self._start, self.revision):
-            return False  # Consul would send all names to open the reader
+            return False  # this avoids opening the reader, for which Consul would send all names
         self._reader, limit = self._reader or await open_row_reader(self._client, self._start), 1
         while rows := await self._reader.range(self._start, self._end, limit=limit):
             for row in rows:

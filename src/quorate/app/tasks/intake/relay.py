@@ -51,14 +51,16 @@ SKIP_SECONDS: Final = 1.0
 SKIPPED_ROWS_MAX: Final = 10_000
 """If more rows than this are being skipped, the relay tries them all again."""
 DELETIONS_AT_ONCE: Final = 4
-"""How many transactions are sent at once, and so share a timeout. Consul needs 14 per page, and runs them serially."""
+"""How many transactions that delete rows are sent concurrently. Their timeouts run at the same time, but Consul
+executes them one by one, so the 14 that it needs for a page of rows could time out if they were all sent at once."""
 WAIT_SECONDS: Final = 0.05
 """The pause if all rows wait for something that is usually brief, such as the delivery of earlier starts."""
 BLOCKED_SECONDS: Final = 0.5
 """The pause if all rows wait for a worker that can take them."""
 WATCHED_BYTES_MAX: Final = 64 << 10
+"""The estimated memory use at which the relay ends its watch, to free the watch's copies of rows."""
 EVENT_BYTES: Final = 1024
-"""The relay ends its watch once the watch holds this many bytes. A row counts as its value plus ``EVENT_BYTES``."""
+"""The assumed memory that a watch needs for each row, in addition to the row's value."""
 
 _create_revision: Final = operator.attrgetter("create_revision")
 _decode_row: Final = msgspec.msgpack.Decoder(IncomingRow).decode
@@ -75,7 +77,8 @@ class IncomingTasks:
         self.outbox: Final = outbox
         self.relays: Final[dict[str, Relay]] = {}
         self.started_rows: Final[list[bytes]] = []
-        """The rows that have runs, but may not be deleted yet. A new instance of the relay deletes them first."""
+        """The names of rows that have started their runs, and still have to be deleted. The list outlives an instance
+        of the relay, so that the next instance deletes these rows first."""
         self._definitions = definitions
         self._table = table
         self._clock = clock
@@ -144,7 +147,8 @@ class IncomingRelay(Relay):
             self._skipped_rows, self._skip_until = set(), began + SKIP_SECONDS
         self._found_obstacles = {}
         turn = await self._turns.read_next({cast(bytes, row.id) for row in self._starts.open.values()})
-        # Except on nodes, a watch keeps a copy of all rows of its prefix, and of their last changes.
+        # On services other than Quorate's nodes, a watch keeps a copy of all rows under its prefix, and of their last
+        # changes.
         is_copied = self._client.capabilities.service != "quorate"
         may_watch = turn.is_empty or not (turn.has_many_rows and is_copied)
         if is_copied and self._watch is not None:
@@ -226,7 +230,11 @@ class IncomingRelay(Relay):
         await super()._store_messages(fitting)
 
     async def _settle_started(self, row_ids: list[bytes]) -> None:
-        """Delete the rows without a commit. The relay's claim is in the same service, so it can fence the deletion."""
+        """Delete the rows at once, without first recording them in the relay's state.
+
+        The relay's claim is stored in the same service as the rows, so the deletion itself can check that this worker
+        is still the relay.
+        """
         self.incoming.started_rows.extend(row_ids)
         await self._delete(self.incoming.started_rows)
 

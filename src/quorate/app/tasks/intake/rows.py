@@ -101,7 +101,7 @@ def lane_for(task: str, priority: int, group: str) -> bytes:
 
 
 def section_of(name: bytes) -> bytes:
-    """Return the prefix of a row's section. Another program may have written any name."""
+    """Return the prefix of a row's section, even for a malformed name that another program has written."""
     match = _SECTION.match(name)
     assert match is not None, "the name has the prefix INCOMING"
     return match[0]

@@ -19,12 +19,13 @@ __all__ = ["store_rows_batched"]
 
 ROWS_MAX: Final = 32
 ROW_BYTES_MAX: Final = 1024
-"""A batch within both limits fits into one transaction of any service, so it is stored atomically."""
+"""The most rows in a batch, and the size of the largest row that is batched. Within these limits, a batch fits into one
+transaction of any service, so it is stored atomically."""
 
 _Group: TypeAlias = list[tuple[tuple[bytes, bytes], asyncio.Future[None]]]
 
 _by_client: Final[dict[Client, _WriteBatcher]] = {}
-"""The clients that have a call under way."""
+"""The batcher of each client that has a call of :func:`store_rows_batched` under way."""
 
 
 async def store_rows_batched(client: Client, rows: Rows, timeout: float | None) -> None:

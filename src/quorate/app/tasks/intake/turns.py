@@ -1,11 +1,14 @@
-"""Reads the rows that the relay starts next: tasks in turn, then the highest priority, then its groups in turn.
+"""Reads the enqueued rows in a fair order, one batch at a time. Each batch is called a *turn*.
 
-``rows.py`` explains sections, levels and lanes. Usually one page holds all rows. If a section has more, its turn takes
-the first rows of a few lanes, and its next turn goes on with the following lanes. So a turn costs the same however many
-rows wait. Each lane is read from its beginning, because a sender with a slow clock may add a row there at any time.
+Tasks are served round-robin. Within a task, the highest priority comes first, and its groups are served round-robin.
+``rows.py`` explains sections, levels and lanes.
 
-Rows that cannot be started would hide those behind them. So a turn that may have met such rows also reads one more page
-of a *search*, which goes through the whole section.
+Usually one page holds all rows. If a section has more, its turn takes the first rows of a few lanes, and its next turn
+goes on with the following lanes. So a turn costs the same however many rows wait. Each lane is read from its beginning,
+because a sender with a slow clock may add a row there at any time.
+
+Rows that cannot be started stay at the front of their lanes, and would hide the rows behind them. So a turn that may
+have met blocked rows also reads one more page of a *search*, which goes through the whole section over several turns.
 """
 
 from __future__ import annotations
@@ -25,9 +28,11 @@ from quorate.store import KeyValue
 __all__ = ["FairRowReader", "RowTurn", "in_fair_order"]
 
 PAGE_ROWS: Final = 254
-"""On Quorate's nodes, deleting a full page takes exactly two transactions."""
+"""The largest page size, in rows. It is chosen so that deleting a full page takes exactly two transactions on Quorate's
+nodes."""
 FIRST_PAGE_ROWS: Final = 16
-"""The first page is small, because a read returns the values too, and their size is not known yet."""
+"""The number of rows in the first page. It is small because a read returns the rows' values too, whose size is not
+known yet."""
 LANES_PER_TURN: Final = 16
 
 _END: Final = prefix_end(INCOMING)
@@ -65,7 +70,7 @@ class _SectionCursor:
 
     def __init__(self) -> None:
         self.next_lanes: dict[bytes, bytes] = {}
-        """A position in each level that has had a turn, and may still have rows."""
+        """Maps each partly served level to the position of the lane at which its next turn begins."""
         self.lane_count = LANES_PER_TURN
         """The number of lanes in the last turn. The next turn divides its page by this number."""
         self.search = b""
@@ -153,7 +158,8 @@ class FairRowReader:
     async def _read_section(self, prefix: bytes, page: Found) -> list[KeyValue]:
         """Return the rows for this turn from a section that is larger than ``page``, its first page."""
         section, usable = self._sections.setdefault(prefix, _SectionCursor()), self._select(page)
-        # The levels that end within the page need no turns.
+        # A level that ends within the page has been read completely, so take all its usable rows. Only the page's last
+        # level is read lane by lane.
         level = level_of(page[-1].key)
         urgent = [row for row in usable if not row.key.startswith(level)]
         first_lane = lane_of(next(row.key for row in page if row.key.startswith(level)))

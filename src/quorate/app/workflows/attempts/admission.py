@@ -33,7 +33,7 @@ class StartWaiter(Protocol):
     async def wait(
         self, task: str, key: bytes, has_run: Callable[[], bool], seconds: float, revision: int | None
     ) -> RunWaitResult:
-        """See ``tasks/intake/pending.py``."""
+        """Wait until a key has a run, or no earlier enqueued row can start it; see ``tasks/intake/pending.py``."""
 
 
 class PermitSource(Protocol):

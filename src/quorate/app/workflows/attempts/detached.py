@@ -37,7 +37,8 @@ RESULT_RETENTION_SECONDS: Final = 3600.0
 UNLOADING_SECONDS: Final = 0.1
 
 Interest: TypeAlias = Literal["awaited", "undecided", "unwanted"]
-"""Whether a run wants an attempt: the attempt's token is in the journal, may still be added, or never will be."""
+"""Whether a run wants the result of an attempt: "awaited" if the attempt's token is in the journal, "undecided" if the
+token may still be added, and "unwanted" if it never will be."""
 
 
 def token_of(holder: Holder, step: str) -> str:
@@ -235,7 +236,7 @@ class DetachedAttempts:
                 self.forget(token)
 
     def forget_all(self) -> None:
-        """Interrupt and drop all detached attempts, and prevent the loaded runs from leaving any more to be kept."""
+        """Interrupt and drop all detached attempts. The runs that are loaded now will not have their attempts kept."""
         self.holding_runs.clear()
         for token in list(self.attempts):
             self.forget(token)

@@ -8,8 +8,8 @@ and is no longer in the journal afterward. So only that attempt's result is acce
 An owner that loses a run unexpectedly cannot store tokens. The run's record names that owner as the *holder*. The next
 owner, which may be the same worker, asks the holder for the tokens of the attempts that it has kept, and stores them.
 
-While a runner or holder has no session, the owner waits as ``placement/patience.py`` says. If it does not come back, or
-does not know the token, the step is repeated.
+While a runner or holder has no session, the owner waits as ``placement/patience.py`` says. If the absent worker does
+not come back, or does not know the token, the step is repeated.
 """
 
 from __future__ import annotations
@@ -87,7 +87,8 @@ class RemoteAttempt(AttemptResult):
             self.is_inherited = worker is None or worker.session != runner.session
             is_back = worker is not None and worker.process == runner.process != ""
             is_absent = self.is_inherited and not is_back
-            # If this worker's table is older than its claim, it may lack a runner that has just joined.
+            # If this worker's table is older than its claim on the slot, a runner that has just joined may be missing
+            # from the table.
             is_table_behind = engine.table.revision < self._epoch
             if is_absent and (is_table_behind or engine.absences.is_awaited(runner.process, self._time_limit)):
                 await engine.watcher.change(RETRY_SECONDS)
@@ -134,7 +135,9 @@ async def find_kept_attempts(
         if process == engine.process:
             kept = engine.detached.list_kept(action.holder)
         elif table.revision < epoch:
-            pass  # wait for the table, which may still show an old session in which the holder begins attempts
+            # Wait for the table to catch up. It may still show an old session of the holder, in which the holder could
+            # begin more attempts.
+            pass
         elif worker is not None:
             with contextlib.suppress(QuorateError):
                 reply = await _ask_worker(engine, worker.name, ListKept(action.holder))

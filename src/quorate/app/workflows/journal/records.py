@@ -186,7 +186,11 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class RelayedOptions(StartOptions, frozen=True):
-    """The options of a start that has waited as a row since the time ``enqueued``. They never leave the run's owner."""
+    """The options of a start that comes from a row of ``enqueue`` or of an outbox.
+
+    ``enqueued`` is when the row was stored, and ``row`` is the value for ``RunRecord.row``. The run's owner creates
+    this object, and never sends it to another process.
+    """
 
     enqueued: float | None = None
     row: bytes = b""

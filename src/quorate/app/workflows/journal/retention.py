@@ -53,7 +53,8 @@ ROW_PAUSES_SECONDS: Final = (0.005, 0.02, 0.1, 0.5)
 """The pauses between checks while an erasure waits for the deletion of the row that started the run."""
 ROW_RETRY_SECONDS: Final = 5.0
 ROW_RETRY_SECONDS_MAX: Final = 3600.0
-"""Bounds of the delay before the erasure is retried if the row remains. The delay equals how overdue the erasure is."""
+"""The shortest and the longest delay before an erasure is retried because the row that started the run still exists.
+Within these bounds, the delay is the time by which the erasure is overdue."""
 CALLERS_MAX: Final = 10_000
 """How many callers :meth:`Retention.note_start` remembers. At this number, it forgets them all."""
 

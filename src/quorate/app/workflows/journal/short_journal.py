@@ -8,7 +8,7 @@ Each entry is a MessagePack array that begins with its name. The common kinds of
 
 ``microseconds`` is the duration of the attempt. ``line`` is "file:number", or just the number if the previous step is
 in the same file. ``digest`` is omitted if it can be computed from the arguments. ``core/runs/journal.pxi`` writes these
-forms. If an entry is both here and in a row of its own, the row counts.
+forms. If an entry is both here and in a row of its own, the row takes precedence.
 """
 
 from __future__ import annotations

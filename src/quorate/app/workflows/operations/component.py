@@ -221,7 +221,7 @@ class Runs(Component[str]):
         return True
 
     def _backdate_options(self, options: StartOptions | None, headers: dict[str, str]) -> StartOptions | None:
-        """If the start has waited as a row, return options whose times count from when the row was stored."""
+        """For a start from ``enqueue`` or an outbox, return options whose times count from when its row was stored."""
         sent_at = pop_send_time(headers, self.__quorate_program__.name, self._activation.key)
         # The offset of the sender's clock is unknown, so assume the median of the workers' offsets.
         offset = self.engine.environment.clock_offsets.median
@@ -644,7 +644,10 @@ def _copy_secret_flags(input: bytes) -> bytes:
 
 
 def _is_start_stored() -> bool:
-    """Return whether the current start already takes room in the cluster. A row of an outbox does not."""
+    """Return whether the start that is being served already takes room in the cluster.
+
+    A stored message or a row of ``enqueue`` does. A direct call or a row of an outbox does not.
+    """
     context = current.get()
     return context.row.startswith(ENQUEUE_SOURCE) if type(context) is RowStart else _is_message()
 

@@ -184,7 +184,10 @@ class RunControl:
         return status
 
     async def wait_for_run(self, task: str, id: str) -> bool:
-        """Wait for a task that may be enqueued, and return whether it has a run. Raises NoSuchRun if rows remain."""
+        """Wait for an enqueued task to get its run, and return whether the run exists.
+
+        Raises NoSuchRun if earlier enqueued rows of the task still remain after the timeout.
+        """
         return await wait_for_run(self._reference(task, id), time.monotonic() + self._timeout)
 
     async def journal(self, workflow: str, id: str) -> bytes:
@@ -296,7 +299,8 @@ def _steps_of(journal: Journal, under_way: dict[str, JournalEntry]) -> Iterator[
     if not under_way:
         for entry in journal.record.waits:
             if entry.kind in ("sleep", "signal", "child"):
-                yield _report_of(msgspec.structs.replace(entry, failures=()), "waiting")  # the step lists the failures
+                # The pause before a retry carries its step's last failure. Omit it, because the step's report has it.
+                yield _report_of(msgspec.structs.replace(entry, failures=()), "waiting")
 
 
 def _report_of(entry: JournalEntry, state: Any) -> StepReport:

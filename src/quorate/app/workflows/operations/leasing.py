@@ -101,7 +101,10 @@ class TaskRuns(Runs):
 
     @call
     async def awaits_attempt(self, runner: AttemptToken) -> bool:
-        """Return whether a token is still stored, so that its outcome is needed. Format 7 uses ``interest_in``."""
+        """Return whether the journal still has an attempt's token, which means that the run needs its outcome.
+
+        From format 7 on, workers call ``interest_in`` instead.
+        """
         try:
             stored = (await self._load()).stored
             entry = None if stored.is_absent() else await stored.entry(self.__quorate_program__.task_key)

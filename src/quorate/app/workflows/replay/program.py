@@ -248,7 +248,7 @@ class Program:
         try:
             if value.__class__ is type and type in SCALARS:
                 return self.extensions.codec.encode(value)
-            if value.__class__ is msgspec.Raw and self.task:  # from Replay.encoded_step()
+            if value.__class__ is msgspec.Raw and self.task:  # a result that Replay.encoded_step() left encoded
                 return bytes(value)
             data, mismatch = self.extensions.checks.encode_state(value, type)
         except ENCODING_ERRORS as error:
