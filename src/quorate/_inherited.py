@@ -27,7 +27,8 @@ def reset_process() -> None:
     """Prepare a process that belongs to Quorate. Ignored signals other than SIGCHLD stay ignored, as with nohup."""
     if is_main_thread():
         if not callable(signal.getsignal(signal.SIGCHLD)):  # handlers are not inherited, so keep the app's own
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # if it is ignored, the exit codes of children are lost
+            # While SIGCHLD is ignored, the exit codes of child processes are lost.
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
     occupy_standard_descriptors()
     for name in ("stdout", "stderr"):
@@ -55,7 +56,7 @@ def is_main_thread() -> bool:
 
 @contextlib.contextmanager
 def restoring_signals(numbers: Iterable[int]) -> Iterator[None]:
-    """After the block, restore the handlers of these signals, and block again those that were blocked before."""
+    """After the ``with`` block, restore the handlers of these signals, and re-block any that were blocked before."""
     handlers = {number: signal.getsignal(number) for number in numbers}
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
@@ -64,7 +65,8 @@ def restoring_signals(numbers: Iterable[int]) -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_BLOCK, blocked & handlers.keys())
         for number, handler in handlers.items():
             if signal.getsignal(number) is not handler:
-                signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: it was set from C
+                # None stands for a handler that C code has installed, which Python cannot restore.
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)
 
 
 # Python ignores SIGPIPE, but a script may restore the default. Then a write to a peer that has died ends the process.

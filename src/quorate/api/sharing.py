@@ -59,7 +59,10 @@ class Sharing:
         self._directory: Final = Path(data_dir)
         self._lock = -1
         self._waiting_descriptors: Final[set[int]] = set()
-        """Descriptors that wait for the lock. A forked child closes them, or it would keep a dead parent's lock."""
+        """The descriptors on which this process waits for the lock.
+
+        A forked child closes its copies, which would otherwise keep the lock held after the parent has died.
+        """
         self._turn = threading.RLock()
         _living.add(self)
 

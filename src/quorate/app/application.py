@@ -781,7 +781,8 @@ class App:
         ``target`` is the URL of the cluster; by default the one in QUORATE_URL. Entering the block raises ConfigError
         if it is invalid.
         """
-        # A module may connect while it is imported. So a Django test is refused only when it uses the connection.
+        # Unlike connect(), do not call refuse_real_url() yet, because a module may call this method at import time. A
+        # Django test gets the error only when it uses the connection.
         return SyncRunning(functools.partial(Running, self, target, None))
 
     async def broadcast(self, topic: str, value: object) -> int:

@@ -292,7 +292,7 @@ class Running:
             if app is self.app and self._target is None:
                 if self._options is not None:
                     self._options = self._options._replace(store=store, listen="127.0.0.1:0", advertise=None)
-                # The rig may run in another event loop.
+                # Share the rig's connection through a new client, because the rig may run in another event loop.
                 return aio.Client(client._core, stack.enter_context(closing(TaskRunner())))
         if self._target is None or isinstance(self._target, str):
             return await stack.enter_async_context(aio.connect(self._target))

@@ -80,7 +80,10 @@ class Executor:
         raise AssertionError("the loop has no end")
 
     def _guess_rows(self, command: Command) -> dict[bytes, KeyRow]:
-        """Return the rows that need no read, because they follow from the conditions, and the commit checks them."""
+        """Return the rows that can be inferred from a command's conditions, and so need not be read.
+
+        A wrong guess is harmless, because the commit checks these rows.
+        """
         if creates_many_keys(command):
             return {key: KeyRow(key) for key in needs_of(command).keys}
         return infer_claim_rows(command) if hasattr(self.transactions.session, "expects_by_revision") else {}

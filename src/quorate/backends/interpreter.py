@@ -79,7 +79,7 @@ def creates_many_keys(command: Command) -> bool:
 
 
 def infer_claim_rows(command: Command) -> dict[bytes, KeyRow]:
-    """Return the rows that the claims of an app have if a command's conditions on their epochs hold.
+    """Infer the rows of an app's slot claims from a command's conditions on their epochs, assuming that these hold.
 
     A claim is never modified, so its epoch is also its ``mod_revision``. A worker overwrites only the claims of other
     workers, so the row belongs to another session.

@@ -19,8 +19,9 @@ from quorate.errors import LimitExceeded
 __all__ = ["OwnedKeys", "SessionBound"]
 
 FUTILE_LISTINGS: Final = 5
+"""How many times per ``FUTILE_SECONDS`` a full session may list its keys without finding enough room."""
 FUTILE_SECONDS: Final = 5.0
-"""A listing can take megabytes, so at most ``FUTILE_LISTINGS`` that free no room are allowed per ``FUTILE_SECONDS``."""
+"""The period for ``FUTILE_LISTINGS``. Listings are rate-limited because each can take megabytes."""
 
 
 class SessionBound(NamedTuple):

@@ -13,7 +13,7 @@ __all__ = ["FIRST_PAGE_ROWS", "PAGE_BYTES", "next_page_rows"]
 FIRST_PAGE_ROWS: Final = 32
 PAGE_BYTES: Final = 8 << 20
 GROWTH_MAX: Final = 16
-"""The factor by which a page may grow. Later values may be larger than the first ones."""
+"""The maximum factor by which the row count grows from page to page, in case later values are larger."""
 
 
 def next_page_rows(rows: int, size: int, most: int) -> int:

@@ -120,7 +120,7 @@ class Found(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """Keys in order, at ``revision`` or later."""
+    """A sorted list of keys, as they were at ``revision`` or later."""
 
     keys: list[bytes]
     revision: int

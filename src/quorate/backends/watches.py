@@ -22,8 +22,9 @@ __all__ = ["Watches"]
 FIRST_STATE_SECONDS: Final = 5.0
 """The minimum time that a request for changes waits for the first state of its range."""
 LOAD_SECONDS: Final = 60.0
+"""How long a watch may take to load a range that needs many requests, unless the caller's timeout is longer."""
 CHECK_SECONDS: Final = 0.25
-"""How long to wait at least for a range that takes many requests, and how often to check that the service answers."""
+"""How often the client checks that the service still answers while a range is loading."""
 IDLE_SECONDS: Final = 120.0
 """How long a range is followed after the last request for its changes."""
 

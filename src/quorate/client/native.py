@@ -520,7 +520,7 @@ class NativeBackend(BaseBackend):
 
     @property
     def client_name(self) -> str:
-        """The client toward whose limits this backend's writes count, or "" if there is none."""
+        """The name under which this backend's writes count toward per-client limits, or "" if there is none."""
         name, at, _ = self._label.partition("@")
         return name if at else ""
 

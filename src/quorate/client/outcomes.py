@@ -66,7 +66,10 @@ HISTORY_ADVICE: Final = (
     "erase ended runs with `quorate app runs erase APP --status completed`, and set min_retention= on tasks and "
     "workflows"
 )
-"""The remedies for the most common cause of a full store. Any client needs them, as any write may be refused."""
+"""The advice for the most common cause of a full store, which is an app's history.
+
+It is defined here and not in ``quorate.app``, because a full store may refuse the writes of any client.
+"""
 
 KINDS: Final = {
     PermitKind.MUTEX: "a lock",

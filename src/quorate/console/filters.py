@@ -18,7 +18,7 @@ TIMES: Final = ("older", "since", "before")
 
 
 def check_conditions(query: Query, *, others: tuple[str, ...]) -> None:
-    """Raise InvalidArgument for a parameter that would be ignored, so that an action would select too many runs."""
+    """Raise InvalidArgument for an unknown, repeated or blank parameter. Ignoring it could select too many runs."""
     for name, text in query.items():
         if name not in (*TEXTS, *TIMES, *others):
             raise InvalidArgument(f"unknown condition {name!r}: expected one of {', '.join((*TEXTS, *TIMES))}")

@@ -18,7 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 __all__ = ["FIRST_VISIT", "LOOPBACK", "Guard"]
 
 FIRST_VISIT: Final = "first_visit"
-"""The printed link leads to ``/`` with this parameter, which lets the server choose the first page."""
+"""The query parameter that asks the server to choose the first page. The login link redirects to ``/`` with it."""
 LOOPBACK: Final = re.compile(r"(localhost|127(\.\d{1,3}){3}|\[::1\])(:(?P<port>\d{1,5}))?", re.IGNORECASE | re.ASCII)
 """Any port is fine, because a tunnel or a container may map it."""
 HEADERS: Final = {

@@ -150,7 +150,7 @@ def rank_queue(queue: Document) -> tuple[int, ...]:
 
 
 def rank_task(task: Document) -> tuple[int | str, ...]:
-    """Return a sort key for tasks that are equal in the chosen column. Those that need attention come first."""
+    """Return the sort key that breaks ties in the chosen column. Tasks that need attention come first."""
     active = sum(task[field] for field in COUNTED) - task["delayed"]
     return not task["stuck"], not task["is_paused"], -active, -task["delayed"], task["name"]
 

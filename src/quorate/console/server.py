@@ -123,7 +123,7 @@ class Console:
         return self._render("error", page, query, code, error=str(error), **content)
 
     async def _choose_first_page(self) -> str:
-        """Return the link to the only app, or else to the cluster."""
+        """Return the link to the app's page if there is exactly one app, or else to the cluster's page."""
         if self._monitor.outage is None:
             with contextlib.suppress(QuorateError):  # the cluster's page says what is wrong
                 if len(names := await app_names(self._client)) == 1:

@@ -151,7 +151,9 @@ def _is_bound_here(where: Any) -> bool:
                 continue
             is_blocking = os.get_blocking(int(name))
             with socket.socket(fileno=os.dup(int(name))) as other:
-                other.setblocking(is_blocking)  # a default timeout makes the copy, and so the original, non-blocking
+                # Restore the mode: after socket.setdefaulttimeout(), wrapping the duplicate makes it non-blocking, and
+                # the original socket shares that flag.
+                other.setblocking(is_blocking)
                 bound: Any = other.getsockname() if other.type == socket.SOCK_STREAM else None
                 if bound == where or (isinstance(bound, tuple) and isinstance(where, tuple) and bound[1] == where[1]):
                     return True

@@ -364,7 +364,7 @@ class InvalidModel(ValueError):
     """pydantic has refused a value. Unlike pydantic's own error, this one does not hold the value."""
 
     position: tuple[int | str, ...] = ()
-    """The path to the first invalid field. It is empty if there are too many to list."""
+    """The path to the first invalid field. Empty if there are more than ``VALIDATION_ERRORS_MAX`` errors."""
 
 
 def validate(annotation: Any, data: Any, *, by_alias: bool = False) -> Any:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["check_copy"]
 
 ASK_SECONDS: Final = 1.0
-"""How long a start waits for the answer from a recorded address, including the lookup of its name."""
+"""How long a starting node waits for an answer from its previously recorded address, including the DNS lookup."""
 
 
 def check_copy(stored: Membership, id: int, address: str, listening: str, secret: Secret | None) -> bool:
@@ -60,7 +60,8 @@ def _runs_elsewhere(own: MemberStatus, listening: Address, secret: Secret | None
         return False
     welcome, result = send_request(recorded, secret, REQUEST_MEMBERS, OWN_VIEW, ASK_SECONDS)
     other = Membership.decode(result).find(welcome.node)
-    # Clusters whose members have the same names have the same id. Only the incarnation is random.
+    # Compare the random incarnation too, because unrelated clusters have the same ids if their members have the same
+    # names.
     return other is not None and (other.id, other.incarnation) == (own.id, own.incarnation)
 
 

@@ -31,7 +31,7 @@ KIND_ANSWER: Final = 6
 KIND_REFUSAL: Final = 10
 OUTCOME_DONE: Final = 1
 ANSWER_HEAD: Final = struct.Struct("<QBQQQ")
-"""Id, outcome, index, term and leader."""
+"""The header of an answer: request id, outcome, index, term and leader."""
 REFUSED_SECRET: Final = 7
 VERSION: Final = 1
 HEADER: Final = 24

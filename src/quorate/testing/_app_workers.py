@@ -194,7 +194,7 @@ async def kill_worker(worker: Running) -> None:
     assert host is not None, "the worker has started"
     assert membership is not None, "the worker has joined"
     worker.caller.end(f"the worker {worker.name} was killed")
-    worker.server._listener.close()  # an open port is a sign of life
+    worker.server._listener.close()  # other workers would take an open port for a sign of life
     for connection in (*worker.server._connections, *worker.caller._peers._connections):
         connection.open = False
         if connection._transport is not None:
@@ -215,7 +215,7 @@ async def kill_worker(worker: Running) -> None:
         worker.engine.detached.forget_all()
     try:
         if membership._process is not None:
-            await membership._process.delete()  # other workers would do this, but the port is still open
+            await membership._process.delete()  # as other workers do once they notice that the process has ended
         if session is not None:
             await session.close()  # as the cluster does when a process on its machine dies
     finally:

@@ -41,7 +41,7 @@ class CapturedTask:
     arguments: dict[str, Any]
     """The value of each parameter, as a worker would decode it. Defaults are included."""
     options: dict[str, Any]
-    """Those of ``group``, ``priority``, ``after`` and ``deadline`` that are set. Durations are in seconds."""
+    """The options that were set among ``group``, ``priority``, ``after`` and ``deadline``. Durations are in seconds."""
     queue: str
     """The name of the queue."""
 
@@ -105,7 +105,9 @@ class _ListRecorder(Recorder):
 
     def record(self, task: str, id: str, method: str, arguments: bytes) -> WorkflowHandle[Any, Any]:
         handle, has_conflict = self._add(task, id, method, arguments)
-        if has_conflict:  # a real enqueue succeeds too, and pytest would hide a log record of a test that passes
+        # Warn instead of raising, because a real enqueue succeeds too. A log record would not do, because pytest hides
+        # the logs of passing tests.
+        if has_conflict:
             warnings.warn(
                 f"{handle!r} exists with other arguments, so workers would set this task aside: use another id",
                 RuntimeWarning, stacklevel=1,

@@ -1,8 +1,8 @@
-"""Waits for the run of a task that is still a row of ``enqueue``, after a request has found no run.
+"""Waits until an enqueued task has a run. ``enqueue`` only stores a row, from which a worker starts the run later.
 
-The wait is a separate request, so it costs nothing if the run exists. The run's owner serves that request in
-``tasks/intake/pending.py``. The owner notices the start without reading the store, and shares its reads of the enqueued
-rows among all callers.
+A caller waits only after a request has found no run, so the wait costs nothing if the run exists. The run's owner
+serves the wait in ``tasks/intake/pending.py``. The owner notices the start without reading the store, and shares its
+reads of the enqueued rows among all callers.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ __all__ = ["WAIT_FOR_RUN_METHOD", "RunWaitResult", "wait_for_run"]
 WAIT_FOR_RUN_METHOD: Final = "arrival"
 """The name of the remote method that waits for a run. Only tasks have this method."""
 REQUEST_SECONDS: Final = 30.0
-"""How long one request waits."""
+"""The longest time that one request waits for the run. A longer wait takes several requests."""
 REPLY_SECONDS: Final = 1.0
 """The least time allowed for a reply, on top of the wait."""
 REMAINING_TIME_SHARE: Final = 0.8
-"""A method or step waits for at most this share of its remaining time, so that it can still handle NoSuchRun."""
+"""The share of its remaining time that a method or step may wait. The rest is left for handling NoSuchRun."""
 RETRY_SECONDS: Final = (0.05, 2.0)
 
 
@@ -56,9 +56,10 @@ def _wait_method(task: str) -> Method:
 
 
 async def wait_for_run(run: Any, deadline: float) -> bool:
-    """Return True once a run exists, or False once no earlier row of its task can start it.
+    """Return True once the run exists, or False once none of the rows enqueued before this call can start it.
 
-    ``run`` is a reference. Raises NoSuchRun if neither is known at ``deadline``, a time of ``time.monotonic()``.
+    ``run`` is a reference to the run. Raises NoSuchRun if the answer is still unknown at ``deadline``, which is a
+    ``time.monotonic()`` value.
     """
     definition, now = run.definition, time.monotonic()
     if (context := current.get()) is not None and context.deadline is not None:

@@ -15,7 +15,10 @@ T = TypeVar("T")
 READS_AT_ONCE: Final = 8
 ZOOKEEPER_GUARDED_ROWS_MAX: Final = 16
 CONSUL_GUARDED_ROWS_MAX: Final = 31
-"""Each guarded row takes two of the 64 operations in a Consul transaction, and the session takes one."""
+"""How many rows one Consul transaction can check and write.
+
+Consul allows 64 operations. Each row takes two of them, and the session takes one.
+"""
 
 
 def guarded_rows_max(service: Capabilities) -> int:

@@ -30,9 +30,9 @@ __all__ = [
 _OPT_OUT_SETTING: Final = "QUORATE_URL_IN_TESTS"
 
 _real_urls: Final[dict[str, str]] = {}
-"""Maps each real URL to the one string that the settings and ``quorate.app.django.url()`` return for it.
+"""Maps each real URL to the string object that the settings and ``quorate.app.django.url()`` return for it.
 
-The identity of that string distinguishes ``app.connect(url())`` in a view from a test that spells out the same URL.
+Comparing with ``is`` then tells ``app.connect(url())`` in a view from a test that spells out the same URL.
 """
 
 
@@ -54,7 +54,7 @@ def _is_url_of_quorate_up(url: str) -> bool:
     try:
         addresses = {address.replace("localhost:", "127.0.0.1:") for address in parse_url(url).addresses}
         return not addresses.isdisjoint(parse_url(started).addresses)
-    except ConfigError:  # the URL is that of another service
+    except ConfigError:  # the URL is not a URL of Quorate's nodes
         return False
 
 

@@ -25,7 +25,8 @@ async def wait_for_stop_signal() -> signal.Signals:
 
     with restoring_signals(STOP_SIGNALS), contextlib.ExitStack() as stack:
         for number in STOP_SIGNALS:
-            if _is_handled_by(loop, number):  # the loop's existing callback could not be restored afterward
+            # add_signal_handler() would replace the host's callback, which could not be restored afterward.
+            if _is_handled_by(loop, number):
                 signal.signal(number, lambda number, _: loop.call_soon_threadsafe(receive, number))
             else:
                 loop.add_signal_handler(number, receive, number)

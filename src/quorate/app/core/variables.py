@@ -18,4 +18,4 @@ class DirectCall(NamedTuple):
 current: Final[ContextVar[Any]] = ContextVar("quorate.app", default=None)
 current_headers: Final[ContextVar[dict[str, str] | None]] = ContextVar("quorate.app headers", default=None)
 direct_call: Final[ContextVar[DirectCall | None]] = ContextVar("quorate.app direct call", default=None)
-"""Set in a task that is called inside ``run_inline()``, outside of any step."""
+"""The ids of the current task, if it was called directly inside ``run_inline()``, outside of any step."""

@@ -253,7 +253,8 @@ class TaskApp:
                 return context.run(lambda: self._connection.open().call(call))
             if is_refused(inherited_url(target := url(self.database.name))):
                 return None
-            # The next test may have another URL, and Django cannot drop a database that has connections.
+            # Do not keep the connection: the next test may have another URL, and Django cannot drop a test database
+            # that has open connections.
             with contextlib.closing(context.run(self.app.connect_sync(target).open)) as connection:
                 return context.run(connection.call, call)
 

@@ -60,7 +60,7 @@ class TaskCaller(NamedTuple):
         return encoded
 
     def describe(self, enqueued: Enqueued) -> tuple[Any, str, dict[str, Any]]:
-        """Return the task of an input, its path, and its arguments by the names of their parameters."""
+        """Return the Django task that was enqueued, its module path, and its arguments by parameter name."""
         task, (args, kwargs) = self.find_task(enqueued.task), json.loads(enqueued.arguments)
         try:
             function = functools.partial(task.func, None) if task.takes_context else task.func
@@ -99,7 +99,8 @@ def _one_sentry_event(task: str) -> Iterator[None]:
     sdk = sys.modules["sentry_sdk"]
     sdk.set_tag("task", task)
     with sdk.new_scope() as scope:
-        # An event processor would be too late: by then, the SDK has noted the error, and drops its next event.
+        # Drop the event from Django's logger in an error processor. An event processor would run after the SDK has
+        # marked the error as seen, so the SDK would drop our own event as a duplicate.
         scope.add_error_processor(lambda event, _: None if event.get("logger") in _LOGGERS_OF_DJANGO else event)
         yield
 
@@ -107,7 +108,7 @@ def _one_sentry_event(task: str) -> Iterator[None]:
 async def run_async_task(code: Coroutine[Any, Any, Any]) -> Any:
     """Run the code of an async task. Its ORM queries get their own thread and connection, as an ASGI request's do.
 
-    If a thread of the worker waits for this, a cancel of that thread's function cancels the code.
+    If a plain function waits for this coroutine in a worker thread, canceling that function also cancels ``code``.
     """
     place = current_place.get()
 

@@ -122,7 +122,7 @@ def _usable_alias(alias: str) -> str:
     return alias
 
 
-@functools.cache  # a test that overrides INSTALLED_APPS sets the installed apps up again
+@functools.cache  # run only once, although a test that overrides INSTALLED_APPS sets the apps up again
 def register_real_settings() -> None:
     """Note the URLs and the databases that tests must not reach. Call this while Django is set up."""
     register_environment_url()
@@ -133,7 +133,10 @@ def register_real_settings() -> None:
 
 
 def _is_real_database(alias: str) -> bool:
-    """Return whether a database is not that of a test. A test runner replaces only those that its tests declare."""
+    """Return whether an alias still points to the project's real database instead of a test database.
+
+    A test runner replaces only the databases that its tests declare.
+    """
     entry = connections[alias].settings_dict
     name = entry["NAME"]
     has_test_name = name == entry["TEST"]["NAME"] or str(name).startswith("test_")  # as in a test's child process

@@ -105,11 +105,14 @@ def define_queue(
 
 def _wait_in_thread(code: Coroutine[Any, Any, Any]) -> Any:
     """Run an async task on the worker's event loop, until it ends or its attempt is interrupted."""
-    close_old_connections()  # a receiver of task_started may hold the pool's connection that the task needs
+    # Release this thread's connection. A receiver of task_started may have taken it from the pool, and the task may
+    # need it.
+    close_old_connections()
     try:
         return q.wait(run_async_task(code))
     except TaskCanceled as error:
-        # With keep_late, a timeout is not an interruption: the attempt has the outcome of this thread.
+        # With keep_late, a timeout cancels the coroutine but does not interrupt the attempt. The attempt then ends with
+        # whatever this thread raises, so raise TimeoutError.
         if current_attempt.get().interruption is not None:
             raise
         raise TimeoutError("the task has reached its timeout") from error
@@ -179,7 +182,8 @@ class _History:
             except QuorateError:  # the run is erased, or an outage has stopped the attempt
                 return
             reason = dict(state.errors).get("quorate.errors.Canceled")
-            if reason is not None and len(state.attempts) <= len(self.state.attempts):  # a later attempt reports itself
+            # If a later attempt has begun, that attempt sends the signal.
+            if reason is not None and len(state.attempts) <= len(self.state.attempts):
                 current.set(context)
                 await call_function(caller.send_failure, state, q.Canceled(reason))
 

@@ -31,7 +31,7 @@ RETRY_SECONDS: Final = 2.0
 ANSWER_SECONDS: Final = 1.0
 """The longest round trip that still measures the other clock precisely enough."""
 TOLERANCE_SECONDS: Final = 0.1
-"""Clocks that differ by less count as equal."""
+"""The difference up to which two clocks count as equal."""
 REFERENCE_WORKERS: Final = 3
 """Each worker compares clocks with this many of the oldest workers. Workers with tasks also compare with each other."""
 
@@ -39,7 +39,7 @@ _log = logging.getLogger("quorate.app")
 
 
 class ReadClock(msgspec.Struct, tag=True):
-    """Asks a worker for the time of its wall clock. The fields describe the sender. Quorate 0.6 refuses it."""
+    """Asks a worker for its wall-clock time. The fields describe the sender. Quorate 0.6 refuses this request."""
 
     worker: str
     now: float
@@ -120,7 +120,10 @@ class ClockComparison:
         self._offsets.replace(self._offsets.by_worker | {name: offset})
 
     async def _measure(self, name: str) -> float | None:
-        """Return the smallest offset that explains a worker's answer, or None if that answer is too slow."""
+        """Return how far a worker's clock is ahead of ours, or None if the round trip took too long to tell.
+
+        The worker read its clock at some point during the round trip. The result is the possible offset closest to 0.
+        """
         before = self._clock.now()
         call = Call(0, ADMIN, b"", 0, 0, ANSWER_SECONDS, msgspec.msgpack.encode(ReadClock(self._own_name(), before)))
         answer = await self._caller.ask(name, call, ANSWER_SECONDS)

@@ -12,7 +12,10 @@ from quorate.errors import QuorateError
 __all__ = ["SERVICES", "StoreSizeCheck"]
 
 KEYS_MAX: Final = 2000
-"""The warning threshold: the index rows of 1,000 waiting tasks or 2,000 ended runs. See bench/results/crowding.md."""
+"""The number of keys in one folder above which the app gets a warning.
+
+This equals the index rows of 1,000 waiting tasks or 2,000 ended runs; see bench/results/crowding.md.
+"""
 SAMPLE_SECONDS: Final = 60.0
 SECONDS_PER_KEY: Final = 0.005
 """The pause between samples grows by this much for each key, because counting keys also lists them."""
@@ -26,7 +29,10 @@ _CONTENTS: Final = {
     "entries/": "steps, map items and other entries",
 }
 _LISTED_FOLDERS: Final = {"zookeeper": tuple(_CONTENTS), "consul": ("search/",)}
-"""The folders of ``stores/cluster.py`` that are listed whole. Elsewhere, Consul lists only one key's or slot's rows."""
+"""For each service, the folders of ``stores/cluster.py`` that a read has to list in full.
+
+In the other folders, Consul lists only the rows of one key or slot.
+"""
 
 _log = logging.getLogger("quorate.app")
 

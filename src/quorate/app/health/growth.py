@@ -21,9 +21,12 @@ SAMPLES_MIN: Final = 5
 SAMPLES_MAX: Final = 15
 WARN_SECONDS: Final = 86_400.0
 FULL_SHARE: Final = 0.95
-"""Above this share of a limit, the store needs attention even without growth, because a full store cannot grow."""
+"""The share of a limit at which the store is reported as nearly full, whether or not it is still growing."""
 EARLY_ERASURE_SHARE: Final = 0.85
-"""An app with ``min_retention`` is meant to grow to 80% of a limit, so its growth counts only above this share."""
+"""The share of a limit up to which growth causes no warning, if the app uses ``min_retention``.
+
+Such an app is expected to fill 80% of the limit before it erases runs early.
+"""
 
 
 def seconds_left(samples: Sequence[tuple[float, int]], limit: int) -> float | None:

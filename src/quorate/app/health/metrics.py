@@ -73,7 +73,7 @@ _statistics: Final[weakref.WeakSet[CallStatistics]] = weakref.WeakSet()
 
 
 def _reset_in_child() -> None:
-    """Count from zero, because the parent still reports its own calls."""
+    """Reset the statistics in a forked child. The parent still reports the calls from before the fork."""
     for statistics in list(_statistics):
         for counts in (statistics.calls, statistics.commits, statistics.lateness, statistics.events):
             counts.clear()

@@ -132,7 +132,7 @@ class HealthMonitor:
         self.task_queues: Mapping[str, str] = {}
         """The queue of each of this worker's tasks."""
         self.child_obstacles: Mapping[str, str] = {}
-        """For each task that a new child process cannot execute, the reason."""
+        """Maps each task that a new child process cannot execute to the reason."""
         self.growth: StoreGrowth | None = None
         """Tracks how fast the cluster's store fills up. None if the app keeps its state elsewhere."""
         self.crowding: StoreSizeCheck | None = None

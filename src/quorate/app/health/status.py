@@ -33,7 +33,7 @@ ERRORS_MAX: Final = 5
 LATE_SECONDS: Final = 60.0
 """A message or reminder that has waited longer than this counts as stalled."""
 CLOCK_OFF_SECONDS: Final = 5.0
-"""A clock is off if it differs by more than this from most of the other workers' clocks."""
+"""How far a worker's clock may differ from most other workers' clocks before it is reported as wrong."""
 
 STATUSES: Final = ("unavailable", "needs attention", "unknown", "healthy")
 """Ordered from worst to best."""
@@ -88,7 +88,7 @@ class Backlog(msgspec.Struct):
     history_since: float | None = None
     """For a workflow with ``min_retention``: when its oldest completed or canceled run ended."""
     history: tuple[HistorySize, ...] = ()
-    """For a workflow, while the store is filling: its ended runs."""
+    """For a workflow: the number and size of its ended runs, by status. Set only while the store is filling up."""
 
     def counts_by_kind(self) -> dict[str, WorkCount]:
         """Return the fields that hold a ``WorkCount``, by field name."""
@@ -124,7 +124,10 @@ class Forecast(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Filling(msgspec.Struct, frozen=True):
-    """In how many seconds the cluster's store will reach a limit at its present growth; 0 if it is nearly full."""
+    """A limit that the cluster's store is approaching.
+
+    ``seconds`` is the time left at the present rate of growth, or 0 if the store is nearly full already.
+    """
 
     seconds: float
     limit: str
@@ -163,7 +166,10 @@ class QueueLoad(NamedTuple):
 
 
 class AwaitedWorker(msgspec.Struct, frozen=True):
-    """Why a worker without a session is waited for, and how many of the reporter's runs wait, by task or workflow."""
+    """A worker that has lost its session, and whose attempts the other workers still wait for.
+
+    ``text`` says why they wait. ``runs`` counts the affected runs of the reporting worker, by task or workflow.
+    """
 
     text: str
     runs: dict[str, int]
@@ -197,7 +203,7 @@ class Report(msgspec.Struct, omit_defaults=True):
     overdue_threads: dict[str, str] = {}
     """By component: a description of the oldest thread that is still running after its time limit."""
     child_obstacles: dict[str, str] = {}
-    """By task: why a new child process cannot execute it."""
+    """Maps each task that a new child process cannot execute to the reason."""
     clock_offsets: dict[str, float] = {}
     """By worker: how many seconds its wall clock is ahead of this worker's. Empty if all agree."""
     awaited: dict[str, AwaitedWorker] = {}
@@ -381,7 +387,8 @@ def _judge_clocks(reports: Mapping[str, Report]) -> Iterator[Reason]:
     named: set[str] = set()
     for name, report in reports.items():
         others = {other: offset for other, offset in report.clock_offsets.items() if abs(offset) > CLOCK_OFF_SECONDS}
-        # Nobody can tell which of two clocks is wrong, so one reason names both.
+        # Report a worker whose clock disagrees with most others. With only two workers, either clock may be wrong, so
+        # report the pair only once.
         if 2 * len(others) > len(report.clock_offsets) and not named.issuperset(others):
             named.add(name)
             offset = statistics.median_low(others.values())

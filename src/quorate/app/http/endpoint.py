@@ -271,7 +271,7 @@ class RouteHandler:
                 return Response(self._encode(value), media_type=_JSON)
             except NoSuchRun:
                 if self._operation.task is None or parsed.wait >= self._timeout:
-                    raise  # otherwise status() gives an enqueued task more time
+                    raise  # if the wait for a task was short, status() below waits longer for its run
             except QuorateError as error:
                 if not is_transient(error):
                     raise

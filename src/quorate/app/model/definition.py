@@ -32,7 +32,10 @@ StateMode: TypeAlias = Literal["memory", "store", "own"]
 """Where a component keeps its state: only in the activation, in the app's store, or in a database of its own."""
 
 WARNINGS_MAX: Final = 256
-"""How many warnings a component remembers. Their texts may name keys and runs, so there is no natural bound."""
+"""How many warnings a component remembers so as not to log them again.
+
+The texts may name keys and runs, so their number would otherwise be unbounded.
+"""
 
 _log = logging.getLogger("quorate.app")
 
@@ -117,7 +120,7 @@ class Definition(BaseDefinition):
         self.is_paced: Final = is_paced or self.is_workflow
         """Whether callers hold back a burst of requests that have the default timeout; see ``calling/pacing.py``."""
         self.is_fenced: Final = is_fenced or self.is_workflow
-        """Whether a former owner that still runs can do no harm; see ``placement/failover_pause.py``."""
+        """Whether the component stays correct if a former owner still runs; see ``placement/failover_pause.py``."""
         self.extensions: Extensions = Extensions() if is_internal else app.extensions
         """Middleware and observers do not see the calls of Quorate's own components."""
         if state not in get_args(StateMode):

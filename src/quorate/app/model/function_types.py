@@ -28,10 +28,10 @@ class _MissingAttribute(ConfigError, AttributeError):
 
 
 class _MissingName(ConfigError, NameError):
-    """The same for a name that does not exist."""
+    """An annotation uses a name that does not exist. Programs may catch this by either base class."""
 
 
-# Programs compare ``CallFailed.type`` and ``StepFailed.type`` with the public name.
+# Give both classes the public name, because programs compare ``CallFailed.type`` and ``StepFailed.type`` with it.
 _MissingAttribute.__name__ = _MissingName.__name__ = ConfigError.__name__
 
 
@@ -92,7 +92,7 @@ class FunctionTypes:
         return _unusable(self.shown, error)
 
     def check_declaration(self) -> None:
-        """Warn about the problems that show while the function's module is still being imported."""
+        """Warn about the problems that can already be detected while the function's module is being imported."""
         self._early_problems = self.find_problems(is_early=True)
         for problem in self._early_problems:
             _log.warning("%s", problem)

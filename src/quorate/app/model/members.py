@@ -15,6 +15,7 @@ def members_of(cls: type, kind: type[T]) -> dict[str, T]:
     This is a faster ``inspect.getmembers()``, which leaves out the attributes of ``object``.
     """
     names: set[str] = set().union(*map(vars, cls.__mro__[:-1]))
-    names.discard("__annotations__")  # since Python 3.14, reading them evaluates them, which may fail
+    # Since Python 3.14, reading this attribute evaluates the annotations, which may fail.
+    names.discard("__annotations__")
     members: dict[str, Any] = {name: getattr(cls, name, None) for name in sorted(names)}
     return {name: member for name, member in members.items() if isinstance(member, kind)}

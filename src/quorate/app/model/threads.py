@@ -73,7 +73,7 @@ class ThreadPlace:
         """Whether the function has begun to run. Set by its thread."""
         self.is_canceled = False
         self.coroutine_task: asyncio.Task[Any] | None = None
-        """A task that does the function's work on the event loop. Unlike the thread, it can be canceled."""
+        """The asyncio task that does the function's work, if any. Unlike a thread, a task can be canceled."""
 
     def cancel(self) -> None:
         """Mark the function as canceled, and cancel ``coroutine_task`` if there is one."""

@@ -33,7 +33,7 @@ CHECK_SECONDS: Final = 0.25
 STARTUP_CHECK_SECONDS: Final = 1.0
 """How long a starting worker may take to find out which processes have ended."""
 CONSUL_NAME_LEASES: Final = 3
-"""For how many leases after an outage Consul may keep a worker's name for its former session."""
+"""How long Consul may keep a worker's name reserved for its old session after an outage, in lease periods."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -60,7 +60,10 @@ class _Absence:
 
 @final
 class Absences:
-    """The absent processes as one worker sees them. ``read_store`` raises during an outage of the app's state."""
+    """Tracks the other processes that have a row but no session.
+
+    ``read_store`` probes the app's state store, and raises if the store is unavailable.
+    """
 
     def __init__(
         self, client: Client, watcher: TableWatcher, own_id: str, signs: SignSource,
@@ -168,7 +171,7 @@ class Absences:
             try:
                 await self._read_store()
             except Exception:  # a custom store may raise anything
-                self._store_failed_at = time.monotonic()  # joining needs the store too
+                self._store_failed_at = time.monotonic()  # the absent process cannot rejoin while the store is down
             if self._decide(absence) != "give away":
                 return
         if absence.sign == "alive" and self._table.format >= HOSTING_FORMAT:
@@ -181,5 +184,6 @@ class Absences:
         key, namesake = PROCESSES + process.id, self._table.workers.get(process.worker)
         is_absent = op.create_revision(WORKERS + process.worker) == (0 if namesake is None else namesake.joined)
         if_absent = self._client.transaction().when(op.mod_revision(key) == process.revision, is_absent)
-        # With a long timeout, the deletion could be delayed by a new outage, and take effect right after it.
+        # Use a short timeout. Otherwise a new outage could delay the deletion, which would then take effect before the
+        # process has had time to rejoin.
         await commit_with_reserve(if_absent.then(op.delete(key)), timeout=process.lease / 2)

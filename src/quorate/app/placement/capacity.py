@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 __all__ = ["SessionCapacity"]
 
 SPARE_KEYS: Final = 8
-"""Room for the worker's own rows, and for the slots of components that it adds later."""
+"""How many keys of a session are reserved for the worker's own rows, and for the slots of components added later."""
 COMPANIONS_MAX: Final = 4
 """The maximum number of a worker's companion sessions. Each uses one of ZooKeeper's 60 connections per host."""
 COMPANION_SHARE: Final = 3 / 4

@@ -87,10 +87,11 @@ async def read_claims(client: Client, slot_ids: Sequence[SlotId]) -> dict[SlotId
 
 
 async def find_lingering_owner(client: Client, component: str | None = None) -> str | None:
-    """Return a worker that has left but still has a claim, or None. The app or component must have no workers.
+    """Return a worker that has left but still has a claim, or None.
 
-    Only on ZooKeeper can a claim outlast its worker's row; see `backends/zookeeper/companions.py`. While the claim
-    exists, commits that the worker had already sent can still succeed.
+    Call this only when the app or component has no registered workers. Only on ZooKeeper can a claim outlast its
+    worker's row; see `backends/zookeeper/companions.py`. While the claim exists, commits that the worker had already
+    sent can still succeed.
     """
     if client.capabilities.service != "zookeeper":
         return None

@@ -24,12 +24,12 @@ def owner_of(table: Table, component: str, key: bytes) -> str:
 
 @final
 class ClockOffsets:
-    """Offsets in seconds. The offset is 0 for an unknown clock, and for one that agrees with this worker's."""
+    """How many seconds each worker's clock is ahead of this worker's. An unknown clock has the offset 0."""
 
     def __init__(self) -> None:
         self.by_worker: dict[str, float] = {}
         self.lowest = self.highest = self.median = 0.0
-        """These include this worker's own offset of 0. With an even number of clocks, the lower median counts."""
+        """The minimum, maximum and lower median of all offsets, including this worker's own offset of 0."""
         self.listeners: Final[list[Callable[[], None]]] = []
         """Called after each change."""
 

@@ -33,7 +33,7 @@ ENTRY_TTL_SECONDS: Final = 3 * RENEW_SECONDS
 """How long the database lists a worker that was killed."""
 CHECKED_WORKERS_MAX: Final = 8
 RENEWAL_WAIT_SECONDS: Final = 3.0
-"""How long a caller waits for the next renewal of a worker that writes no stamps."""
+"""How long a caller waits for a worker without stamps to renew its session, which shows that it uses this cluster."""
 
 
 @final

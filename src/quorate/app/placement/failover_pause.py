@@ -38,7 +38,7 @@ class _Definition(Protocol):
 
 @final
 class FailoverPause:
-    """One worker's view of the pause, which only PostgreSQL has. ``definitions`` may grow while the worker runs."""
+    """Applies the pause after a PostgreSQL failover to one worker. ``definitions`` may grow while the worker runs."""
 
     def __init__(
         self, client: Client, watcher: TableWatcher, definitions: Mapping[str, _Definition], *, may_skip: bool
@@ -49,7 +49,7 @@ class FailoverPause:
         self._is_postgres: Final = postgres_of(client) is not None
         self._claims_prefix: Final = client._core.prefix + CLAIMS.encode()
         self._skips_pause = False
-        """Whether fenced components skip the pause. The client's thread reads this, and must not use the table."""
+        """Whether fenced components skip the pause. Cached because the client's thread must not read the table."""
         if self._is_postgres and may_skip:
             watcher.listen(self._follow_table)
             self._follow_table()

@@ -80,7 +80,10 @@ PLAN_BYTES_MAX: Final = 128 << 10
 NAMES_MAX: Final = 1000
 """The most workers on one node whose names are told apart by a number."""
 DOUBTFUL_LEASE_SHARE: Final = 1 / 3
-"""With less than this share of its lease left, a worker suspects an outage that may have ended other sessions."""
+"""The share of its lease that a worker must have left to count as in contact with the cluster.
+
+With less, its renewals are late, so it suspects an outage that may have ended the sessions of other workers.
+"""
 NEW_APP_FORMAT: Final = NEWEST_FORMAT
 """The storage format that a new app may use from its start. Tests lower it to imitate an earlier release."""
 
@@ -171,7 +174,11 @@ class Membership:
         self._changed = asyncio.Event()
         self._session: Session | None = None
         self._row_session: Session | None = None
-        """The session of the worker's latest row. Others see that row before the worker has finished joining."""
+        """The session that owns the worker's row.
+
+        It is set before ``_session``, because callers can see the row and ask for a stamp before the worker has
+        finished joining.
+        """
         self._claim_sessions: set[int] = set()
         """The ids of the sessions that own this worker's claims; see ``capacity.py``."""
         self._task: asyncio.Task[None] | None = None
@@ -498,7 +505,7 @@ class Membership:
                 break  # the plan may give them to others in the meantime
             except QuorateError as error:
                 if isinstance(error, KeyReserved) and any(self._pause.is_paused(name) for name, _ in slot_ids):
-                    break  # the pause has just begun, and the next decision leaves its slots out
+                    break  # a failover pause has just begun, so the next decision skips the paused slots
                 if self._repeats.may_log("claim"):
                     _log.warning("cannot claim slots of %s: %s", slot_ids[0][0], error)
                 await asyncio.sleep(RETRY_SECONDS)
@@ -537,7 +544,7 @@ class Membership:
             if limit > known_limit:
                 return True
             reason = str(exceeded)
-        except Unsupported:  # only Quorate's nodes have that limit
+        except Unsupported:  # only Quorate's nodes have the session_keys limit
             reason = str(exceeded)
         except QuorateError as error:
             reason = f"session_keys={wanted} cannot be set: {error}"

@@ -25,7 +25,10 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class OwnProcess:
-    """Adds the row to the transactions with which a worker joins. ``on_given_away`` must interrupt all attempts."""
+    """Writes the process's row as part of each transaction with which the worker joins.
+
+    ``on_given_away`` is called when the row is deleted, and must interrupt all attempts.
+    """
 
     def __init__(self, client: Client, process: WorkerProcess, on_given_away: Callable[[], None]) -> None:
         self.is_stored = False

@@ -26,19 +26,22 @@ __all__ = ["Evidence", "JoinableTime", "Verdict", "decide"]
 
 REJOIN_LEASES: Final = 2
 STALL_SECONDS: Final = 1.0
-"""A longer gap between two checks of an absent process means that the watching worker was itself frozen."""
+"""The longest normal gap between two checks of an absent process. A longer gap means that this worker was frozen."""
 
 Verdict: TypeAlias = Literal["rejoining", "unknown", "frozen", "overdue", "give away"]
 
 
 class Evidence(NamedTuple):
-    """What one worker knows of an absent process. It has measured the durations itself, so no clocks have to agree."""
+    """What a worker knows about an absent process. The durations are measured locally, so clocks need not agree."""
 
     sign: LifeSign
     absent_seconds: float
     """For how long the process has had no session."""
     joinable_seconds: float
-    """For how long there has certainly been no outage. A worker knows nothing of the time before it joined."""
+    """For how long the process could certainly have rejoined, because there was no outage.
+
+    The time before the watching worker itself joined does not count.
+    """
 
 
 @final

@@ -35,7 +35,7 @@ for the store until they time out, and would delay the worker's other requests."
 SERIAL_TRANSACTIONS_MAX: Final = 2
 """The same for other services, in which a session commits one transaction at a time."""
 HAND_OVER_MAX: Final = {"zookeeper": 128, "consul": 126}
-"""The maximum number of slots in a hand-over, for services that need several transactions for one; see claims.py."""
+"""The maximum number of slots in a hand-over, on services where it takes several transactions; see claims.py."""
 RELEASES_MAX: Final = 16
 RELEASED_SHARE: Final = 1 / 16
 """Highest number of slots that a worker hands over at a time: RELEASES_MAX, or if that is more, this share of the
@@ -225,7 +225,7 @@ class Placer:
         self._is_busy = is_busy
         self._is_pausable = is_pausable
         self.paused_until = -math.inf
-        """The caller keeps this up to date; see failover_pause.py."""
+        """When the pause after a failover ends. The caller keeps this up to date; see failover_pause.py."""
         self.claiming: set[SlotId] = set()
         self.releasing: set[SlotId] = set()
         self.is_writing_plans = False
@@ -274,7 +274,10 @@ class Placer:
         return decisions
 
     def hand_over_size(self, table: Table) -> int:
-        """Return the maximum number of slots in a hand-over. Quorate 0.6 needs them to fit into one transaction."""
+        """Return the maximum number of slots in a hand-over.
+
+        While workers of Quorate 0.6 or earlier are running, a hand-over has to fit into one transaction.
+        """
         if self._service.service in HAND_OVER_MAX and not table.older_workers(HOSTING_FORMAT):
             return HAND_OVER_MAX[self._service.service]
         return guarded_rows_max(self._service)

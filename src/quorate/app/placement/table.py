@@ -157,7 +157,7 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     id: str = ""
     """The process id in the worker's greeting, which is also its address in the tunnel. Empty before Quorate 0.7."""
     machine: str = ""
-    """See ``transport/machines.py``. Only workers that have a tunnel set it."""
+    """Identifies the worker's machine; see ``transport/machines.py``. Empty if the worker has no tunnel."""
 
     @property
     def route(self) -> str:
@@ -304,7 +304,7 @@ class Table:
         self.placement_changes = 0
         """Number of changes of anything but claims, processes and indexes."""
         self.worker_changes = 0
-        """Number of those changes that are not of plans. Only these can concern all components."""
+        """Like ``placement_changes``, but without writes of plans. Only these changes can affect all components."""
         self.component_changes = 0
         """Number of changes of claims, plans and indexes; see :meth:`changed_since`."""
         self._last_changes = OrderedDict[str, int]()

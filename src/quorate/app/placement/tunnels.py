@@ -55,7 +55,7 @@ def new_tunnel_service(tunnel: Tunnel, client: Client, binding: Binding) -> Tunn
 
 
 def is_sweeper(table: Table, name: str) -> bool:
-    """Return whether a worker has to clean up the tunnel's table. The oldest worker that supports the tunnel does."""
+    """Return whether this worker cleans up the tunnel's table, which is the job of the oldest worker that can."""
     workers = (worker for worker in table.workers.values() if worker.id)
     oldest = min(workers, key=lambda worker: worker.joined, default=None)
     return oldest is None or oldest.name == name

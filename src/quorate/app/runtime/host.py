@@ -176,7 +176,7 @@ class Host(BaseHost):
     def _new_invocation(
         self, call: Call, method: Method, line: Line, answer: SendAnswer, arrived_at: float
     ) -> Incoming:
-        """Return the invocation of a cast, a stream, the step of a workflow, or the start that a row asks for."""
+        """Return the invocation of a cast, a stream, a workflow's step, or the start of a run from an enqueued row."""
         if not call.id:
             return Cast(call, method, line, self.cast_not_run, arrived_at)
         if call.extra is not None and call.extra.message == ROW:

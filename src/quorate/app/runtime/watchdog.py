@@ -29,7 +29,10 @@ LATE_SECONDS: Final = 0.02
 FRAMES_SHOWN: Final = 12
 CALLS_SHOWN: Final = 8
 BUSY_SHARE: Final = 0.05
-"""A thread counts as busy if it used the processor for this share of a freeze. It is low to allow for machine load."""
+"""The share of a freeze for which a thread must have used the processor to count as busy.
+
+The value is low, because even a busy thread gets little processor time on a loaded machine.
+"""
 _STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__)
 
 _log = logging.getLogger("quorate.app")
@@ -124,7 +127,8 @@ class Watchdog:
         """Log the plain functions that ran during a freeze. Return False if the event loop may have caused it."""
         seconds, calls = ended_at - began_at, self.threads.list_calls_at((began_at + ended_at) / 2)
         busy_seconds = BUSY_SHARE * seconds
-        if not calls or loop_processor_seconds > busy_seconds + BEAT_SECONDS:  # the loop also ran around the freeze
+        # BEAT_SECONDS allows for the loop's normal work just before and after the freeze.
+        if not calls or loop_processor_seconds > busy_seconds + BEAT_SECONDS:
             return False
         may_be_loop = calls[0].processor_seconds < busy_seconds and self._user_frames(self._loop_frames())
         names = [self._describe(call) for call in calls[:CALLS_SHOWN]]

@@ -131,7 +131,10 @@ class StoreRecord(msgspec.Struct, frozen=True):
 
     @contextlib.asynccontextmanager
     async def open_database(self, client: Client, app: str, url: str) -> AsyncIterator[Catalog | None]:
-        """Yield the database at ``url``, or else that of the client if it has the state, or else None."""
+        """Yield the catalog of the database at ``url``.
+
+        Without a ``url``, yield the catalog of the client's own database if the app's state is there, or else None.
+        """
         store = store_of(client, url)
         with open_catalog(app, store) as catalog:
             is_found = True

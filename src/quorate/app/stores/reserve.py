@@ -38,9 +38,9 @@ def client_name(client: Client) -> str:
 
 
 async def read_usage(client: Client) -> dict[Limit, StoreUsage]:
-    """Return the use of ``KEYS``, ``STORE_BYTES`` and, if it applies, ``CLIENT_BYTES``.
+    """Return the usage of the limits ``KEYS``, ``STORE_BYTES`` and, if it applies, ``CLIENT_BYTES``.
 
-    Only Quorate's own nodes report it.
+    The result is empty for services other than Quorate's own nodes.
     """
     status, usage = await client.status(), {}
     for field, limit in ("keys", Limit.KEYS), ("bytes", Limit.STORE_BYTES):

@@ -35,34 +35,50 @@ from quorate.app.transport.machines import describe_machine, has_taken_over_node
 __all__ = ["LifeSigns"]
 
 TICK_SECONDS: Final = 0.05
-"""Waits are counted in ticks. A stall of this process uses up only one, so it cannot make a worker seem silent."""
+"""The length of a tick, the unit in which this module counts its waits.
+
+A stall of this process uses up only one tick, so the stall cannot make another worker seem silent.
+"""
 RETRY_TICKS: Final = 5
 """The wait before the next connection attempt. The kernel would resend a lost packet only after a second."""
 FIRST_TRIES: Final = 2
-"""Connection attempts without an earlier sign of life. Each one delays the recovery from the loss of a machine."""
+"""How many connection attempts are made to a process that is not known to be alive.
+
+The number is low, because each attempt delays the recovery from the loss of a machine.
+"""
 LATER_TRIES: Final = 8
-"""Connection attempts after a sign of life."""
+"""How many connection attempts are made to a process that was alive at the last check."""
 HOLD_TICKS: Final = 5
-"""How long a connection must stay open to be a sign of life. A proxy accepts it even if nothing listens behind it."""
+"""How long a connection must stay open to count as a sign of life.
+
+Connecting is not enough, because a proxy accepts connections even if nothing listens behind it.
+"""
 HANG_UPS_MAX: Final = 3
-"""After this many connections in a row have ended without a sign, the process is silent."""
+"""How many connections in a row may end without a sign of life before the process is reported as "silent"."""
 PAUSE_SECONDS: Final = 1.0
 """The time between two checks, unless a connection is held open."""
 KEEPALIVE: Final = {TCP_KEEPIDLE: 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 1, "TCP_USER_TIMEOUT": 2000}
-"""A held connection breaks two seconds after the other kernel's last answer. The process is then checked again."""
+"""The TCP options of a connection that is held open to a frozen process.
+
+They break the connection two seconds after the other kernel's last answer. The process is then checked again.
+"""
 
 _HEADER_BYTES: Final = 4
 _READ_BYTES: Final = 4096
 _UNFINISHED_GREETING: Final = (32).to_bytes(_HEADER_BYTES, "little") + b"\r\n\r\n"
-"""A probe sends this partial frame. A worker waits for the rest, but most other servers hang up. If the probe sent
-nothing, an unrelated server on the same port would keep the connection open, and look like a frozen worker."""
+"""The partial frame that a probe sends. A worker waits for the rest, but most other servers hang up.
+
+If the probe sent nothing, an unrelated server on the same port would keep the connection open, and look like a frozen
+worker.
+"""
 
 
 @final
 class LifeSigns:
     """Watches the ports of workers that have no session.
 
-    ``target`` is that of ``app.run()``. ``is_forwarded`` says that this worker's address may lead through a proxy.
+    ``target`` is the argument of ``app.run()``. ``is_forwarded`` says that this worker's address may lead through a
+    proxy.
     """
 
     def __init__(
@@ -156,7 +172,7 @@ class _Probe(asyncio.BufferedProtocol):
         self.peer_id: Final[asyncio.Future[str | None]] = asyncio.get_running_loop().create_future()
         """Resolves when the connection ends, with the process id from the greeting, or None without a greeting."""
         self.can_be_held = False
-        """Whether the connection will end by itself, both if the process wakes up and if its machine vanishes."""
+        """Whether the connection needs no timeout, because it ends if the process wakes up or its machine vanishes."""
         self._is_encrypted = is_encrypted
         self._transport: asyncio.Transport | None = None
         self._buffer = memoryview(bytearray(_READ_BYTES))
@@ -171,7 +187,7 @@ class _Probe(asyncio.BufferedProtocol):
         if self._tls is not None:
             self._decrypt(self._tls, b"")  # begins the handshake
         elif self._is_encrypted:
-            return  # without the certificate, only the open port can be seen
+            return  # without the certificate, the probe can only check that the port is open
         else:
             self._transport.write(_UNFINISHED_GREETING)
         connected: socket.socket | None = transport.get_extra_info("socket")

@@ -32,7 +32,7 @@ STRANGERS_MAX: Final = 128
 GREETING_SECONDS: Final = 5.0
 """How long a socket may remain a stranger."""
 STALL_SECONDS: Final = 0.25
-"""If the timer of ``GREETING_SECONDS`` fires this late, the worker itself was frozen, so the timer starts again."""
+"""How late the ``GREETING_SECONDS`` timer may fire. If it fires later, this worker was frozen, and restarts it."""
 GRACE_SECONDS: Final = 1.0
 """A younger stranger is not replaced; new sockets wait in the kernel meanwhile. So a burst of real callers gets in."""
 CROWD_GRACE_SECONDS: Final = 0.05

@@ -22,7 +22,7 @@ _PROCESS_NONCE: Final = os.urandom(8).hex()
 
 
 def describe_machine(target: object, *, is_forwarded: bool) -> str:
-    """Return the description for a worker of this process. ``target`` is that of ``app.run()``."""
+    """Describe where this process runs, in the format above. ``target`` is the argument of ``app.run()``."""
     identity = "" if is_forwarded else identify_network()
     network = identity and hashlib.sha256(os.fsencode(identity)).hexdigest()[:16]
     node = target._node if isinstance(target, aio.Node) else target

@@ -273,13 +273,17 @@ class Peers:
         self._secret = secret
         self._id = os.urandom(16)
         self._caller_ids: dict[str, bytes] = {}
-        """Replaces ``_id`` for each route that has switched from the tunnel back to its port."""
+        """The caller id to use instead of ``_id``, for each route that has switched from the tunnel to its port."""
         self._numbers = itertools.count(1)
         self._deadlines = deadlines
         self._budget = Budget()
         self.here: Peer | None = None
         self.by_worker: Final[dict[str, Peer]] = {}
-        """The directly connected peers, by worker name. Tunneled peers are left out: each use needs a check."""
+        """The directly connected peers, by worker name.
+
+        Tunneled peers are left out, because :meth:`_find` has to check before each use whether this process was
+        suspended.
+        """
         self._peers: dict[str, Peer] = {}
         self._replaced: set[Peer] = set()
         """Tunneled peers that a direct connection has replaced. Each is closed when its last call ends."""
@@ -356,7 +360,8 @@ class Peers:
             raise Unreachable(f"cannot reach the worker {_describe(name, route)}: no answer in time")
         if task.cancelled():
             raise Unreachable(f"this process left the app before it reached the worker {name}")
-        if isinstance(error := task.exception(), Unreachable):  # each caller adds its key to the message
+        # Raise a copy, because each caller adds its own key to the error's message.
+        if isinstance(error := task.exception(), Unreachable):
             raise copy.copy(error)
         return task.result()
 

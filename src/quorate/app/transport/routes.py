@@ -56,7 +56,10 @@ class Router:
         self._tunnel_attempts: dict[asyncio.Task[None], str] = {}
 
     def keep_only(self, routes: Collection[str]) -> None:
-        """Cancel the tunnel's attempts to reach any other routes. The tunnel cannot detect that a process is gone."""
+        """Cancel the attempts to connect through the tunnel, except those to ``routes``.
+
+        The tunnel cannot detect that a process is gone, so these attempts would otherwise wait until they time out.
+        """
         for task, route in self._tunnel_attempts.items():
             if route not in routes:
                 task.cancel()

@@ -61,7 +61,10 @@ class StampSource(Protocol):
 
 @final
 class Stamper:
-    """Writes a worker's stamps. ``write`` stores one, and returns the worker's name, or None if the cluster is full."""
+    """Writes a worker's stamps.
+
+    The ``write`` callback stores a stamp. It returns the worker's name, or None if the cluster is full.
+    """
 
     def __init__(self, write: Callable[[bytes], Awaitable[str | None]], id: bytes | None = None) -> None:
         self.id: Final = id or os.urandom(ID_BYTES)

@@ -54,7 +54,7 @@ class TunnelConnection:
         self._connecting: asyncio.Task[None] | None = None
         self._snapshot = _EMPTY_SNAPSHOT
         self._connection: PooledConnection | None = None
-        """The last connection that has tried to listen."""
+        """The most recently opened connection. It may be closed, or may not be listening."""
 
     def close(self) -> None:
         """Close the connection."""
@@ -70,7 +70,8 @@ class TunnelConnection:
         own = None if self._connection is None or self._connection.driver.is_closed() else self._connection
         if own is None and (self._connecting is None or self._connecting.done()):
             self._connecting, self._snapshot = asyncio.create_task(self._connect()), _EMPTY_SNAPSHOT
-        previous, self._snapshot = self._snapshot, _EMPTY_SNAPSHOT  # after a crash, ids of transactions may go back
+        # Forget the snapshot in case the statement fails: after a crash, the server may reuse transaction ids.
+        previous, self._snapshot = self._snapshot, _EMPTY_SNAPSHOT
         [(taken, self._snapshot, notifies)] = await (self._fallback_fetch if own is None else self._database.fetch)(
             EXCHANGE, self._process, list(rows), list(woken), list(rows.values()), previous
         )

@@ -76,7 +76,9 @@ class TunnelService:
     async def poll_for_callers(self) -> float:
         """Open the tunnel if a row waits for this worker. Return the seconds until the next poll."""
         tunnel = self._tunnel
-        if tunnel.obstacle:  # never recreate a table that vanishes later, because that would break a restore
+        # Retry only a set-up that has failed. Recreating a table that has vanished later would break a restore in
+        # progress.
+        if tunnel.obstacle:
             tunnel.obstacle = await self._prepare()
             return RETRY_SECONDS if tunnel.obstacle else 0.0
         if tunnel.is_open:

@@ -33,9 +33,16 @@ CHANNEL: Final = "quorate_tunnel_"
 SIGN: Final = "quorate tunnel "
 """The prefix of the ``application_name`` of a connection that is a sign of life; see ``signs.py``."""
 UNANSWERED_MS: Final = 4000
-"""The server closes such a connection if the client's kernel has acknowledged no data for this long."""
+"""The ``tcp_user_timeout`` of a connection that is a sign of life.
+
+The server closes the connection if the client's kernel has acknowledged no data for this long.
+"""
 BUFFERED_BYTES: Final = 16 << 10
-"""A larger answer may not fit into a frozen process's socket, so it turns ``UNANSWERED_MS`` off for one exchange."""
+"""The size of the largest answer that is assumed to fit into the socket buffer of a frozen process.
+
+For a larger answer, ``UNANSWERED_MS`` is turned off until the next exchange. Otherwise a full buffer would make the
+server close the connection, and the process would seem dead.
+"""
 
 _TABLE: Final = """
 CREATE UNLOGGED TABLE {schema}.quorate_tunnel (

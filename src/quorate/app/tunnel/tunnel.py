@@ -30,26 +30,30 @@ from quorate.postgres.url import DatabaseUrl
 __all__ = ["SILENT_SECONDS", "Tunnel"]
 
 VERSION: Final = 1
-"""A row is this number, the id of its sender, and a list of packets, in MessagePack."""
+"""The version of the row format. A row is a MessagePack array of the version, the sender's id and the packets."""
 STATEMENT_BYTES: Final = 4 << 20
-"""When a statement has this many bytes, further streams wait for the next one."""
+"""The soft limit on the data in one statement. Once it is reached, the remaining streams wait for the next."""
 POLL_SECONDS: Final = (0.002, 0.2)
 """The shortest and longest polling interval without notifications. The interval grows while no packets flow."""
 IDLE_SECONDS: Final = 2.0
 """The polling interval while notifications work."""
 KEEPALIVE_SECONDS: Final = 10.0
-"""How often each stream sends a keepalive, without a notification. It also reveals the loss of the last packet."""
+"""How often each stream sends a keepalive packet, for which the receiver is not notified.
+
+Keepalives are numbered like other packets, so they also reveal that the previous packet was lost.
+"""
 SILENT_SECONDS: Final = 60.0
-"""A stream ends after this long without a packet. Unlike TCP, the tunnel gets no reset if the other process dies."""
+"""How long a stream may receive no packet before it is closed. Unlike TCP, the tunnel gets no reset if a peer dies."""
 SUSPENDED_SECONDS: Final = SILENT_SECONDS - 2 * KEEPALIVE_SECONDS
-"""After this process was suspended for this long, other processes may have closed its streams."""
+"""How long this process may be suspended before it has to assume that its peers have closed its streams."""
 LINGER_SECONDS: Final = 5.0
 """How long the pump outlasts its last stream."""
 RETRY_SECONDS: Final = 0.2
+"""The pause after a statement has failed because the database is unreachable."""
 REFUSAL_SECONDS: Final = 2.0
-"""The pauses after an outage, and after another error, such as a missing right."""
+"""The pause after a statement has failed for any other reason, such as a missing privilege."""
 PERSISTENT_ERROR_SECONDS: Final = 5.0
-"""Statements that keep failing for this long are logged, and shown in the status."""
+"""How long statements must keep failing before the error is logged and shown in the status."""
 CLOSE_SECONDS: Final = 2.0
 """How long a process that leaves waits for its last packets to be stored."""
 
@@ -76,12 +80,12 @@ class Tunnel:
         self.persistent_error = ""
         """The error of statements that keep failing."""
         self.fallback_fetch: Fetch | None = None
-        """See :class:`TunnelConnection`."""
+        """Runs statements while the tunnel's own connection is not open; see :class:`TunnelConnection`."""
         self._failing_since = math.inf
         self._loop = asyncio.get_running_loop()
         self._streams: dict[int, TunnelStream] = {}
         self._due: dict[TunnelStream, bool] = {}
-        """Maps each stream that has a packet to send to whether the receiver has to be notified."""
+        """The streams that have a packet to send. The value says whether the receiver has to be notified."""
         self._resets: dict[int, str] = {}
         """Maps the id of each broken stream to the process that still has to be sent a reset."""
         self._waiters: list[asyncio.Future[str]] = []
@@ -110,7 +114,10 @@ class Tunnel:
         return outer
 
     def count_suspensions(self) -> int:
-        """Return how often this process was suspended for long, as when a host throttles it between requests."""
+        """Return how many times this process was suspended for more than ``SUSPENDED_SECONDS``.
+
+        Some hosting services suspend a process between requests.
+        """
         before, self._running_at = self._running_at, lease_clock()
         self._suspension_count += self._running_at - before > SUSPENDED_SECONDS
         return self._suspension_count
@@ -265,7 +272,9 @@ class Tunnel:
     def _break_streams(self, reason: str) -> None:
         for stream in self._streams.values():
             stream.close()
-            if stream.received_packets:  # otherwise each failed connect during an outage would add a reset
+            # Reset only streams whose peer has answered. Otherwise each failed connection attempt during an outage
+            # would add a reset.
+            if stream.received_packets:
                 self._resets[stream.id] = stream.process
         self._streams.clear()
         self._due.clear()

@@ -28,7 +28,8 @@ _SENTINEL_CLASSES: Final = (object, getattr(builtins, "sentinel", object))  # Py
 def admit_default(parameter: Field, codec: Codec) -> Field:
     """Return the parameter as callers send it: with a wider annotation, and None as its default, where necessary."""
     annotation, default = parameter.annotation, parameter.default
-    # An unusable annotation is reported later, and a __post_init__ may not work until its module is imported.
+    # Leave the parameter unchanged after any error. An unusable annotation is reported later, and a __post_init__ may
+    # fail only because its module is still being imported.
     with contextlib.suppress(Exception):
         if _fits_by_class(parameter):
             return parameter
@@ -47,9 +48,10 @@ def admit_default(parameter: Field, codec: Codec) -> Field:
 
 
 def refused_defaults(parameter: Field, codec: Codec, *, is_early: bool) -> Iterator[str]:
-    """Describe the defaults that :func:`admit_default` cannot help: a parameter's own, and those of its fields.
+    """Describe each default that its annotation rejects, and that :func:`admit_default` cannot fix.
 
-    ``is_early`` says that classes and codecs may still be missing.
+    This covers the parameter's default, and the defaults of the fields of its type. ``is_early`` says that classes and
+    codecs may not be declared yet.
     """
     annotation, default = parameter.annotation, parameter.default
     if _is_sentinel(default) or not (is_early or _fits_by_class(parameter) or _accepts(annotation, default, codec)):

@@ -329,7 +329,8 @@ class Exceptions:
             _warn_arrives_as_call_failed(cls.__name__, f"cannot be restored: {problem}")
             return None
         object.__setattr__(error, "__cause__", failure)
-        object.__setattr__(error, "__context__", failure)  # a child's traceback may replace __cause__ later
+        # Set the context too, because the traceback from a child process may replace __cause__ later.
+        object.__setattr__(error, "__context__", failure)
         return error
 
     def _build_exception(
@@ -416,7 +417,7 @@ def _annotations(cls: type[Exception]) -> Iterator[tuple[str, Any]]:
     Each item is ``(name, type)``, or ``(name, error)`` if the annotation cannot be resolved. A later item overrides an
     earlier one with the same name.
     """
-    for name in dir(cls):  # since Python 3.14, reading __annotations__ evaluates them, which may fail
+    for name in dir(cls):  # since Python 3.14, reading __annotations__ evaluates the annotations, which may fail
         if name != "__annotations__" and isinstance(member := getattr(cls, name, None), property):
             yield from ((name, hint) for part, hint in _resolved_annotations(member.fget) if part == "return")
     bases = cls.__mro__[::-1]

@@ -16,7 +16,10 @@ __all__ = ["BlockingQuery"]
 
 POLL_SECONDS: Final = 0.5
 POLL_FALLBACK_SECONDS: Final = 2.0
-"""How long a query polls instead after two connections in a row have failed. The agent may be at its limit."""
+"""How long a watch falls back to polling after two blocking queries in a row have failed.
+
+The agent may have reached its limit on connections.
+"""
 
 
 @final
@@ -73,7 +76,7 @@ class BlockingQuery:
             self._check_interrupted()
             try:
                 return self._agents.ask("GET", path).wait(self._agents.timeout)
-            except Overloaded as error:  # after ConnectionLost, the watch asks again
+            except Overloaded as error:  # raise ConnectionLost, because the watch retries after that error
                 raise ConnectionLost(str(error)) from error
 
     def _check_interrupted(self) -> None:
@@ -84,7 +87,9 @@ class BlockingQuery:
 
     def interrupt(self) -> None:
         """Make the current query fail, or the next one if there is none."""
-        self._is_interrupted = True  # set it before reading `_connection`; `ask` does it in the opposite order
+        # Set the flag before reading `_connection`. `ask` sets `_connection` before reading the flag, so at least one
+        # thread sees the other's write.
+        self._is_interrupted = True
         if (connection := self._connection) is not None:
             connection.interrupt()
 

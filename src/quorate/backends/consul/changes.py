@@ -40,7 +40,8 @@ class AnswerComparer:
         before, after, known = self._answer, answer, self._highest_revision
         is_in_order = self._revision == known < revision  # false after the restore of a snapshot
         self._answer, self._revision, self._highest_revision = after, revision, max(known, revision)
-        is_compact = all(text.startswith(b"[" + ROW_START) for text in (before, after))  # `consul agent -dev` indents
+        # The comparison needs compact JSON, but `consul agent -dev` indents its answers.
+        is_compact = all(text.startswith(b"[" + ROW_START) for text in (before, after))
         if not (is_compact and is_in_order):
             return None
         old_texts: set[bytes] = set()
@@ -52,7 +53,8 @@ class AnswerComparer:
         old, new = _decode(old_texts - new_texts), _decode(new_texts - old_texts)
         if any(item["ModifyIndex"] <= known for item in new):
             return None
-        if any("%" in item["Key"] for item in (*old, *new)):  # such a key may have a second name; see `names.py`
+        # A percent-encoded key may also be stored under a second name; see `names.py`.
+        if any("%" in item["Key"] for item in (*old, *new)):
             return None
         deleted = {row.key: KeyRow(row.key, row.value, 0, revision) for row in rows_of(old, self._start, self._end)}
         return list((deleted | {row.key: row for row in rows_of(new, self._start, self._end)}).values())

@@ -29,8 +29,9 @@ __all__ = ["KeyReader", "not_consul"]
 SAMPLE_ROWS: Final = 8
 LISTINGS_MAX: Final = 3
 SMALL_PREFIX_SECONDS: Final = 10.0
+"""How long a prefix that was found to be small is read directly, without listing its keys first."""
 SMALL_PREFIXES_MAX: Final = 1000
-"""For how long a prefix that was small is read without a listing, and how many such prefixes are remembered."""
+"""How many small prefixes are remembered."""
 APP_TABLE: Final = re.compile(rb"\.quorate/app/[^/]+/live/$")
 """Matches an app's table, which is always read whole. The workers' large rows would skew a sample of its size."""
 
@@ -123,7 +124,7 @@ class KeyReader:
 
     def _values_exceed_page(self, names: list[str]) -> Flow[bool]:
         """Estimate from a sample whether the values of these keys exceed ``PAGE_BYTES`` in total."""
-        if len(names) <= 2 * SAMPLE_ROWS:  # these always fit, because a value has at most 512 KiB
+        if len(names) <= 2 * SAMPLE_ROWS:  # so few values always fit, because each has at most 512 KiB
             return False
         sample = [names[(len(names) - 1) * at // (SAMPLE_ROWS - 1)] for at in range(SAMPLE_ROWS)]
         items, size = yield from self._read_existing(sample, False)

@@ -57,7 +57,9 @@ class ConsulSession:
         self._guard = guard
         self._agents = agents
         self._reader = reader
-        self._flags = itertools.count(secrets.randbits(62))  # almost certainly differs from any key's flags
+        # Each write gets a new `Flags` value. The random start makes it almost certain to differ from the key's current
+        # one.
+        self._flags = itertools.count(secrets.randbits(62))
         self._accepts_watches = True
         lease.ended.then(lambda _: self.end_watches())
 

@@ -25,12 +25,16 @@ WATCH_SECONDS: Final = 60
 PAUSE_SECONDS: Final = 0.1
 """Seconds between attempts while no agent answers."""
 LARGE_ANSWER_BYTES: Final = 128 << 10
+"""The answer size at or above which a watch sleeps before its next query.
+
+Each answer contains the whole range, so a burst of changes would otherwise keep the servers and this thread busy.
+"""
 BYTES_PER_SECOND: Final = 2 << 20
+"""The download rate that the sleep after a large answer aims to stay below."""
 REST_FACTOR: Final = 4.0
+"""The minimum sleep after a large answer, as a multiple of the processor time that the answer took."""
 REST_SECONDS_MAX: Final = 2.0
-"""Each answer has the whole range. After a large answer, the watch sleeps long enough to stay below this rate, and at
-least for a multiple of the processor time that the answer took. A burst of changes would otherwise keep the servers and
-this thread busy."""
+"""The maximum sleep after a large answer. It takes precedence over the two values above."""
 
 
 @final

@@ -14,7 +14,7 @@ from quorate.errors import NoQuorum, Rejected
 __all__ = ["read_pages"]
 
 ROWS_MAX: Final = 10_000
-"""The maximum number of rows in a page. Small pages are costly too: etcd counts the rest of the range for each."""
+"""The maximum number of rows in a page. It is high, because etcd counts the rest of the range for every page."""
 
 
 def read_pages(request: Any, read: Callable[[Any], Flow[tuple[Any, int]]]) -> Flow[Found]:

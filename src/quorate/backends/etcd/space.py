@@ -30,10 +30,10 @@ __all__ = ["SpaceGuard"]
 WARNING_SHARE: Final = 0.8
 FULL_SHARE: Final = 0.95
 MEASURE_INTERVAL_BYTES: Final = 256 << 10
-"""A client measures the database each time that it has written this much."""
+"""How many bytes a client writes between two measurements of the database's size."""
 METRICS_SECONDS: Final = 1.0
 QUOTA_SECONDS: Final = 60.0
-"""The least time between two reads of the quota. It is read again while it is unknown or nearly reached."""
+"""The minimum time between two reads of the quota, which is reread only while it is unknown or nearly reached."""
 QUOTA_METRIC: Final = re.compile(rb"(?m)^etcd_server_quota_backend_bytes (\S+)")
 REMEDY: Final = (
     "delete keys and run `etcdctl compact`, and start the servers with --auto-compaction-retention or a larger "

@@ -68,9 +68,10 @@ class PostgresSession:
         return time.monotonic() < self._channel.withheld_until
 
     def reserve_only(self, is_reserved: Callable[[bytes], bool]) -> None:
-        """Withhold only these keys from this session after a failover. The caller has its own fence for the others.
+        """Limit this session's pause after a failover to the keys for which ``is_reserved`` returns True.
 
-        A refused write then fails at once, so that the caller can repeat it without the reserved keys.
+        The caller must protect all other keys against their former owners. A write of a reserved key then fails at once
+        instead of waiting, so that the caller can repeat it without the reserved keys.
         """
         self._is_reserved = is_reserved
 

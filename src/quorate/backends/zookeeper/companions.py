@@ -29,7 +29,10 @@ __all__ = ["Companions"]
 
 @final
 class Companions:
-    """The companions of the session ``main``. ``connect`` opens a connection whose loss is reported like ``main``'s."""
+    """The companions of the session ``main``.
+
+    ``connect`` opens a new connection, and reports its loss to the same callback as the loss of ``main``.
+    """
 
     def __init__(
         self, main: SessionConnection, connect: Callable[[], SessionConnection], namespace: Namespace, acl: list[Any]

@@ -46,7 +46,7 @@ SILENCE_SHARE: Final = 1 / 6
 SILENCE_SECONDS: Final = 0.2
 """The time that a server may be silent, as a share of the timeout and as a minimum."""
 LARGE_READ_SILENCE_SHARE: Final = 1 / 3
-"""Replaces ``SILENCE_SHARE`` during a large read, which would take just as long on another server."""
+"""The value of ``SILENCE_SHARE`` during a large read. It is higher, because another server would be just as slow."""
 PROBE_SHARE: Final = 1 / 4
 """The longest time for which a silent server is skipped, as a share of the timeout."""
 COMMAND_SECONDS: Final = 2.0
@@ -295,9 +295,9 @@ class SessionConnection:
                 self.client._connection._socket.shutdown(socket.SHUT_RDWR)
 
     def _is_server_silent(self, since: float) -> bool:
-        """Return whether the server is to blame for a late renewal.
+        """Return whether a renewal is late because the server is silent, and not because this process is busy.
 
-        If this process is late, a new connection would only add to its work: all watches would read their keys again.
+        Reconnecting would only add to the work of a busy process, because all watches would read their keys again.
         """
         now, current = time.monotonic(), self.client._connection._socket
         with contextlib.suppress(ValueError, AttributeError):  # the socket is being closed
@@ -336,7 +336,10 @@ class SessionConnection:
         return None
 
     def send(self, request: Any, *, is_write: bool = True) -> Reply[Any]:
-        """Send a request without kazoo's slower methods. Only the answer to a write comes from the leader."""
+        """Send a request, bypassing kazoo's slower methods.
+
+        ``is_write`` says that the request passes through the leader, so that its answer counts as a renewal.
+        """
         result = self._handler.async_result()
         self.client._call(request, result)
         return self._sent(result, is_write)

@@ -31,14 +31,15 @@ from quorate.client.flow import Flow
 __all__ = ["DECODED_NAMES_MAX", "read_cached_keys"]
 
 SMALL_LISTING_MAX: Final = 64
-"""A directory with at most this many nodes is not cached."""
+"""The number of nodes up to which a directory is listed for each read instead of being cached."""
 IDLE_SECONDS: Final = 150.0
-"""How long a listing stays cached after its last read. Health counts the tasks more often than that."""
+"""How long a listing stays cached after its last read. Health checks read it often enough to keep it cached."""
 DECODED_NAMES_MAX: Final = 5000
 """How many names of a listing are decoded at a time. The session cannot be renewed meanwhile."""
 READ_KEYS_MAX: Final = 4096
+"""How many recently read keys are remembered."""
 CHECKS_AT_ONCE: Final = 128
-"""How many recently read keys are remembered, and how many of them are checked for deletion at a time."""
+"""How many recently read keys are checked for deletion at a time."""
 
 _PLAIN_BYTES: Final = f"{string.ascii_letters}{string.digits}_.~/-".encode()
 
@@ -116,7 +117,8 @@ class CachedListing:
     def _catch_up(self, stat: Any) -> Flow[None]:
         surplus = len(self._keys) - stat.numChildren
         has_missed_only_deletions = self._count_missed(stat) == surplus
-        with contextlib.suppress(MarshallingError, UnimplementedError):  # `WatchManagerOptimized` has no such watches
+        # A server that uses `WatchManagerOptimized` has no persistent watches.
+        with contextlib.suppress(MarshallingError, UnimplementedError):
             yield self._connection.watch_children(self._path, self)
         if not (
             has_missed_only_deletions and surplus <= len(self._read_keys) and (yield from self._drop_deleted_keys())

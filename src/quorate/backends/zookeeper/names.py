@@ -31,7 +31,7 @@ PLAIN_KEY: Final = re.compile(rb"[A-Za-z0-9_.~/-]*")
 
 
 def _quote(leaf: bytes) -> str:
-    """Percent-encode the last part of a key, with a fast path for the usual keys, in which only slashes need it."""
+    """Percent-encode the last part of a key, with a fast path for keys in which only slashes need encoding."""
     return leaf.decode().replace("/", "%2F") if PLAIN_KEY.fullmatch(leaf) else quote_from_bytes(leaf, safe="")
 
 

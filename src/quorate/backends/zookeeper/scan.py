@@ -41,11 +41,11 @@ READ_NODES_MAX: Final = 32
 BATCHED_PATHS: Final = re.compile(r"/\.quorate/(backend/generations|app/[^/]+/(live|incoming|reminders|search))/")
 """Matches the nodes that are read in batches. They are small, except for incoming rows, which are paged by size.
 
-A server builds the whole answer in its memory, for each reader anew. With large values, a few readers can exhaust its
-heap. The answer for a single node comes from a cache that all readers share.
+Other nodes may be large, and are read one by one. A server builds the answer to each batch in memory, so a few readers
+of large batches can exhaust its heap. The answer for a single node comes from a cache that all readers share.
 """
 READ_OVERHEAD_BYTES: Final = 32
-"""Room for the headers of a request, for each of its nodes."""
+"""The bytes that each node adds to a batched request, besides its path."""
 PAGE_ROWS: Final = 2500
 """See :attr:`quorate.backends.service.Service.page_rows`."""
 TAG: Final = make_acl("world", "anyone")

@@ -152,7 +152,8 @@ class ZooKeeperWatch:
         for path in paths:
             parts = self._directories.get(path, [])
             if _is_directory_of_app(parts) and path not in self._persistent_watches:
-                # A server with `WatchManagerOptimized` has no persistent watches. The listing reports missing rights.
+                # Fall back to an ordinary watch if this fails. A server with `WatchManagerOptimized` has no persistent
+                # watches, and the listing below reports missing rights.
                 with contextlib.suppress(MarshallingError, UnimplementedError, AccessDenied):
                     yield self._connection.watch_children(path, self)
                     self._persistent_watches[path] = parts

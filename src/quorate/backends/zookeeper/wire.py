@@ -117,7 +117,7 @@ class _Socket:
         return received[:size]
 
     def take_events(self) -> list[WatchedEvent]:
-        """Remove the notifications from the front of the buffer. kazoo would poll the socket again for each."""
+        """Remove and return the watch events at the front of the buffer. kazoo would poll the socket once per event."""
         events, received, at = [], self._received, 0
         while at + _FRAME.size <= len(received):
             length, xid, _, _ = _FRAME.unpack_from(received, at)
@@ -249,7 +249,7 @@ class GetEphemerals:
 
 
 class ListNames(GetChildren):  # type: ignore[misc]
-    """Lists a directory several times faster than kazoo. It garbles names that are not ASCII, which are never ours."""
+    """Lists a directory several times faster than kazoo. It garbles non-ASCII names, which Quorate never creates."""
 
     def deserialize(self, answer: bytes, offset: int) -> list[str]:
         return _NAME.findall(answer.decode("latin-1"), offset + int_struct.size)

@@ -81,7 +81,8 @@ class Writer:
         while True:
             steps = list(self._steps(rows, writes, known))
             transaction = EncodedTransaction([operation for _, _, operation in steps])
-            check_transaction(transaction.size, self._namespace.buffer_bytes)  # with conditions, ACLs and generations
+            # Check again with the full size, which includes conditions, ACLs and generation nodes.
+            check_transaction(transaction.size, self._namespace.buffer_bytes)
             yield from self._count_new_nodes(steps)
             if not self._connection.client.connected or self._connection.is_over:
                 yield self._connection.call("sync_async", "/")  # raises the reason

@@ -25,7 +25,10 @@ _LIBRARIES: Final = sys.stdlib_module_names | {
 }  # fmt: skip
 """The packages to which Quorate passes values or passwords, and those that wrap their functions."""
 _MASKING_MODULE: Final = "django.views.decorators.debug"
-"""Django reads the frame of ``@sensitive_variables`` to learn which of the program's variables it has to mask."""
+"""The module of Django's ``@sensitive_variables``, whose frames keep their variables.
+
+Django reads those frames to learn which of the program's variables it has to mask.
+"""
 _RESUMABLE: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
@@ -83,10 +86,10 @@ def _copy_without_locals(entry: TracebackType) -> TracebackType:
 
 
 def free_locals(error: BaseException) -> None:
-    """Free the variables of the functions that an error and its causes have ended. The tracebacks stay.
+    """Free the local variables of the finished frames in the tracebacks of an error and its causes.
 
-    If one of those variables refers to the error, as in most loops of retries, they would all stay until the garbage
-    collector's next full pass.
+    The tracebacks stay. If a variable refers to the error, as in most retry loops, the reference cycle would otherwise
+    keep all the variables alive until the garbage collector's next full pass.
     """
     errors: list[BaseException | None] = [error]
     seen = set()
@@ -100,7 +103,7 @@ def free_locals(error: BaseException) -> None:
 
 
 def _clear(frame: FrameType) -> bool:
-    """Free the variables of a frame if its function has ended, and return whether it has."""
+    """Free the variables of a frame if its function has ended. Return whether they were freed."""
     if _may_be_suspended(frame):
         return False
     try:

@@ -1,4 +1,4 @@
-"""The row that stands for a worker's process, also while it has no session. This module does no I/O."""
+"""The stored record of a worker's process, which outlives the worker's session. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ FROZEN_SECONDS: Final = 60.0
 """The default of ``app.run(frozen_seconds=)``."""
 
 LifeSign: TypeAlias = Literal["unknown", "alive", "silent", "ended"]
-"""What is known of a process: nothing yet, that it shows a sign of life, that it shows none, or that it has ended."""
+"""What is known about a process: nothing yet, it shows a sign of life, it shows no sign, or it has certainly ended."""
 
 
 class WorkerProcess(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One ``app.run()``. No other worker repeats its attempts while this row exists. Durations are in seconds."""
+    """The stored row for one call of ``app.run()``. Durations are in seconds.
+
+    While this row exists, no other worker repeats the attempts of the process.
+    """
 
     id: str
     worker: str

@@ -10,7 +10,7 @@ from typing import Final
 __all__ = ["NO_ADDRESS", "join_route", "split_route"]
 
 NO_ADDRESS: Final = "127.0.0.1:0"
-"""The address of a worker with ``listen="none"``. Earlier releases try it, and are refused at once."""
+"""The placeholder address of a worker with ``listen="none"``. Earlier releases connect to it, and fail at once."""
 
 
 def join_route(address: str, process: str, machine: str = "") -> str:

@@ -53,9 +53,10 @@ Status: TypeAlias = Literal["queued", "running", "stuck", "completed", "failed",
 Stage: TypeAlias = Literal["delayed", "waiting", "executing", "retrying"]
 Kind: TypeAlias = Literal["input", "step", "call", "read", "sleep", "signal", "child", "cancel", "end"]
 Holder: TypeAlias = tuple[str, int]
-"""The process id of a run's owner, and a number. A later owner uses both to find the attempts that have no token.
+"""Identifies one period in which a run executes: the process id of the run's owner, and a number.
 
-The number changes each time the run begins to execute, so attempts that remain from an earlier execution never match.
+A later owner uses the pair to find the attempts that have no ``AttemptToken``. The number changes each time the run
+begins to execute, so attempts that remain from an earlier period never match.
 """
 
 
@@ -306,9 +307,9 @@ class RunRecord(RunHead, frozen=True, omit_defaults=True, kw_only=True, gc=False
     first_parent: tuple[str, bytes, str, str] | None = None
     """From format 6 on, the first of the ``parents``: its workflow, id, incarnation and subscription."""
     enqueued: float | None = None
-    """When ``enqueue`` or an outbox stored the start. Quorate 0.6.0 ignores this field, and drops it in a write."""
+    """When the run was enqueued or written to an outbox. Quorate 0.6.0 drops this field if it rewrites the record."""
     holder: Holder | None = None
-    """From format 7 on, set while attempts may have begun that the journal does not show."""
+    """The process that may be running attempts that the journal does not show, if any. Added in format 7."""
     row: bytes = b""
     """From format 7 on, the row of ``enqueue`` or of an outbox that started the run; see delivery/row_starts.py."""
 

@@ -57,7 +57,10 @@ class Offer(msgspec.Struct, frozen=True, omit_defaults=True):
     task: TaskOffer | None = None
     """Set for a task, if the worker's store can keep a backlog."""
     erases_early_for: str | None = None
-    """None without ``min_retention``. Otherwise the name of the client whose quota this worker uses, or ""."""
+    """The name of the client whose storage quota this worker watches in order to erase ended runs early.
+
+    Empty if the worker's writes count toward no client's quota. None if the component has no ``min_retention``.
+    """
 
 
 class Declaration(msgspec.Struct, frozen=True, omit_defaults=True):

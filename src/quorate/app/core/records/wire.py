@@ -54,7 +54,10 @@ ADMIN: Final = ".admin"
 STEP: Final = b"step"
 """The ``message`` of a call from a workflow's run. ``sender`` is the run, and ``after`` the epoch of its owner."""
 ROW: Final = b"row"
-"""The ``message`` of a start that a relay has read in a row. ``digest`` names that row. Added in format 7."""
+"""The ``message`` of a call with which a relay starts a run directly from a row of ``enqueue`` or of an outbox.
+
+``digest`` identifies the row. Added in format 7.
+"""
 CREDITS: Final = 16
 """How many values of a stream are sent before its caller has requested more."""
 
@@ -65,7 +68,7 @@ class Challenge(msgspec.Struct, array_like=True, gc=False, tag=0, frozen=True):
     version: int
     nonce: bytes
     stamp: bytes = b""
-    """See ``transport/stamps.py``. Workers of Quorate 0.6 and earlier send none."""
+    """The worker's next stamp; see ``transport/stamps.py``. Empty for workers of Quorate 0.6 and earlier."""
 
 
 class Hello(msgspec.Struct, array_like=True, gc=False, tag=1, frozen=True):

@@ -116,7 +116,10 @@ class Continuity:
             await asyncio.wait([self._attaching])
 
     async def delete_writers(self) -> None:
-        """Delete the rows of a closed store's writers, which nobody else reads. In an outage, they are swept later."""
+        """Delete this store's rows in ``quorate_writers`` after it has closed. No other process reads them.
+
+        If the deletion fails, a later sweep removes the rows.
+        """
         writers, self._acknowledged = list(self._acknowledged), {}
         if writers and self._settled_writes == self._unknown_writes:
             with contextlib.suppress(QuorateError, asyncio.TimeoutError):

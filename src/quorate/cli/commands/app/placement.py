@@ -27,7 +27,10 @@ REASONS_MAX: Final = 10
 ROWS_MAX: Final = 10
 """The maximum number of rows that ``status`` prints of a table that grows with the number of tasks."""
 LISTED_COMPONENTS_MAX: Final = 5
-"""In an app with more components, ``status`` lists only those whose slots move or lack an owner."""
+"""The number of components up to which ``status`` lists them all.
+
+In a larger app, it lists only the components whose slots are moving or lack an owner.
+"""
 BACKLOG_KINDS: Final = {
     "incoming": "enqueued tasks",
     "waiting": "waiting messages",
@@ -92,7 +95,8 @@ def _reason_lines(reasons: list[dict[str, str]]) -> list[str]:
     """Return the first reasons of each kind. Without workers, each of a thousand tasks has the same one."""
     lines = []
     kinds = dict.fromkeys(reason["kind"] for reason in reasons)
-    for kind in sorted(kinds, key=lambda kind: kind != "no_worker"):  # first, because it causes the other reasons
+    # "no_worker" comes first, because it causes the other reasons.
+    for kind in sorted(kinds, key=lambda kind: kind != "no_worker"):
         texts = [reason["text"] for reason in reasons if reason["kind"] == kind]
         lines += texts[:REASONS_MAX]
         if more := texts[REASONS_MAX:]:

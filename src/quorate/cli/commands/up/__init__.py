@@ -92,8 +92,8 @@ def run_cluster(
     settings = [word for name, value in raft for word in ("--raft", f"{name}={value}")]
     with (
         directory,
-        handling([signal.SIGINT, signal.SIGTERM], signal.default_int_handler),  # it raises KeyboardInterrupt
-        handling([signal.SIGHUP], signal.default_int_handler, keep_ignored=True),  # nohup ignores it
+        handling([signal.SIGINT, signal.SIGTERM], signal.default_int_handler),  # raises KeyboardInterrupt
+        handling([signal.SIGHUP], signal.default_int_handler, keep_ignored=True),  # nohup ignores SIGHUP
     ):
         view: View
         if as_json:

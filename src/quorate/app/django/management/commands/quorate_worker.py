@@ -82,7 +82,8 @@ class Command(BaseCommand):  # type: ignore[misc]
             raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from error
 
     def _run(self, given: dict[str, Any], stack: contextlib.ExitStack) -> None:
-        program = self._find_program(given)  # before passwords are hidden in the command line
+        # This needs the original sys.argv, so it runs before the passwords are masked.
+        program = self._find_program(given)
         if self._called_from_command_line:
             hide_passwords_in_argv()
         options = parse_options(given)
