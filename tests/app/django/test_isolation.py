@@ -79,7 +79,7 @@ def count_rows(url, text):
     ],
 )
 def test_tests_reach_only_a_cluster_that_they_name(project, url, runner, source):
-    real, own = f"{url}real/", f"{url}own/"
+    real, own = f"{url}-real", f"{url}-own"
     project.configure(f'{TWO_SETTINGS}QUORATE_APP = "shop.own:app"')
     project.environment |= {"REAL_URL": real, "OWN_URL": own}
     if source == "settings":
