@@ -37,7 +37,9 @@ class Shell:
         return result
 
     def json(self, command, *arguments, **options):
-        return json.loads(self.run(f"{command} --json", *arguments, **options).stdout)
+        result = self.run(f"{command} --json", *arguments, **options)
+        assert result.stdout, result.stderr
+        return json.loads(result.stdout)
 
     def pages(self, command, field):
         pages = [self.json(command)]

@@ -105,7 +105,7 @@ def test_worker_finalizes_when_the_last_old_one_has_left(not_finalized, worker, 
     worker.call(running.client.delete(RECEIPTS))
     old.join(format)
     assert shell.json("finalize bank -y") == FINALIZED | {"finalized": False, "waiting_for": ["old"]}
-    assert "finalized: not yet; waiting for old" in shell.run("status bank --timeout 2", code=None).stdout
+    assert "finalized: not yet; waiting for old" in shell.run("status bank", code=None).stdout
     worker.call(until(lambda: "will be finalized when these older workers have left: old" in caplog.text))
     with pytest.raises(Unsupported, match="bank still waits for its older workers: upgrade or stop old"):
         worker.call(guard.require_finalized("a repair"))

@@ -24,7 +24,7 @@ __all__ = ["old"]
 
 
 def standing(shell):
-    status = shell.json("status bank --timeout 2", code=None)["apps"][0]
+    status = shell.json("status bank", code=None)["apps"][0]
     return status["finalized"], status["finalize_waits_for"], status["rolls_back_to"]
 
 
@@ -66,7 +66,7 @@ def test_workers_of_the_last_release_hold_back_only_the_newest_format(not_finali
     assert shell.json("finalize bank -y") == FINALIZED | {"finalized": False, "waiting_for": ["old"]}
     worker.call(until(lambda: "will be finalized when these older workers have left: old" in caplog.text))
     assert standing(shell) == (True, ["old"], "0.4")
-    assert "yes, for Quorate 0.4; waiting for old" in shell.run("status bank --timeout 2", code=None).stdout
+    assert "yes, for Quorate 0.4; waiting for old" in shell.run("status bank", code=None).stdout
     worker.call(guard.require_finalized("a repair"))
     with pytest.raises(Unsupported, match="bank still waits for its older workers: upgrade or stop old"):
         worker.call(guard.require_format("a deadline", 5))
