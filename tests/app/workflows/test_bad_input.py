@@ -337,7 +337,8 @@ def test_step_that_ends_real_workers_fails_and_spares_other_runs(url, effect):
             await client.put("done", b"")
             await asyncio.gather(*(other.result(timeout=PATIENCE) for other in others))
 
-    with Command("app", "run", "poison_step_app:app", f"--url={url}", "--workers=2", cwd=APPS) as workers:
+    options = ["--frozen-seconds=0"] if effect == "block" else []  # by default, a step outlasts its worker's session
+    with Command("app", "run", "poison_step_app:app", f"--url={url}", "--workers=2", *options, cwd=APPS) as workers:
         workers.line("worker started")
         asyncio.run(main())
 
