@@ -198,7 +198,7 @@ def test_compiled_code_that_holds_the_gil_fails_with_advice(monkeypatch: pytest.
         with pytest.raises(q.StepFailed, match=r"WorkerLost.*holds the GIL to a task with process=True"):
             await hold.execute()
 
-    play(app, scenario, remote=False, ttl=1)
+    play(app, scenario, remote=False, ttl=1, frozen_seconds=0)  # by default, the task would outlast the session
 
 
 @each_kind
