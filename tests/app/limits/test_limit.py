@@ -12,7 +12,7 @@ from app.support.apps.limited_app import Limited, limited, results
 from app.support.apps.streaming_app import Streaming
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, end_session, until
-from quorate import ConfigError, InvalidArgument, SessionLost
+from quorate import ConfigError, InvalidArgument, RequestTimeout, SessionLost
 from quorate.app.placement import plan
 from quorate.testing import run_app
 
@@ -191,7 +191,10 @@ def test_limits_and_outputs_work_over_any_service(url):
             runs = await asyncio.gather(*starts)
             await world.expect(world.jobs, queued_runs=80)
             await world.jobs.resume()  # more admissions than fit into one commit of Consul
-            await results(runs)
+            try:
+                await results(runs)
+            except RequestTimeout:
+                pytest.fail(f"only {world.log} have run, at {world.times}; {await world.model.status()}")
             await world.expect(world.jobs, admitted_runs=0)
             assert len(await streaming.words(await streaming.start(speak))) == 200
 
