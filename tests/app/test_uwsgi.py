@@ -73,6 +73,14 @@ after_fork(lambda: resume_in_child(start_thread))
 sys.setswitchinterval(1000)  # so that the thread is idle when start() returns
 start_thread()
 """
+LIST_THREADS = """
+def application(request, respond):
+    respond("200 OK", [])
+    started_here = set(threading.enumerate()) - inherited
+    return [thread.name.encode() for thread in started_here]
+
+inherited = set(threading.enumerate())
+"""
 AT_IMPORT = {
     "closed connection": "with app.connect_sync(): send.enqueue('import')",
     "plain enqueue": "send.enqueue('import')",
@@ -86,6 +94,7 @@ OPTIONS = {
     "subinterpreter": "--enable-threads --manage-script-name --mount=/other=wsgiref.simple_server:demo_app "
     "--mount=/site=web:application",
 }
+OPTIONS["single interpreter"] = f"{OPTIONS['subinterpreter']} --single-interpreter"
 IN_THE_GATE = [("closed connection", "no threads"), ("threads", "no threads"), ("threads", "threads")]
 
 
@@ -156,6 +165,12 @@ def test_python_is_told_once_and_before_threads_resume(options, tmp_path):
     with serve(site, f"--module=web {options}", "", tmp_path):
         until(lambda: len(list(tmp_path.glob("*.report"))) == 2)
     assert [path.read_text(encoding="utf-8") for path in tmp_path.glob("*.report")] == ["told resumed"] * 2
+
+
+@pytest.mark.slow
+def test_idle_thread_resumes_in_its_subinterpreter(tmp_path):
+    with serve(RESUMING_SITE + LIST_THREADS, OPTIONS["subinterpreter"], "", tmp_path) as get:
+        assert get("/site") == "resumed"
 
 
 @pytest.mark.slow
