@@ -56,7 +56,10 @@ FIGURES = {
     "settling": ["-m bench settling"],
     "stored-state": ["bench/peers/components.py --rounds 5"],
     "indexes": ["-m bench indexes cluster", "-m bench indexes postgres"],
-    "workflows": ["bench/workflows.py --only peers waiting long large commits features"],
+    "workflows": [
+        "bench/workflows.py --only peers waiting long large commits",
+        "bench/workflows.py --only features --rounds 8",  # its turns are short, so fewer rounds give unsteady ratios
+    ],
     "sustained": ["-m bench workflows --only sustained"],
     "bottleneck": ["-m bench workflows --only bottleneck"],
     "deployed": ["-m bench workflows --only production"],
