@@ -87,8 +87,9 @@ def test_id_is_listed_once():
 def test_id_with_other_arguments_warns_because_that_task_would_never_run(way):
     with capture(app) as tasks:
         WAYS[way](greet.at("one"), "Anna")
-        with pytest.warns(RuntimeWarning, match="greet.*'one'.*other arguments"):
+        with pytest.warns(RuntimeWarning, match="greet.*'one'.*other arguments") as warnings:
             WAYS[way](greet.at("one"), "Ben")
+    assert warnings.pop(RuntimeWarning).filename == __file__
     assert [task.arguments["name"] for task in tasks] == ["Anna"]
 
 

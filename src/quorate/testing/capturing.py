@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
+import sys
 import threading
 import warnings
 from collections.abc import Iterator
@@ -23,6 +24,7 @@ from quorate.app.workflows.handle import WorkflowHandle
 from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.program import Program
 from quorate.client.capabilities import QUORATE
+from quorate.client.reporting.frames import is_own_frame
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["CapturedTask", "capture"]
@@ -110,7 +112,7 @@ class _ListRecorder(Recorder):
         if has_conflict:
             warnings.warn(
                 f"{handle!r} exists with other arguments, so workers would set this task aside: use another id",
-                RuntimeWarning, stacklevel=1,
+                RuntimeWarning, stacklevel=_find_user_stacklevel(),
             )  # fmt: skip
         return handle
 
@@ -141,6 +143,14 @@ class _RefusingCaller:
 
     def call(self, reference: Reference, *request: object) -> NoReturn:
         raise ConfigError(f"{reference!r} has no run, because capture() only lists tasks: test this with run_app()")
+
+
+def _find_user_stacklevel() -> int:
+    """Return the ``stacklevel`` at which the caller's warning names the innermost line of the user's code."""
+    frame, level = sys._getframe(1), 1
+    while frame.f_back is not None and is_own_frame(frame.f_globals.get("__name__"), is_caller_own=True):
+        frame, level = frame.f_back, level + 1
+    return level
 
 
 def _differs(program: Program, first: Any, second: Any) -> bool:
