@@ -12,10 +12,11 @@ import sqlalchemy
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
 from quorate import CallFailed, ConfigError
+from quorate.app.http import router
 from quorate.testing import explore, run_app
 
 HEADER = """
-import sqlite3
+import sqlite3, typing
 import quorate.app as q
 
 app, seen = q.App("shop"), []
@@ -27,6 +28,13 @@ async def use(rig):
     await ping.execute()
 """
 UNRESOLVABLE = {"not imported": "Pool", "circular import": "sqlite3.Pool", "generic in stubs": "sqlite3.Cursor[int]"}
+GENERIC_FUNCTION = """
+def work[T](items: list[T], pool: HINT = q.resource()) -> T:
+    seen.append(pool)
+    return items[0]
+"""
+if sys.version_info < (3, 12):  # which introduced this syntax
+    GENERIC_FUNCTION = GENERIC_FUNCTION.replace("work[T]", "work") + "work.__type_params__ = (typing.TypeVar('T'),)"
 PROGRAMS = {
     "task": """
 @app.task
@@ -35,6 +43,12 @@ def work(tags: list[str] = None, pool: HINT = q.resource()) -> None:
 
 async def use(rig):
     await work.execute()
+""",
+    "generic task": f"""{GENERIC_FUNCTION}
+work = app.task(work)
+
+async def use(rig):
+    assert await work.execute([7]) == 7
 """,
     "component": """
 @app.sharded(slots=1)
@@ -146,6 +160,17 @@ async def test_scenario_may_have_such_an_annotation(load):
     module = load("async def scenario(rig: HINT):\n    seen.append(await ping.execute())")
     await explore(module.app, module.scenario, faults=["error"])
     assert module.seen
+
+
+def test_exposed_method_may_have_such_an_annotation(load):
+    module = load("""
+@app.sharded(slots=1)
+class Cart(q.Component[str]):
+    @q.call
+    def add(self: HINT, count: int) -> int: ...
+""")
+    routes = router(module.app, expose=[module.Cart.add], authorize=lambda request, target: True).routes
+    assert any(route.path.endswith("/add") for route in routes)
 
 
 @pytest.mark.parametrize("resource", ["", ", pool: HINT = q.resource()"])

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from types import FunctionType
-from typing import Annotated, Any, Final, Literal, TypeAlias, final, get_args, get_type_hints
+from typing import Annotated, Any, Final, Literal, TypeAlias, final
 
 import msgspec
 
@@ -205,12 +205,10 @@ def _operations_of(definition: Definition, member: object) -> Iterator[Operation
     if program is None:
         for name, method in definition.methods.items():
             if method.declared_function is member and not name.startswith("_"):
-                result = get_type_hints(method.function).get("return", Any)
-                result = (get_args(result) or (Any,))[0] if method.is_stream else result
                 action: Any = method.kind
                 yield Operation(
-                    definition, action, name, inspect.getdoc(method.function) or "", _parameters_of(method), result,
-                    takes_idempotency_key=method.is_exactly_once,
+                    definition, action, name, inspect.getdoc(method.function) or "", _parameters_of(method),
+                    method.result_type, takes_idempotency_key=method.is_exactly_once,
                 )  # fmt: skip
     elif workflow_of(member) is program.cls:
         description = f"Start the run. Repeating this does nothing.\n\n{inspect.cleandoc(program.cls.__doc__ or '')}"

@@ -174,4 +174,6 @@ def _type_hints(function: Callable[..., Any], names: list[str]) -> dict[str, Any
     chosen = {name: hint for name, hint in written.items() if name in names}
     if len(chosen) == len(written):
         return get_type_hints(function)
-    return get_type_hints(SimpleNamespace(__annotations__=chosen), inspect.unwrap(function).__globals__)
+    inner = inspect.unwrap(function)
+    type_parameters = {parameter.__name__: parameter for parameter in getattr(inner, "__type_params__", ())}
+    return get_type_hints(SimpleNamespace(__annotations__=chosen), inner.__globals__, type_parameters or None)

@@ -175,9 +175,10 @@ def _check_class(cls: type[Workflow[Any, Any]]) -> tuple[Any, ...]:
         if isinstance(getattr(cls, name, None), (Signal, Output)):
             role = "a signal" if isinstance(getattr(cls, name), Signal) else "an output"
             raise ConfigError(f"{cls.__name__}.{name} cannot be {role}, because workflows use that name: rename it")
+    is_task = "__quorate_task__" in vars(cls)  # the result of a generic function may be a type variable
     for base in cls.__mro__:
         for generic in vars(base).get("__orig_bases__", ()):
             types = get_args(generic)
-            if get_origin(generic) is Workflow and not any(isinstance(type, TypeVar) for type in types):
+            if get_origin(generic) is Workflow and (is_task or not any(isinstance(type, TypeVar) for type in types)):
                 return types
     raise ConfigError(f"{cls.__name__} does not name its types: write class {cls.__name__}(q.Workflow[Input, Result])")
