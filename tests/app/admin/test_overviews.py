@@ -90,7 +90,9 @@ async def test_killed_attempt_waits_while_no_worker_runs(names):
             rows = (await list_page(reader, RunFilter("work", stage=stage))).rows
             assert {row.id: row.stage for row in rows} == dict.fromkeys(ids, "waiting")
         run = (await reader.report("work", "long")).status
-        assert (run.stage, run.worker, run.reason, run.since) == ("waiting", None, "no worker runs", run.started)
+        assert (run.stage, run.worker, run.since) == ("waiting", None, run.started)
+        assert run.reason == "no worker runs; its attempt goes on if its worker is only frozen or cut off"
+        assert all(row.reason == (run.reason if row.id == "long" else "no worker runs") for row in rows)
 
 
 @in_event_loop

@@ -51,6 +51,7 @@ LOADS_AT_ONCE: Final = 64
 ATTEMPT_SECONDS: Final = 1.0
 """How long a list waits for the owner of an executing task, which alone knows when its own attempt began."""
 
+_MAY_STILL_EXECUTE: Final = "its attempt goes on if its worker is only frozen or cut off"
 _decode_record: Final = msgspec.msgpack.Decoder(RunRecord).decode
 
 
@@ -126,15 +127,15 @@ class AppRuns:
 
     async def find_unreadable_workflows(self) -> list[str]:
         """Return the workflows and tasks that were deleted from the code, and whose runs this process cannot search."""
-        deleted = sorted(filter(self.admin.table.is_undeclared, (await self._read_programs()).entries))
+        deleted = sorted(filter(self.admin.table.is_undeclared, (await self._get_known_programs()).entries))
         return [name for name in deleted if not (self.is_direct and self.has_index(name, BY_STATUS))]
 
     async def workflows(self) -> list[str]:
         """Return the workflows and tasks that the workers declare, and those in the store."""
         table = self.admin.table
         if table.workers:
-            return sorted((await self._read_programs()).entries.keys() - await self.find_unreadable_workflows())
-        if entries := (await self._read_programs()).entries:
+            return sorted((await self._get_known_programs()).entries.keys() - await self.find_unreadable_workflows())
+        if entries := (await self._get_known_programs()).entries:
             return sorted(entries)
         # Neither an import nor a worker of Quorate 0.5 stores the names.
         answers = await read_each(sorted(table.index_rows.keys() & table.declarations.keys()), self._is_workflow)
@@ -154,11 +155,11 @@ class AppRuns:
 
     async def queue_of(self, workflow: str) -> str | None:
         """Return the queue of a task, or None for a workflow."""
-        if (entry := (await self._read_programs()).entries.get(workflow)) is not None:
+        if (entry := (await self._get_known_programs()).entries.get(workflow)) is not None:
             return entry.queue
         return workflow.removeprefix(DJANGO_PREFIX) if workflow.startswith(DJANGO_PREFIX) else None
 
-    async def _read_programs(self) -> Programs:
+    async def _get_known_programs(self) -> Programs:
         if self._programs_at != (changes := self.admin.table.worker_changes):
             self._programs, self._programs_at = await known_programs(self.admin), changes
         return self._programs
@@ -316,7 +317,8 @@ class AppRuns:
             task, arguments = describe_call(run.workflow, to_plain_data(input))
             if filter.matches_call(task, arguments) or filter.matches_call(run.workflow, arguments):
                 queue = await self.queue_of(run.workflow)
-                rows.append((run.position, make_row(run.workflow, run.key.decode(), record, queue, task, arguments)))
+                row = make_row(run.workflow, run.key.decode(), record, queue, task, arguments)
+                rows.append((run.position, _note_lost_attempt(row, run.record)))
         return rows
 
     def _without_lost_attempt(self, workflow: str, record: RunRecord) -> RunRecord:
@@ -330,10 +332,7 @@ class AppRuns:
         """Return the rows with what records lack: the worker of an executing task, and why a waiting one waits."""
         tasks = {(row.queue, row.workflow) for row in rows if row.stage == "waiting" and row.queue}
         reasons = {task: self._explain_wait(queue, task) for queue, task in tasks}
-        rows = [
-            msgspec.structs.replace(row, reason=reasons.get(row.workflow, "")) if row.stage == "waiting" else row
-            for row in rows
-        ]
+        rows = [_with_reason(row, reasons.get(row.workflow, "")) if row.stage == "waiting" else row for row in rows]
         return [
             row for batch in in_batches(rows, LOADS_AT_ONCE) for row in await asyncio.gather(*map(self._locate, batch))
         ]
@@ -394,12 +393,26 @@ class AppRuns:
         report = build_report(journal, under_way)
         call = describe_call(workflow, report.input)
         record = self._without_lost_attempt(workflow, journal.record)
-        [row] = await self.complete([make_row(workflow, id, record, await self.queue_of(workflow), *call)])
+        row = make_row(workflow, id, record, await self.queue_of(workflow), *call)
+        [row] = await self.complete([_note_lost_attempt(row, journal.record)])
         return msgspec.structs.replace(report, status=msgspec.structs.replace(row, steps=report.status.steps))
 
 
 def _is_due(record: RunRecord) -> bool:
     return record.stage in ("delayed", "retrying") and record.due <= time.time()
+
+
+def _note_lost_attempt(row: RunRow, stored: RunRecord) -> RunRow:
+    """Add a warning to the row of a task that is shown as waiting only because its worker is absent."""
+    is_lost = (stored.stage, row.stage) == ("executing", "waiting")
+    return msgspec.structs.replace(row, reason=_MAY_STILL_EXECUTE) if is_lost else row
+
+
+def _with_reason(row: RunRow, reason: str) -> RunRow:
+    """Return the row with the reason for its wait, followed by any warning of :func:`_note_lost_attempt`."""
+    if reason and row.reason == _MAY_STILL_EXECUTE:
+        reason = f"{reason}; {row.reason}"
+    return msgspec.structs.replace(row, reason=reason)
 
 
 def _with_attempt(row: RunRow, owner: str, entry: JournalEntry | None) -> RunRow:
