@@ -179,6 +179,25 @@ async def test_permit_is_not_kept_for_a_run_that_takes_long_to_load(world, monke
     assert await run.result(timeout=PATIENCE) == "slow"
 
 
+@pytest.mark.parametrize("step", ["ask", "ask_alone"])
+@limited({"concurrency": 1})
+async def test_run_that_always_takes_long_to_load_gets_a_permit_in_the_end(world, monkeypatch, step):
+    class SlowLoading(asyncio.Semaphore):
+        async def acquire(self):
+            await asyncio.sleep(3 * permits.PERMIT_HOLD_SECONDS)
+            return await super().acquire()
+
+    monkeypatch.setattr(permits, "PERMIT_HOLD_SECONDS", 0.02)
+    monkeypatch.setattr(world.rig.running.engine, "loading", SlowLoading())
+    async with world.model.acquire():
+        await world.start(world.Flow, "slow", script=lambda self, input: getattr(self, step)(input))
+        await world.rig.settle()
+    for _ in range(12):  # a rival takes each permit that the run misses, and keeps it until the run is parked again
+        async with world.model.acquire():
+            await world.rig.settle()
+    assert world.log == ["slow"]
+
+
 @limited({"concurrency": 1}, workers=1)
 async def test_steps_go_on_when_their_limit_is_removed(world):
     await world.model.pause(1000)

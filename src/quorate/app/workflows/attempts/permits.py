@@ -36,7 +36,10 @@ UNLOAD_SECONDS: Final = 1.0
 TEST_UNLOAD_SECONDS: Final = 0.005
 """Replaces ``UNLOAD_SECONDS`` under a test's manual clock."""
 PERMIT_HOLD_SECONDS: Final = 5.0
-"""How long a granted permit is held while its run is being loaded again. After that, the run must request a new one."""
+"""How long a granted permit is held while its run is being loaded again. After that, the run must request a new one,
+which is held twice as long. Otherwise a run that always takes longer to load would miss every permit."""
+NEXT_HOLD_EXPIRY_SECONDS: Final = 600.0
+"""The longer hold is forgotten if the run has not requested a new permit within this time."""
 
 OnPermit: TypeAlias = Callable[[str], None]
 
@@ -56,6 +59,8 @@ class Parking:
         self._host = host
         self._dispatcher = dispatcher
         self._runs_being_loaded: set[tuple[OwnedSlot, bytes]] = set()
+        self._next_hold_seconds: dict[tuple[SlotId, bytes], float] = {}
+        """For each run that has just missed a permit, how long its next one is held."""
         self._clients = clients
         self._client_of_step: dict[object, PermitClient] = {}
         host.listen(self._forget_slot)
@@ -102,6 +107,16 @@ class Parking:
             except QuorateError:
                 on_load_ended(None)
 
+    def set_next_hold(self, owned: OwnedSlot, key: bytes, seconds: float) -> None:
+        """Set how long the next permits of a run are held while the run is being loaded."""
+        run = owned.slot_id, key
+        self._next_hold_seconds[run] = seconds
+        self.deadlines.add(time.monotonic() + NEXT_HOLD_EXPIRY_SECONDS, self._next_hold_seconds.pop, run)
+
+    def next_hold(self, owned: OwnedSlot, key: bytes) -> float:
+        """Return how many seconds the next permits of a run are held while the run is being loaded."""
+        return self._next_hold_seconds.get((owned.slot_id, key), PERMIT_HOLD_SECONDS)
+
     def _forget_slot(self, slot_id: SlotId) -> None:
         for permits in list(self.parked.get(slot_id, {}).values()):
             permits.release_all()
@@ -115,7 +130,9 @@ class RunPermits:
     The callback receives "" if no permit was granted, but ``expects_grant`` may have changed.
     """
 
-    __slots__ = ("_alarm", "_key", "_on_permit", "_owned", "_parking", "_tickets", "expects_grant", "inherited")
+    __slots__ = (
+        "_alarm", "_hold_seconds", "_key", "_on_permit", "_owned", "_parking", "_tickets", "expects_grant", "inherited",
+    )  # fmt: skip
 
     def __init__(self, parking: Parking, owned: OwnedSlot, key: bytes) -> None:
         self.expects_grant = False
@@ -125,6 +142,7 @@ class RunPermits:
         self._parking = parking
         self._owned = owned
         self._key = key
+        self._hold_seconds = parking.next_hold(owned, key)
         self._tickets: dict[str, Ticket] = {}
         self._on_permit: OnPermit | None = None
         self._alarm: Alarm | None = None
@@ -214,7 +232,7 @@ class RunPermits:
         is_granted = self._tickets[key].is_granted
         if self._on_permit is None:
             if is_granted:
-                self._replace_timer(PERMIT_HOLD_SECONDS, RunPermits._release_and_wake)
+                self._replace_timer(self._hold_seconds, RunPermits._release_and_wake)
             self._wake()
         elif is_granted:
             self._on_permit(key)
@@ -223,6 +241,7 @@ class RunPermits:
             self._on_permit("")
 
     def _release_and_wake(self) -> None:
+        self._parking.set_next_hold(self._owned, self._key, 2 * self._hold_seconds)
         self.release_all()
         self._wake()
 
