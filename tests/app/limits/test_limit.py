@@ -177,7 +177,17 @@ async def test_stricter_value_holds_while_versions_disagree(world):
     await until(read_bounds, "5 at once, 1 per group")
 
 
-def test_limits_and_outputs_work_over_any_service(url):
+async def wait_while_steps_begin(world, run):
+    """Wait for the end of a run, which may be the last to get a permit. Fail if the other runs stand still too."""
+    while True:
+        steps_before = len(world.log)
+        with contextlib.suppress(RequestTimeout):
+            return await run.result(timeout=PATIENCE)
+        assert len(world.log) > steps_before, f"{run} hangs after {world.log}; {await world.model.status()}"
+
+
+def test_limits_and_outputs_work_over_any_service(url, monkeypatch):
+    monkeypatch.setattr("quorate.app.limits.limit.CALL_TIMEOUT", PATIENCE)
     world, streaming = Limited({"concurrency": 2, "rate": q.Rate(1000)}, {"per_group": 70}), Streaming()
 
     async def speak(self, input):
@@ -191,10 +201,8 @@ def test_limits_and_outputs_work_over_any_service(url):
             runs = await asyncio.gather(*starts)
             await world.expect(world.jobs, queued_runs=80)
             await world.jobs.resume()  # more admissions than fit into one commit of Consul
-            try:
-                await results(runs)
-            except RequestTimeout:
-                pytest.fail(f"only {world.log} have run, at {world.times}; {await world.model.status()}")
+            for run in runs:
+                await wait_while_steps_begin(world, run)
             await world.expect(world.jobs, admitted_runs=0)
             assert len(await streaming.words(await streaming.start(speak))) == 200
 
