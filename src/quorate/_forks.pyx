@@ -16,6 +16,10 @@ and resumes our work only if it goes on to run Python.
 With some options, uWSGI tells Python itself, but only in the child. Python then discards all other threads, even those
 that the child has started. So the handlers leave that call to uWSGI, and our work resumes only after it.
 
+Only PyOS_AfterFork_Child() repairs the GIL. The handlers cannot call it if there are subinterpreters, which it deletes,
+or if uWSGI calls it later. Holding the GIL during the fork is not enough, because the child would inherit its waiters.
+So these children can still hang, and the master logs which option prevents that.
+
 This file imports nothing of Quorate.
 """
 
@@ -26,6 +30,7 @@ import threading  # no-cython-lint: its fork hook has to run before ours, which 
 
 from cpython.object cimport PyObject
 from libc.stdint cimport int64_t
+from libc.stdio cimport fprintf, stderr
 from posix.unistd cimport getpid
 
 
@@ -52,6 +57,7 @@ cdef extern from "Python.h":
     void PyOS_BeforeFork()
     void PyOS_AfterFork_Parent()
     void PyOS_AfterFork_Child()
+    PyThreadState *PyThreadState_Get()
     PyThreadState *PyThreadState_New(PyInterpreterState *interpreter)
     PyThreadState *PyThreadState_Next(PyThreadState *thread)
     PyThreadState *PyThreadState_Swap(PyThreadState *thread)
@@ -99,8 +105,10 @@ own_pid = getpid()
 cdef list hooks = [], paused_work = []
 cdef int renewed_process = getpid()
 cdef int64_t own_interpreter = PyInterpreterState_GetID(PyInterpreterState_Get())
+cdef PyThreadState *importing_thread = PyThreadState_Get()  # only compared, because the thread may have ended
 cdef object uwsgi = sys.modules.get("uwsgi")
 cdef bint is_uwsgi = uwsgi is not None
+cdef bint may_warn = hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0  # only the master warns, and only once
 
 
 cdef bint has_uwsgi_option(str name):
@@ -175,11 +183,16 @@ cdef void before_fork() noexcept:
         fork_plan = RUN_OWN_HOOKS
     elif has_subinterpreters():  # Python would delete them in the child
         fork_plan = RUN_OWN_HOOKS
+        if may_warn and (has_other_threads() or own_interpreter_may_have_threads()):
+            warn_of_hang("--single-interpreter")
     elif uwsgi_tells_at_once and PyGILState_Check() and not is_called_by_python():  # it takes the GIL only for workers
         PyOS_BeforeFork()
         fork_plan = TELL_PYTHON_IN_PARENT
     elif (uwsgi_tells_all_later or uwsgi_tells_workers_later) and not is_called_by_python():
         fork_plan = AWAIT_UWSGI
+        # A child that already has the GIL is safe if uWSGI tells Python before it runs any Python code.
+        if may_warn and has_other_threads() and not (uwsgi_tells_all_later and PyGILState_Check()):
+            warn_of_hang("--py-call-uwsgi-fork-hooks")
     elif not has_other_threads():
         fork_plan = RUN_OWN_HOOKS
     else:
@@ -201,8 +214,9 @@ cdef void after_fork_in_parent() noexcept:
 
 
 cdef void after_fork_in_child() noexcept:
-    global own_pid
+    global own_pid, may_warn
     own_pid = getpid()
+    may_warn = False
     if fork_plan == TELL_PYTHON:
         tell_python_in_child()
         Py_AddPendingCall(run_hooks_in_own_interpreter, NULL)
@@ -216,6 +230,18 @@ cdef void after_fork_in_child() noexcept:
         _imp.release_lock()  # both uWSGI and PyOS_BeforeFork() took it, and Python releases it once
     elif fork_plan == AWAIT_UWSGI:
         Py_AddPendingCall(await_uwsgi, NULL)
+
+
+cdef void warn_of_hang(const char *option) noexcept:
+    """Write to uWSGI's log without the GIL."""
+    global may_warn
+    may_warn = False
+    fprintf(
+        stderr,
+        "quorate: with these uWSGI options, a worker can hang forever if it is forked while a thread is running; "
+        "pass --lazy-apps or %s\n",
+        option,
+    )
 
 
 cdef void tell_python_in_child() noexcept:
@@ -238,6 +264,19 @@ cdef void keep_variables_of_other_threads() noexcept:
 cdef bint has_other_threads() noexcept:
     cdef PyThreadState *thread = PyGILState_GetThisThreadState()
     return PyInterpreterState_ThreadHead(PyInterpreterState_Main()) != thread or PyThreadState_Next(thread) != NULL
+
+
+cdef bint own_interpreter_may_have_threads() noexcept:
+    """The states that uWSGI prepares for --threads count too, because it is unsafe to inspect them without the GIL."""
+    cdef PyInterpreterState *interpreter = find_own_interpreter()
+    return interpreter != NULL and PyInterpreterState_ThreadHead(interpreter) != importing_thread
+
+
+cdef PyInterpreterState *find_own_interpreter() noexcept:
+    cdef PyInterpreterState *interpreter = PyInterpreterState_Head()
+    while interpreter != NULL and PyInterpreterState_GetID(interpreter) != own_interpreter:
+        interpreter = PyInterpreterState_Next(interpreter)
+    return interpreter
 
 
 cdef bint has_subinterpreters() noexcept:
@@ -264,11 +303,9 @@ cdef int await_uwsgi(void *unused) noexcept:
 
 cdef int run_hooks_in_own_interpreter(void *unused) noexcept:
     """Pending calls run in the main interpreter, but uWSGI loads each further application into a subinterpreter."""
-    cdef PyInterpreterState *interpreter = PyInterpreterState_Head()
+    cdef PyInterpreterState *interpreter = find_own_interpreter()
     cdef PyThreadState *visitor
     cdef PyThreadState *previous
-    while interpreter != NULL and PyInterpreterState_GetID(interpreter) != own_interpreter:
-        interpreter = PyInterpreterState_Next(interpreter)
     if interpreter == PyInterpreterState_Get():
         run_hooks()
     elif interpreter != NULL:

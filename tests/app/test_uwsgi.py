@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -80,6 +81,18 @@ def application(request, respond):
     return [thread.name.encode() for thread in started_here]
 
 inherited = set(threading.enumerate())
+"""
+WARNING_SITE = """
+import ctypes, os, sys, threading, uwsgi
+import quorate._forks
+
+application = print
+sys.setswitchinterval(1000)  # so that the thread is idle when start() returns
+if "no-thread" not in uwsgi.opt:
+    threading.Thread(target=threading.Event().wait, daemon=True).start()
+if uwsgi.worker_id() and ctypes.PyDLL(None).fork() == 0:  # as a library does to start a program
+    os._exit(0)
+uwsgi.log("site is loaded")
 """
 AT_IMPORT = {
     "closed connection": "with app.connect_sync(): send.enqueue('import')",
@@ -165,6 +178,28 @@ def test_python_is_told_once_and_before_threads_resume(options, tmp_path):
     with serve(site, f"--module=web {options}", "", tmp_path):
         until(lambda: len(list(tmp_path.glob("*.report"))) == 2)
     assert [path.read_text(encoding="utf-8") for path in tmp_path.glob("*.report")] == ["told resumed"] * 2
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        (OPTIONS["subinterpreter"], ["--single-interpreter"]),
+        ("--mount=/site=web:application --mount=/other=wsgiref.simple_server:demo_app", ["--single-interpreter"]),
+        (f"{OPTIONS['subinterpreter']} --set=no-thread=1", []),
+        (f"{OPTIONS['subinterpreter']} --lazy-apps", []),
+        (OPTIONS["single interpreter"], []),
+        (f"{OPTIONS['threads']} --py-call-osafterfork", ["--py-call-uwsgi-fork-hooks"]),
+        (f"{OPTIONS['threads']} --py-call-osafterfork --set=no-thread=1", []),
+        (f"{OPTIONS['threads']} --py-call-osafterfork --py-call-uwsgi-fork-hooks", []),
+        ("--module=web --python-worker-override=/dev/null", ["--py-call-uwsgi-fork-hooks"]),
+    ],
+)
+def test_master_warns_once_if_workers_can_hang(options, advice, tmp_path):
+    log = tmp_path / "uwsgi.log"
+    log.touch()
+    with serve(WARNING_SITE, f"{options} --logto={log.name}", "", tmp_path):
+        until(lambda: all(line in log.read_bytes() for line in (b"site is loaded", b"spawned uWSGI worker 2")))
+    assert re.findall(r"quorate: .* can hang .* --lazy-apps or (\S+)", log.read_text(encoding="utf-8")) == advice
 
 
 @pytest.mark.slow
