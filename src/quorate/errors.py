@@ -217,7 +217,8 @@ class Canceled(QuorateError):
 class NoSuchRun(InvalidArgument):
     """A workflow has no run with this id: it was never started, or its retention has passed.
 
-    If the task may still be waiting as a row of ``enqueue`` when the timeout ends, the message says so.
+    It is also raised if the timeout ends before an enqueued task gets its run. The message then says that the task
+    may be enqueued.
     """
 
 

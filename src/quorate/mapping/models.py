@@ -90,7 +90,9 @@ def _serializer(cls: Any) -> Any:
     schema = _without_exclusions(adapter.core_schema, classes)
     if schema is adapter.core_schema:
         return adapter.serializer
-    with _build_lock.taken():  # pydantic would take the serializer of each complete class instead of its schema
+    # For a class that is marked as complete, pydantic reuses the existing serializer and ignores the changed schema. So
+    # clear those marks while the new serializer is built.
+    with _build_lock.taken():
         complete = [one for one in classes if vars(one).get("__pydantic_complete__")]
         try:
             for one in complete:

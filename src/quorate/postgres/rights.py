@@ -51,8 +51,8 @@ BEGIN
 END;
 """
 
-# Revoke first, because the creator's default privileges may name roles that have no rights on the model table. If the
-# creator may not transfer the ownership, it remains the owner.
+# Gives the new {table} the owner and the rights of the existing table {model}. It first revokes what the creator's
+# default privileges have granted. If the creator may not transfer the ownership, it remains the owner.
 _COPY_RIGHTS: Final = f"""
 DECLARE
     _model regclass := '{{schema}}.{{model}}';

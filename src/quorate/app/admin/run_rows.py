@@ -33,10 +33,10 @@ DJANGO_PREFIX: Final = "queue-"
 """The tasks of one queue of Django are the runs of one workflow, whose name is this prefix and that of the queue."""
 ARGUMENTS_CHARACTERS_MAX: Final = 80
 
-_ATTEMPTS: Final = re.compile(r"failed after \d+ attempts?")
+_FAILED_AFTER: Final = re.compile(r"failed after \d+ attempts?")
 _STEP: Final = r"""[^\s:]+(?: (?:b?'.*?'|b?".*?"|[^\s:]+)\.\w+)?"""
 """Matches the name of a step or of a call, such as ``Bill 'order-17'.pay``."""
-_GAVE_UP: Final = re.compile(rf"^(?:{_STEP} {_ATTEMPTS.pattern}:|the compensation {_STEP} raised) ")
+_GAVE_UP: Final = re.compile(rf"^(?:{_STEP} {_FAILED_AFTER.pattern}:|the compensation {_STEP} raised) ")
 _ADVICE: Final = "; remove the cause, and resume the run"
 _PLACE: Final = re.compile(r"^(?P<step>\S+): (?:a place in )?(?P<where>a free worker|its worker|the limit .*)$")
 _VARYING: Final = re.compile(
@@ -156,7 +156,7 @@ class RunFilter:
         has_text = text in error.casefold() or text == failure.casefold()
         # A reason wraps the error in standard words, such as "failed after 3 attempts". Search the whole reason only if
         # the search text contains such words too.
-        has_standard_words = bool(_ATTEMPTS.search(text) or _GAVE_UP.match(text) or _ADVICE in text)
+        has_standard_words = bool(_FAILED_AFTER.search(text) or _GAVE_UP.match(text) or _ADVICE in text)
         matches_reason = has_standard_words and text in reason.casefold()
         return (has_text or matches_reason) and self.failure in ("", failure)
 

@@ -26,7 +26,7 @@ from quorate.app.stats.traffic import Tally, Traffic
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counting.figures import CountQueues, load_of
 from quorate.app.tasks.intake.lookups import count_enqueued
-from quorate.app.transport.stamps import Unchecked
+from quorate.app.transport.stamps import StampUnavailable
 from quorate.app.transport.waiting import wait_for
 from quorate.app.values.json import timestamp
 from quorate.errors import QuorateError, RequestTimeout, Unsupported
@@ -202,7 +202,7 @@ async def _ask_for_report(admin: Admin, worker: Worker, request: Examine, second
     """
     try:
         return await admin.ask(worker, request, Report, seconds)
-    except Unchecked:
+    except StampUnavailable:
         report = await admin.ask(worker, request, Report, seconds, checks_stamp=False)
         if report.is_connected and report.is_store_up is not False:
             raise

@@ -158,7 +158,7 @@ class Relay(Component[None]):
             return math.inf
         try:
             await self._load_state()
-            await self._settle_starts()
+            await self._handle_start_answers()
             pause_seconds, is_idle = await self._relay_one_round()
         except Exception as error:  # each driver has its own exception classes
             text = first_line(f"{type(error).__name__}: {error}", 400)
@@ -217,7 +217,7 @@ class Relay(Component[None]):
             (starts if row.start and is_alone else others).append(row)
         return starts, others
 
-    async def _settle_starts(self) -> None:
+    async def _handle_start_answers(self) -> None:
         started, failed = self._starts.take_answers()
         if started:
             self._last_activity_at = time.monotonic()
@@ -232,7 +232,7 @@ class Relay(Component[None]):
     async def _finish_sending(self) -> None:
         if self._is_sending:
             await self._starts.wait(STOP_SECONDS / 2)
-            await self._settle_starts()
+            await self._handle_start_answers()
             if not (self._starts.open or self._suspects_left):
                 await self._commit([], [], is_sending=False)
 

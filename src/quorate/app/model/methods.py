@@ -379,7 +379,8 @@ class Method(BaseMethod):
             plain = self._encode_without_paths(arguments) if self._sends_generated_paths else data
             if dropped := dropped_arguments(self._names, decoded, plain):
                 self._warn_of_dropped(dropped)
-                data = copy_flags(self.encode(decoded), plain)  # a secret under Any has been decoded as plain data
+                # Decoding has turned any secret in a field of type Any into an ordinary value, so flag it again.
+                data = copy_flags(self.encode(decoded), plain)
                 marker = create_marking_function(self._arguments_type)
                 return self._append_generated_paths(data if marker is None else marker(data, decoded), decoded)
         return data

@@ -42,7 +42,7 @@ from quorate.app.transport.budget import Budget
 from quorate.app.transport.connection import CLOSE_SECONDS, Connection
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.routes import Router
-from quorate.app.transport.stamps import OtherCopy, StampChecker, StampSource, Unchecked
+from quorate.app.transport.stamps import OtherCopy, StampChecker, StampSource, StampUnavailable
 from quorate.app.transport.waiting import wait_for
 from quorate.app.tunnel.tunnel import Tunnel
 from quorate.errors import ConnectionLost, Moved, Overloaded, QuorateError, Unreachable
@@ -356,7 +356,9 @@ class Peers:
         await asyncio.wait([task], timeout=timeout)  # continues for other callers if this one is cancelled
         if not task.done():
             if route in self._checking_stamps:
-                raise Unchecked(f"cannot check in time that the worker {_describe(name, route)} uses this cluster")
+                raise StampUnavailable(
+                    f"cannot check in time that the worker {_describe(name, route)} uses this cluster"
+                )
             raise Unreachable(f"cannot reach the worker {_describe(name, route)}: no answer in time")
         if task.cancelled():
             raise Unreachable(f"this process left the app before it reached the worker {name}")
@@ -493,7 +495,7 @@ class Peers:
             has_passed = await wait_for(checker.verify(peer.name, stamp, answer), STAMP_CHECK_SECONDS)
         except (QuorateError, asyncio.TimeoutError) as error:
             why = str(error) or f"no answer within {STAMP_CHECK_SECONDS:g} s"
-            raise Unchecked(
+            raise StampUnavailable(
                 f"cannot check that the worker {peer.name} at {peer.address} uses this cluster: {why}"
             ) from None
         finally:

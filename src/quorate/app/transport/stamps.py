@@ -27,7 +27,7 @@ import msgspec
 from quorate.app.core.records.wire import Failure, Message, Reply
 from quorate.errors import QuorateError, Unreachable
 
-__all__ = ["BLANK_STAMP", "OtherCopy", "StampChecker", "StampSource", "Stamper", "Unchecked"]
+__all__ = ["BLANK_STAMP", "OtherCopy", "StampChecker", "StampSource", "StampUnavailable", "Stamper"]
 
 ID_BYTES: Final = 16
 NUMBER_BYTES: Final = 8
@@ -45,7 +45,7 @@ class OtherCopy(Unreachable):
     stamp = b""
 
 
-class Unchecked(Unreachable):
+class StampUnavailable(Unreachable):
     """A worker has answered, but its stamp could not be written or read."""
 
 

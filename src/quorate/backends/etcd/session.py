@@ -106,7 +106,7 @@ class EtcdSession:
         owned = {write.key: 1 for write in writes if write.owned and write.value is not None}
         size = sum(ROW_BYTES + len(write.key) + len(write.value or b"") for write in writes)
         # Sessions, locks and deletions keep working in a database that is almost full.
-        has_space = self._space.try_add(size) or all(write.unique or write.value is None for write in writes)
+        has_space = self._space.count_write(size) or all(write.unique or write.value is None for write in writes)
         if has_space and self._owned.try_add(owned):
             return self._commit(expected, writes, look)
 

@@ -55,7 +55,7 @@ class SpaceGuard:
         self._quota_read_at = -math.inf
         self._has_warned = False
 
-    def try_add(self, size: int) -> bool:
+    def count_write(self, size: int) -> bool:
         """Count the bytes of a write. Return False if it has to pass :meth:`check` first."""
         self._unmeasured_bytes += size
         return self._unmeasured_bytes < MEASURE_INTERVAL_BYTES

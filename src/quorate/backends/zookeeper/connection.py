@@ -131,7 +131,7 @@ class SessionConnection:
         self.client._connection._read_response = self._read_answer
         self.client._connection._read_watch_event = self._read_events
         self._persistent_watches: dict[str, None] = {}  # the directories with persistent watches
-        self._after_events: dict[Callable[[], None], None] = {}
+        self._deferred_calls: dict[Callable[[], None], None] = {}  # an ordered set; see after_events()
         self._expand = self.client._connection._expand_client_hosts
         self.client._connection._expand_client_hosts = self._resolve
         self._attempt = self.client._connection._connect_attempt
@@ -405,7 +405,7 @@ class SessionConnection:
 
     def after_events(self, call: Callable[[], None]) -> None:
         """Schedule one call for after the current batch of events. Duplicate calls are merged."""
-        self._after_events[call] = None
+        self._deferred_calls[call] = None
 
     def _read_events(self, buffer: bytes, offset: int) -> None:
         """Deliver events in place of kazoo, which would drop those of persistent watches."""
@@ -422,7 +422,7 @@ class SessionConnection:
             if event.type in (EventType.CHILD, EventType.DELETED):
                 self.client._child_watchers.pop(event.path, None)
             self._handler.callback_queue.put(functools.partial(self.handle_event, event))
-        calls, self._after_events = self._after_events, {}
+        calls, self._deferred_calls = self._deferred_calls, {}
         for call in calls:
             call()
 

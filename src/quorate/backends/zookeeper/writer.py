@@ -83,7 +83,7 @@ class Writer:
             transaction = EncodedTransaction([operation for _, _, operation in steps])
             # Check again with the full size, which includes conditions, ACLs and generation nodes.
             check_transaction(transaction.size, self._namespace.buffer_bytes)
-            yield from self._count_new_nodes(steps)
+            yield from self._reserve_ephemeral_nodes(steps)
             if not self._connection.client.connected or self._connection.is_over:
                 yield self._connection.call("sync_async", "/")  # raises the reason
                 continue
@@ -134,8 +134,8 @@ class Writer:
         alone = tuple(row for row in done.rows if row.exists and [row.key] == keys)
         return done._replace(seen=alone) if alone else done  # otherwise other rows would have to be read
 
-    def _count_new_nodes(self, steps: Sequence[tuple[str, bytes, Any]]) -> Flow[None]:
-        """Count the nodes that a transaction gives to the session. Raise LimitExceeded if they do not fit."""
+    def _reserve_ephemeral_nodes(self, steps: Sequence[tuple[str, bytes, Any]]) -> Flow[None]:
+        """Reserve room in the session for the ephemeral nodes that a transaction creates, or raise LimitExceeded."""
         sizes = {
             operation.path: string_bytes(operation.path)
             for purpose, _, operation in steps

@@ -190,7 +190,10 @@ class Catalog:
         )  # fmt: skip
 
     async def mark(self, cluster: str, markers: Sequence[str]) -> None:
-        """Append any missing markers to the kind of each recorded component. A new cluster inherits them."""
+        """Record the app's format, so that older workers are refused even after a new cluster adopts this database.
+
+        This appends the missing ``markers`` to each component's ``kind``; see ``MARKERS`` in ``placement/table.py``.
+        """
         missing = "ARRAY(SELECT marker FROM unnest($3::text[]) marker WHERE strpos(value ->> 'kind', marker) = 0)"
         kind = f"(value ->> 'kind') || array_to_string({missing}, '')"
         marked = f"jsonb_object_agg(key, value || jsonb_build_object('kind', {kind}))"

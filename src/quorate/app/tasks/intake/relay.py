@@ -163,7 +163,7 @@ class IncomingRelay(Relay):
         self._report_obstacles(unread | self._found_obstacles)
         if rows:
             await self._relay(rows)
-            await self._settle_starts()
+            await self._handle_start_answers()
             if self._last_activity_at >= began or self._starts.open:
                 return Round(0.0)
         if not turn.has_read_all:

@@ -110,8 +110,8 @@ class LocalAttempt(Protocol):
     def stop(self) -> None: ...
 
 
-class HoldingRun(Protocol):
-    """The attempts of a run that is loaded in this worker; see :class:`RunningAttempts`."""
+class RunWithAttempts(Protocol):
+    """A loaded run that has begun attempts in this worker; see :class:`RunningAttempts`."""
 
     def lose_session(self) -> None: ...
 
@@ -155,7 +155,7 @@ class DetachedAttempts:
     def __init__(self, deadlines: Deadlines) -> None:
         self.attempts: Final[dict[str, LocalAttempt]] = {}
         self.origins: Final[dict[str, Origin]] = {}
-        self.holding_runs: Final[dict[Holder, HoldingRun]] = {}
+        self.holding_runs: Final[dict[Holder, RunWithAttempts]] = {}
         """The loaded runs that have begun attempts here. Those attempts are kept if their run is unloaded."""
         self.lost_sessions = 0
         self.has_new_doubts: Final = asyncio.Event()
