@@ -9,7 +9,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -18,10 +17,11 @@ import pytest
 import quorate
 from quorate import op
 from quorate.errors import QuorateError, Rejected
-from recipes.waiting import ThreadCall, until
+from recipes.waiting import ThreadCall, queue_of, until
 
 STRIDE = int(os.environ.get("QUORATE_REENTRY_STRIDE", "53"))
 """The distance between the lines at which work is interrupted."""
+ENDLESS_SECONDS = 3600.0
 
 
 def interrupted(work: Callable[[], Any], handler: Callable[[], Any], at: int) -> bool:
@@ -70,20 +70,34 @@ WORK: dict[str, Callable[[quorate.Client], Any]] = {
     "queue": lambda client: client.queue("q").put(b"item"),
     "close": lambda client: client.close(),
 }
+LOCK_NAMES = ("x", "y", "z", "s", "other", "another", "third")
+"""The locks that the work and the handlers take."""
 
 
 def assert_no_interruption_blocks(
     node: quorate.Node, work: Callable[[quorate.Client], Any], handler: Callable[[quorate.Client], Any]
 ) -> None:
-    """Interrupt the work at many lines, each time with a new client."""
-    at = 1
-    reached = True
-    while reached:
-        with node.client() as client:
-            began = time.monotonic()
-            reached = interrupted(lambda client=client: work(client), lambda client=client: handler(client), at)
-        assert time.monotonic() - began < 4, f"a call waited after an interruption at line {at}"
-        at += STRIDE
+    """Interrupt the work at many lines, each time with a new client.
+
+    No timeout rescues a call that waits for its own thread, so such a call hangs, which ``ThreadCall`` reports.
+    """
+    with node.client() as observer, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("quorate.client.background.LEAVE_SECONDS", ENDLESS_SECONDS)
+        patch.setattr("quorate.client.native.GOODBYE_SECONDS", ENDLESS_SECONDS)
+        patch.setattr("quorate.backends.sessions.CLOSE_SECONDS", ENDLESS_SECONDS)
+        at = 1
+        reached = True
+        while reached:
+            print(f"interrupting at line {at}")
+            client = node.client()
+            client._core.timeout = client._core.releases._timeout = ENDLESS_SECONDS
+            try:
+                reached = interrupted(lambda client=client: work(client), lambda client=client: handler(client), at)
+            finally:
+                ThreadCall(client.close).result()
+            left = [name for name in LOCK_NAMES if queue_of(observer, name) != (0, 0)]
+            assert not left, "the next client would have to wait for the end of a lease"
+            at += STRIDE
 
 
 @pytest.mark.parametrize("work", WORK)
