@@ -11,7 +11,6 @@ import quorate.app as q
 from app.support.fault_rig import until
 from app.tasks.test_queues import Shop
 from backends.servers import CONSUL, ETCD, PATIENCE, Cluster, Unavailable
-from quorate.app.model.context import current
 from quorate.app.state.key import KeyState
 
 app = q.App("defaults")
@@ -58,7 +57,7 @@ def test_enqueued_tasks_run_once_also_those_that_wake_the_relay(plain_url: str) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("service", ["zookeeper-3.8", ETCD, CONSUL])
-def test_outage_repeats_only_the_tasks_whose_commit_has_failed(service, monkeypatch):
+def test_outage_repeats_no_task_even_if_its_commit_has_failed(service, monkeypatch):
     try:
         cluster = Cluster(service, 1)
     except Unavailable as reason:
@@ -72,7 +71,7 @@ def test_outage_repeats_only_the_tasks_whose_commit_has_failed(service, monkeypa
 
     @shop.task(queue=shop.queue("jobs", concurrency=8), slots=4)
     async def work(number: int) -> int:
-        attempts[number].append((current.get().run_id, q.step_id()))
+        attempts[number].append(q.run_id())
         if sum(map(len, attempts.values())) == 20:
             server.pause()
         return len(attempts[number])
@@ -82,14 +81,12 @@ def test_outage_repeats_only_the_tasks_whose_commit_has_failed(service, monkeypa
             await work.at(timeout=PATIENCE).aenqueue_many((number,) for number in range(60))
         async with shop.run(cluster.url, ttl=60):
             await until(lambda: sum(map(len, attempts.values())) >= 20)
-            await until(lambda: any(failed_commits[ids[0][0]] for ids in attempts.values()))
+            await until(lambda: any(failed_commits[ids[0]] for ids in attempts.values()))
             server.resume()
             await until(lambda: len(attempts), 60)
-            return {number: await work.at(ids[0][0]).run.result(timeout=PATIENCE) for number, ids in attempts.items()}
+            return {number: await work.at(ids[0]).run.result(timeout=PATIENCE) for number, ids in attempts.items()}
 
     monkeypatch.setattr(KeyState, "_fail", count_and_fail)
     with cluster:
         results = asyncio.run(main())
-    for number, ids in attempts.items():
-        [(run_id, _)] = set(ids)  # the relay has started one run, and its step has kept its id
-        assert results[number] == len(ids) <= 1 + failed_commits[run_id]
+    assert results == {number: len(ids) for number, ids in attempts.items()} == dict.fromkeys(range(60), 1)
