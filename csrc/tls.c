@@ -10,6 +10,8 @@
 #include <stdio.h>
 #include <stdlib.h>
 
+#include "fork_delay.h"
+
 /* ---- OpenSSL 1.1.1 and 3 ----------------------------------------------------------------------------------------- */
 
 /* Declared here, so that the build needs no OpenSSL headers and one build works with every version. */
@@ -134,7 +136,9 @@ struct tls {
 
 static void hmac(const openssl *ssl, const uint8_t *key, const void *text, size_t length, uint8_t out[SECRET_KEY]) {
     unsigned int size = SECRET_KEY;
+    fork_delay_begin();
     ssl->HMAC(ssl->EVP_sha256(), key, SECRET_KEY, (const unsigned char *)text, length, out, &size);
+    fork_delay_end();
 }
 
 void tls_derive(const tls_secret *secret, uint32_t line, const void *identity, size_t length, uint8_t key[SECRET_KEY]) {
@@ -227,7 +231,10 @@ static int finish(tls_secret *secret, char wrong[TLS_WRONG_MAX], int *reason) {
         tls_derive(secret, i, "id", 2, hash);
         for (int j = 0; j < IDENTITY_KEY_ID; j++) secret->key_id[i][j] = digits[hash[j / 2] >> (j % 2 ? 0 : 4) & 15];
     }
-    if (!make_context(secret)) return 0;
+    fork_delay_begin();
+    int failed = make_context(secret);
+    fork_delay_end();
+    if (!failed) return 0;
     *reason = TLS_BROKEN;
     snprintf(wrong, TLS_WRONG_MAX, "OpenSSL refuses TLS 1.3; look at its settings in openssl.cnf");
     return -1;
@@ -284,7 +291,9 @@ tls_secret *tls_secret_retain(tls_secret *secret) {
 
 void tls_secret_release(tls_secret *secret) {
     if (!secret || __atomic_fetch_sub(&secret->references, 1u, __ATOMIC_ACQ_REL) != 1) return;
+    fork_delay_begin();
     if (secret->context) secret->ssl.SSL_CTX_free(secret->context);
+    fork_delay_end();
     free(secret->path);
     memset(&secret->file, 0, sizeof secret->file);
     __asm__ volatile(""
@@ -313,10 +322,13 @@ static tls *begin(tls_secret *secret, int descriptor, int accepted) {
     if (!connection) return NULL;
     connection->secret = tls_secret_retain(secret);
     connection->accepted = (uint8_t)accepted;
+    fork_delay_begin();
     api->ERR_clear_error();
     connection->ssl = api->SSL_new(secret->context);
-    if (!connection->ssl || !api->SSL_set_fd(connection->ssl, descriptor) ||
-        !api->SSL_set_ex_data(connection->ssl, 0, connection)) {
+    int is_ready = connection->ssl && api->SSL_set_fd(connection->ssl, descriptor) &&
+                   api->SSL_set_ex_data(connection->ssl, 0, connection);
+    fork_delay_end();
+    if (!is_ready) {
         tls_free(connection);
         return NULL;
     }
@@ -351,7 +363,9 @@ tls *tls_connect(tls_secret *secret, int descriptor, const char *identity, size_
 
 void tls_free(tls *connection) {
     if (!connection) return;
+    fork_delay_begin();
     if (connection->ssl) connection->secret->ssl.SSL_free(connection->ssl);
+    fork_delay_end();
     tls_secret_release(connection->secret);
     free(connection);
 }
@@ -391,8 +405,7 @@ static void look_at_handshake(tls *connection) {
     }
 }
 
-int64_t tls_read(tls *connection, int descriptor, void *into, size_t size) {
-    if (!connection) return net_read(descriptor, into, size);
+static int64_t read_records(tls *connection, void *into, size_t size) {
     const openssl *api = &connection->secret->ssl;
     size_t done = 0;
     if (connection->ended) return connection->ended;
@@ -414,8 +427,7 @@ int64_t tls_read(tls *connection, int descriptor, void *into, size_t size) {
     return done ? (int64_t)done : connection->ended;
 }
 
-int64_t tls_write(tls *connection, int descriptor, const void *from, size_t size) {
-    if (!connection) return net_write(descriptor, from, size);
+static int64_t write_records(tls *connection, const void *from, size_t size) {
     const openssl *api = &connection->secret->ssl;
     size_t done = 0;
     if (connection->ended) return connection->ended;
@@ -442,6 +454,25 @@ int64_t tls_write(tls *connection, int descriptor, const void *from, size_t size
     return (int64_t)done;
 }
 
+/* Only the handshake delays a fork, because later records use algorithms that OpenSSL has already looked up. */
+int64_t tls_read(tls *connection, int descriptor, void *into, size_t size) {
+    if (!connection) return net_read(descriptor, into, size);
+    if (connection->finished) return read_records(connection, into, size);
+    fork_delay_begin();
+    int64_t result = read_records(connection, into, size);
+    fork_delay_end();
+    return result;
+}
+
+int64_t tls_write(tls *connection, int descriptor, const void *from, size_t size) {
+    if (!connection) return net_write(descriptor, from, size);
+    if (connection->finished) return write_records(connection, from, size);
+    fork_delay_begin();
+    int64_t result = write_records(connection, from, size);
+    fork_delay_end();
+    return result;
+}
+
 int tls_pending(const tls *connection) {
     return connection && (connection->ended || connection->secret->ssl.SSL_has_pending(connection->ssl));
 }
@@ -455,9 +486,12 @@ static const char connects[] = "EXPORTER-quorate-connects", accepts[] = "EXPORTE
 static int proof_of(tls *connection, const uint8_t key[SECRET_KEY], const char *label, uint8_t proof[SECRET_KEY]) {
     const openssl *api = &connection->secret->ssl;
     uint8_t shared[SECRET_KEY];
-    if (!connection->finished ||
-        api->SSL_export_keying_material(connection->ssl, shared, sizeof shared, label, strlen(label), NULL, 0, 0) != 1)
-        return -1;
+    if (!connection->finished) return -1;
+    fork_delay_begin();
+    int exported =
+        api->SSL_export_keying_material(connection->ssl, shared, sizeof shared, label, strlen(label), NULL, 0, 0);
+    fork_delay_end();
+    if (exported != 1) return -1;
     hmac(api, key, shared, sizeof shared, proof);
     return 0;
 }

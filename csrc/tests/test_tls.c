@@ -6,9 +6,12 @@
 #include <assert.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <pthread.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <sys/time.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #define ONE "00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff"
@@ -63,6 +66,31 @@ static int64_t try(tls_secret *client, const char *text, tls_secret *server, int
 
 static void finish(int both[2], tls *ends[2]) {
     for (int i = 0; i < 2; i++) tls_free(ends[i]), close(both[i]);
+}
+
+static int silent_pair[2];
+
+static void *await_answer(void *connection) {
+    assert(tls_write((tls *)connection, silent_pair[0], "a", 1) == 0);
+    return NULL;
+}
+
+/* The socket blocks until its timeout, so the thread is inside OpenSSL when the fork begins. */
+static void test_fork_waits_for_handshake(tls_secret *secret) {
+    pthread_t thread;
+    char byte;
+    int status;
+    struct timeval timeout = {0, 50000};
+    assert(socketpair(AF_UNIX, SOCK_STREAM, 0, silent_pair) == 0);
+    assert(setsockopt(silent_pair[0], SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout) == 0);
+    tls *connection = tls_connect(secret, silent_pair[0], NULL, 0);
+    assert(pthread_create(&thread, NULL, await_answer, connection) == 0);
+    assert(read(silent_pair[1], &byte, 1) == 1);
+    pid_t child = fork();
+    if (child == 0) _exit(tls_shaking(connection) ? 0 : 1); /* true only after OpenSSL has returned */
+    assert(waitpid(child, &status, 0) == child && status == 0);
+    assert(pthread_join(thread, NULL) == 0);
+    tls_free(connection), close(silent_pair[0]), close(silent_pair[1]);
 }
 
 int main(void) {
@@ -156,6 +184,8 @@ int main(void) {
         assert(tls_read(connection, both[0], text, 1) == -TLS_PLAIN);
         tls_free(connection), close(both[0]), close(both[1]);
     }
+
+    test_fork_waits_for_handshake(cluster);
 
     /* An unchanged file gives the same secret, and a damaged one changes nothing. */
     tls_secret *again = tls_secret_again(cluster, wrong);

@@ -19,7 +19,7 @@ from quorate.client.backend import Member, State
 from quorate.client.capabilities import Capabilities
 from quorate.client.keys import Fence, Key, Value
 from quorate.client.runner import AsyncRunner
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.recipes.context import TaskRunner
 from quorate.recipes.opening import Opening, opening
 from quorate.store import KeyValue

@@ -15,7 +15,7 @@ from quorate.client.backend import Member, State
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Future
 from quorate.client.keys import Fence, Key, Value
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.recipes.context import ThreadRunner
 from quorate.store import KeyValue
 

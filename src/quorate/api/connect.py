@@ -15,7 +15,7 @@ from quorate.client.flow import seconds
 from quorate.client.keys import key_of
 from quorate.client.reporting.exits import hides_locals
 from quorate.client.urls import parse_cluster, parse_url
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.engine.secret import secret_of
 from quorate.errors import ConfigError
 from quorate.recipes.context import TaskRunner

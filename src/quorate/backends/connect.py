@@ -8,7 +8,7 @@ from quorate.backends.backend import ServiceBackend
 from quorate.backends.environment import with_environment
 from quorate.backends.service import Service
 from quorate.backends.urls import ServiceUrl
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.errors import ConfigError
 
 __all__ = ["backend_of"]

@@ -10,7 +10,7 @@ from typing import Any, cast, final
 
 from quorate.backends.service import Service
 from quorate.client.background import BackgroundLoop
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.errors import QuorateError, Rejected
 
 __all__ = ["Link", "weakly"]

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from quorate._system import expand_home
 from quorate.backends.urls import ServiceUrl
+from quorate.engine.fork_delay import using_openssl
 from quorate.errors import ConfigError
 
 __all__ = ["context_of"]
@@ -19,15 +20,16 @@ def context_of(url: ServiceUrl) -> ssl.SSLContext | None:
     paths = {name: expand_home(url.options[name]) for name in ("ca", "cert", "key") if name in url.options}
     files, authority = paths.values(), paths.get("ca")
     try:
-        if authority and Path(authority).is_dir():
-            # OpenSSL would read only files that are named by their hashes.
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            for path in filter(Path.is_file, Path(authority).iterdir()):
-                context.load_verify_locations(path)
-        else:
-            context = ssl.create_default_context(cafile=authority)
-        if "cert" in paths:
-            context.load_cert_chain(paths["cert"], paths.get("key"))
+        with using_openssl():
+            if authority and Path(authority).is_dir():
+                # OpenSSL would read only files that are named by their hashes.
+                context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+                for path in filter(Path.is_file, Path(authority).iterdir()):
+                    context.load_verify_locations(path)
+            else:
+                context = ssl.create_default_context(cafile=authority)
+            if "cert" in paths:
+                context.load_cert_chain(paths["cert"], paths.get("key"))
     except (OSError, ssl.SSLError) as error:
         raise ConfigError(f"{url.shown}: the files {', '.join(map(repr, files))} cannot be used: {error}") from error
     return context

@@ -24,7 +24,7 @@ from quorate.client.urls import (
     parse_timeout,
     redact,
 )
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX
 

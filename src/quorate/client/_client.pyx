@@ -1,5 +1,5 @@
 # distutils: language = c++
-# distutils: sources = csrc/address.c csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/frame.c csrc/identity.c csrc/lookup.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/secret.c csrc/tls.c
+# distutils: sources = csrc/address.c csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/fork_delay.c csrc/frame.c csrc/identity.c csrc/lookup.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/secret.c csrc/tls.c
 """The native client of a cluster over the network: one module, made of the files below. Read them in this order.
 
 To follow a request from the queue to its answer, begin with `loop_turn` in loop.pxi. Nothing here knows what commands and

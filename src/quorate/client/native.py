@@ -23,7 +23,7 @@ from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Answer, Flow, Pause, run, wait_for
 from quorate.client.outcomes import RETRY_MARGIN_SECONDS, check_repeatable, checked, error_of, invalid_answer
 from quorate.engine import messages
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.engine.messages import Kind
 from quorate.engine.slot import Slot, Turn
 from quorate.errors import (

@@ -1,5 +1,5 @@
 # distutils: language = c++
-# distutils: sources = csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/frame.c csrc/identity.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/secret.c csrc/tls.c
+# distutils: sources = csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/fork_delay.c csrc/frame.c csrc/identity.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/secret.c csrc/tls.c
 """What the native loops of nodes and clients share: one module, made of the files below. Read them in this order.
 
 Nothing here depends on a loop: whether a request goes to the log of this node or over a connection is not known. Comments call

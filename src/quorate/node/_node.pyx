@@ -1,5 +1,5 @@
 # distutils: language = c++
-# distutils: sources = csrc/address.c csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/forest.c csrc/frame.c csrc/identity.c csrc/lookup.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/process.c csrc/request.c csrc/rights.c csrc/secret.c csrc/tls.c csrc/tree.c csrc/xxh3.c
+# distutils: sources = csrc/address.c csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/forest.c csrc/fork_delay.c csrc/frame.c csrc/identity.c csrc/lookup.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/process.c csrc/request.c csrc/rights.c csrc/secret.c csrc/tls.c csrc/tree.c csrc/xxh3.c
 """A cluster member: one module, made of the files below. Start reading at loop.pxi.
 
 ``_node.pxd`` has the state. One native thread owns it and runs the loop. It never takes the GIL while the node works, and never

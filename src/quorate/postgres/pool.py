@@ -25,6 +25,7 @@ from collections.abc import Coroutine
 from typing import Any, Final, NamedTuple, final
 
 from quorate.client.waiting import wait_for
+from quorate.engine.fork_delay import using_openssl
 from quorate.postgres.driver import asyncpg
 from quorate.postgres.url import DatabaseUrl
 
@@ -424,7 +425,8 @@ class Pool:
         raise max(errors.values(), key=_rank_error)
 
     async def _connect_to(self, dsn: str) -> PooledConnection:
-        driver = await asyncpg.connect(dsn, timeout=self._url.connect_timeout, statement_cache_size=0)
+        with using_openssl():
+            driver = await asyncpg.connect(dsn, timeout=self._url.connect_timeout, statement_cache_size=0)
         if hasattr(driver._transport, "max_size"):  # uvloop has a buffer of its own
             driver._transport.max_size = RECEIVE_BYTES
         # asyncpg has no option for keepalives, so set them on the socket.

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any, Final, final
 
 from quorate.client.callbacks import await_fully, refuse_unfinished
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.errors import InvalidArgument
 from quorate.mapping.spawner import Spawner
 

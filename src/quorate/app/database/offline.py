@@ -9,7 +9,7 @@ from typing import Final
 from quorate.app.database.rows import app_column_value
 from quorate.app.database.tables import INDEX_CONDITION
 from quorate.app.health.status import WorkCount
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.errors import Unreachable
 
 __all__ = ["measure_outbox_at"]

@@ -20,7 +20,7 @@ from quorate.app.placement.table import CERTIFICATES, Table
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.encryption import Encryption
 from quorate.client.native import NativeBackend
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.errors import ConfigError
 
 __all__ = ["load_encryption", "replace_certificate", "uses_secret"]

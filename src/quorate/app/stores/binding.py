@@ -26,7 +26,7 @@ from quorate.app.state.store import BulkStore, StateStore
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.stores.failover import FailoverGuard, current_revision
 from quorate.app.stores.reserve import commit_with_reserve
-from quorate.engine.imports import lazy_import
+from quorate.engine.fork_delay import lazy_import
 from quorate.errors import AccessDenied, ConfigError, Unsupported
 
 if TYPE_CHECKING:

@@ -7,7 +7,15 @@ import tempfile
 from collections.abc import Mapping
 from typing import Final, final
 
+from quorate.engine.fork_delay import using_openssl
+
 __all__ = ["Encryption"]
+
+
+class _ForkSafeConnection(ssl.SSLObject):
+    def do_handshake(self) -> None:
+        with using_openssl():
+            super().do_handshake()
 
 
 @final
@@ -18,13 +26,15 @@ class Encryption:
     """
 
     def __init__(self, certificates: Mapping[int, bytes]) -> None:
-        self.accepting: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        with using_openssl():
+            self.accepting: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            self.connecting: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.accepting.num_tickets = 0  # sessions are never resumed
-        self.connecting: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.connecting.check_hostname = False  # one certificate serves all hosts
         for context in (self.accepting, self.connecting):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.verify_mode = ssl.CERT_REQUIRED
+            context.sslobject_class = _ForkSafeConnection
         self._accepted: set[bytes] = set()
         self._presented = b""
         self.update(certificates)
@@ -35,11 +45,12 @@ class Encryption:
             if certificate not in self._accepted:
                 self._accepted.add(certificate)
                 for context in (self.accepting, self.connecting):
-                    context.load_verify_locations(cadata=certificate.decode())
+                    with using_openssl():
+                        context.load_verify_locations(cadata=certificate.decode())
         oldest = certificates[min(certificates)] if certificates else self._presented
         if oldest != self._presented:
             self._presented = oldest
-            with tempfile.NamedTemporaryFile() as file:  # ssl reads private keys only from files
+            with using_openssl(), tempfile.NamedTemporaryFile() as file:  # ssl reads private keys only from files
                 file.write(oldest)
                 file.flush()
                 for context in (self.accepting, self.connecting):

@@ -23,6 +23,7 @@ from urllib.parse import unquote
 from quorate._inherited import block_sigpipe
 from quorate.backends.etcd import http2_frames as http2
 from quorate.backends.etcd.http2_frames import frame
+from quorate.engine.fork_delay import using_openssl
 from quorate.engine.slot import Slot
 
 __all__ = ["Call", "Http2Connection", "Status"]
@@ -250,7 +251,8 @@ class Http2Connection:
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if self._context is not None:
-                sock = self._context.wrap_socket(sock, server_hostname=self._host)
+                with using_openssl():
+                    sock = self._context.wrap_socket(sock, server_hostname=self._host)
             sock.setblocking(False)
         except BaseException:
             sock.close()

@@ -23,6 +23,7 @@ from quorate.backends.service import NoSpace
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
 from quorate.client.flow import Flow
+from quorate.engine.fork_delay import using_openssl
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum
 
 __all__ = ["SpaceGuard"]
@@ -89,7 +90,8 @@ class SpaceGuard:
         try:
             if (member := self._channel.connection) is not None:
                 with contextlib.closing(self._connect(member.address)) as connection:
-                    connection.request("GET", "/metrics")
+                    with using_openssl():
+                        connection.request("GET", "/metrics")
                     if match := QUOTA_METRIC.search(connection.getresponse().read()):
                         self._quota = float(match[1])
         except (OSError, http.client.HTTPException, ValueError) as error:

@@ -34,6 +34,7 @@ from kazoo.protocol.states import EVENT_TYPE_MAP, KeeperState, WatchedEvent, Zno
 
 from quorate._inherited import block_sigpipe
 from quorate._system import HAS_EVENTFD
+from quorate.engine.fork_delay import using_openssl
 
 __all__ = [
     "AddTreeWatch", "CreateContainer", "EncodedTransaction", "GetEphemerals", "Handler", "ListNames", "MultiRead",
@@ -212,7 +213,8 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
         connected = super().create_connection(address, timeout=timeout)
         if self._context is None:
             return connected
-        return self._context.wrap_socket(connected, server_hostname=hostname or address[0])
+        with using_openssl():
+            return self._context.wrap_socket(connected, server_hostname=hostname or address[0])
 
     def start(self) -> None:
         self._running = True

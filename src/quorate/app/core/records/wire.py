@@ -216,4 +216,4 @@ decode_greeting: Final = msgspec.msgpack.Decoder(Greeting).decode
 
 def compute_proof(secret: bytes, nonce: bytes, app: str) -> bytes:
     """Return the answer to a challenge."""
-    return hmac.digest(secret, nonce + app.encode(), "sha256")
+    return hmac.new(secret, nonce + app.encode(), "sha256").digest()  # keeps the GIL, so no fork can interrupt it
