@@ -1,48 +1,82 @@
-"""A fork waits for another thread's TLS handshake, because the child would inherit the locks that OpenSSL holds."""
+"""A fork waits while another thread is in OpenSSL, whose locks the child would inherit, but never for a server."""
 
+import socket
+import ssl
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from backends.servers import Tls
+from polling import until
+from quorate.engine import fork_delay
+from quorate.engine.handshakes import start_tls
 
+SCHEMES = ["etcd", "consul", "zookeeper", "postgresql"]
 PROGRAM = r"""
 import os, socket, sys, threading, time, types
 import quorate
 from quorate.engine import fork_delay
 
-url, fork_delay.TLS_SECONDS, fork_delay.WAIT_SECONDS = sys.argv[1], float(sys.argv[2]), 1000
+url, paused_call = sys.argv[1:]
+is_paused, fork_has_waited = threading.Event(), threading.Event()
 server = socket.create_server(("127.0.0.1", 0))
-threading.Thread(target=lambda: quorate.connect(url % server.getsockname()[1]).get("key"), daemon=True).start()
-connection, _ = server.accept()
-server.close()
-if url.startswith("postgresql"):
-    connection.recv(8, socket.MSG_WAITALL)
-    connection.send(b"S")
-assert connection.recv(2) == b"\x16\x03"
 
-def end_handshake(seconds):
-    connection.close()
+def pause(frame, event, function):
+    if event == "c_call" and function.__qualname__.endswith(paused_call):
+        is_paused.set()
+        fork_has_waited.wait()
+
+def serve():
+    global connection
+    connection, _ = server.accept()
+    if url.startswith("postgresql"):
+        connection.recv(8, socket.MSG_WAITALL)
+        connection.send(b"S")
+
+def wait_in_fork(seconds):
+    fork_has_waited.set()
     time.sleep(seconds)
 
-fork_delay.time = types.SimpleNamespace(monotonic=time.monotonic, sleep=end_handshake)
+fork_delay.time = types.SimpleNamespace(monotonic=lambda: 0, sleep=wait_in_fork)
+threading.Thread(target=serve).start()
+threading.setprofile(pause)
+threading.Thread(target=lambda: quorate.connect(url % server.getsockname()[1], timeout=100).get("key")).start()
+is_paused.wait()
 if os.fork() == 0:
-    print("waited" if connection.fileno() == -1 else "did not wait", flush=True)
+    print(fork_has_waited.is_set(), flush=True)
 os._exit(0)
 """
 
 
-def fork_during_handshake(url, tls_seconds):
-    command = [sys.executable, "-c", PROGRAM, url, str(tls_seconds)]
-    return subprocess.check_output(command, text=True, timeout=100).strip()
+def does_fork_wait(url, paused_call):
+    return subprocess.check_output([sys.executable, "-c", PROGRAM, url, paused_call], timeout=100) == b"True\n"
 
 
-@pytest.mark.parametrize("scheme", ["etcd", "consul", "zookeeper", "postgresql"])
-def test_fork_waits_for_a_handshake(scheme, tmp_path):
-    options = "" if scheme == "postgresql" else f"?ca={Tls(tmp_path).authority}"
-    assert fork_during_handshake(f"{scheme}://anna:secret@127.0.0.1:%d{options}", 1000) == "waited"
+@pytest.mark.parametrize("call", ["load_verify_locations", "do_handshake"])
+@pytest.mark.parametrize("scheme", SCHEMES)
+def test_fork_waits_for_openssl(scheme, call, tmp_path):
+    option = "sslmode=verify-ca&sslrootcert" if scheme == "postgresql" else "ca"
+    assert does_fork_wait(f"{scheme}://anna:secret@127.0.0.1:%d?{option}={Tls(tmp_path).authority}", call)
 
 
-def test_fork_does_not_wait_for_a_server_that_stays_silent():
-    assert fork_during_handshake("postgresql://anna@127.0.0.1:%d", 0) == "did not wait"
+def test_fork_waits_while_an_event_loop_begins_tls():
+    assert does_fork_wait("postgresql://anna@127.0.0.1:%d", "_wrap_bio")
+
+
+def test_silent_server_delays_no_fork():
+    client, server = socket.socketpair()
+    with ThreadPoolExecutor(1) as thread, client, server:
+        handshake = thread.submit(start_tls, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), client, "localhost")
+        assert server.recv(2) == b"\x16\x03"
+        until(lambda: not fork_delay._delaying)
+        assert not handshake.done()
+    assert isinstance(handshake.exception(), OSError)
+
+
+def test_handshake_ends_with_the_timeout_of_its_socket():
+    client, server = socket.socketpair()
+    client.settimeout(0.01)
+    with client, server, pytest.raises(TimeoutError, match="handshake"):
+        start_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), client, "localhost")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from quorate._system import expand_home
 from quorate.backends.urls import ServiceUrl
-from quorate.engine.fork_delay import using_openssl
+from quorate.engine.fork_delay import delay_forks
 from quorate.errors import ConfigError
 
 __all__ = ["context_of"]
@@ -20,7 +20,7 @@ def context_of(url: ServiceUrl) -> ssl.SSLContext | None:
     paths = {name: expand_home(url.options[name]) for name in ("ca", "cert", "key") if name in url.options}
     files, authority = paths.values(), paths.get("ca")
     try:
-        with using_openssl():
+        with delay_forks():
             if authority and Path(authority).is_dir():
                 # OpenSSL would read only files that are named by their hashes.
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

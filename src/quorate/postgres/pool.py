@@ -25,7 +25,6 @@ from collections.abc import Coroutine
 from typing import Any, Final, NamedTuple, final
 
 from quorate.client.waiting import wait_for
-from quorate.engine.fork_delay import using_openssl
 from quorate.postgres.driver import asyncpg
 from quorate.postgres.url import DatabaseUrl
 
@@ -67,29 +66,6 @@ _IS_CROWDED: Final = f"""(
 )"""
 
 _log = logging.getLogger("quorate.postgres")
-
-
-def _patch_tls_upgrade() -> None:
-    """Keep asyncpg from logging "Future exception was never retrieved".
-
-    If connecting is canceled just as the socket opens, asyncpg fails a future that nothing awaits yet. asyncpg also
-    opens connections of its own to cancel statements, so its callers cannot avoid that. This patch only suppresses the
-    log line.
-    """
-    upgrade: Any = getattr(asyncpg.connect_utils, "TLSUpgradeProto", None)
-    if upgrade is None:
-        return
-    report_loss = upgrade.connection_lost
-
-    def connection_lost(self: Any, error: Exception | None) -> None:
-        report_loss(self, error)
-        with contextlib.suppress(AttributeError, asyncio.CancelledError, asyncio.InvalidStateError):
-            self.on_data.exception()  # marks it as retrieved
-
-    upgrade.connection_lost = connection_lost
-
-
-_patch_tls_upgrade()
 
 
 @final
@@ -425,8 +401,7 @@ class Pool:
         raise max(errors.values(), key=_rank_error)
 
     async def _connect_to(self, dsn: str) -> PooledConnection:
-        with using_openssl():
-            driver = await asyncpg.connect(dsn, timeout=self._url.connect_timeout, statement_cache_size=0)
+        driver = await asyncpg.connect(dsn, timeout=self._url.connect_timeout, statement_cache_size=0)
         if hasattr(driver._transport, "max_size"):  # uvloop has a buffer of its own
             driver._transport.max_size = RECEIVE_BYTES
         # asyncpg has no option for keepalives, so set them on the socket.

@@ -20,7 +20,7 @@ from quorate.app.placement.table import CERTIFICATES, Table
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.encryption import Encryption
 from quorate.client.native import NativeBackend
-from quorate.engine.fork_delay import lazy_import
+from quorate.engine.fork_delay import delay_forks, lazy_import
 from quorate.errors import ConfigError
 
 __all__ = ["load_encryption", "replace_certificate", "uses_secret"]
@@ -36,6 +36,7 @@ def uses_secret(client: Client) -> bool:
     return isinstance(backend, NativeBackend) and backend._engine().secret is not None
 
 
+@delay_forks()
 def new_certificate(number: int) -> bytes:
     """Return a new certificate and its private key in PEM. Raises ConfigError if the package cryptography is not
     installed."""

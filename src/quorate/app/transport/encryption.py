@@ -7,15 +7,10 @@ import tempfile
 from collections.abc import Mapping
 from typing import Final, final
 
-from quorate.engine.fork_delay import using_openssl
+from quorate.engine.fork_delay import delay_forks
+from quorate.engine.handshakes import ForkSafeTls
 
 __all__ = ["Encryption"]
-
-
-class _ForkSafeConnection(ssl.SSLObject):
-    def do_handshake(self) -> None:
-        with using_openssl():
-            super().do_handshake()
 
 
 @final
@@ -26,7 +21,7 @@ class Encryption:
     """
 
     def __init__(self, certificates: Mapping[int, bytes]) -> None:
-        with using_openssl():
+        with delay_forks():
             self.accepting: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             self.connecting: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.accepting.num_tickets = 0  # sessions are never resumed
@@ -34,7 +29,7 @@ class Encryption:
         for context in (self.accepting, self.connecting):
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.verify_mode = ssl.CERT_REQUIRED
-            context.sslobject_class = _ForkSafeConnection
+            context.sslobject_class = ForkSafeTls
         self._accepted: set[bytes] = set()
         self._presented = b""
         self.update(certificates)
@@ -45,12 +40,12 @@ class Encryption:
             if certificate not in self._accepted:
                 self._accepted.add(certificate)
                 for context in (self.accepting, self.connecting):
-                    with using_openssl():
+                    with delay_forks():
                         context.load_verify_locations(cadata=certificate.decode())
         oldest = certificates[min(certificates)] if certificates else self._presented
         if oldest != self._presented:
             self._presented = oldest
-            with using_openssl(), tempfile.NamedTemporaryFile() as file:  # ssl reads private keys only from files
+            with delay_forks(), tempfile.NamedTemporaryFile() as file:  # ssl reads private keys only from files
                 file.write(oldest)
                 file.flush()
                 for context in (self.accepting, self.connecting):

@@ -31,7 +31,7 @@ from quorate.app.core.records.wire import Challenge, decode_greeting
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.listener import set_keepalive
 from quorate.app.transport.machines import describe_machine, has_taken_over_node, is_same_network
-from quorate.engine.fork_delay import using_openssl
+from quorate.engine.fork_delay import delay_forks
 
 __all__ = ["LifeSigns"]
 
@@ -181,8 +181,7 @@ class _Probe(asyncio.BufferedProtocol):
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls: ssl.SSLObject | None = None
         if is_encrypted and encryption is not None:
-            with using_openssl():
-                self._tls = encryption.connecting.wrap_bio(self._incoming, self._outgoing)
+            self._tls = encryption.connecting.wrap_bio(self._incoming, self._outgoing)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -215,7 +214,7 @@ class _Probe(asyncio.BufferedProtocol):
         assert self._transport is not None, "there is a connection"
         self._incoming.write(data)
         try:
-            with using_openssl():
+            with delay_forks():
                 return tls.read(_READ_BYTES)
         except ssl.SSLWantReadError:
             self._transport.write(self._outgoing.read())

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from quorate._inherited import block_sigpipe
 from quorate.backends.reply import Reply
-from quorate.engine.fork_delay import using_openssl
+from quorate.engine.handshakes import start_tls
 from quorate.engine.slot import Slot
 from quorate.errors import (
     AccessDenied,
@@ -145,10 +145,7 @@ class AgentConnection:
             try:
                 connection.connect()
                 if agents.context is not None:
-                    with using_openssl():
-                        connection.sock = agents.context.wrap_socket(
-                            connection.sock, server_hostname=agents.server_name or host
-                        )
+                    connection.sock = start_tls(agents.context, connection.sock, agents.server_name or host)
             except OSError as error:
                 connection = None
                 trouble = f"{agents.name(self._host)}: {error}"

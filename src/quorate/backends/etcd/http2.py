@@ -23,7 +23,7 @@ from urllib.parse import unquote
 from quorate._inherited import block_sigpipe
 from quorate.backends.etcd import http2_frames as http2
 from quorate.backends.etcd.http2_frames import frame
-from quorate.engine.fork_delay import using_openssl
+from quorate.engine.handshakes import start_tls
 from quorate.engine.slot import Slot
 
 __all__ = ["Call", "Http2Connection", "Status"]
@@ -251,8 +251,7 @@ class Http2Connection:
         try:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if self._context is not None:
-                with using_openssl():
-                    sock = self._context.wrap_socket(sock, server_hostname=self._host)
+                sock = start_tls(self._context, sock, self._host)
             sock.setblocking(False)
         except BaseException:
             sock.close()

@@ -23,7 +23,7 @@ from quorate.backends.service import NoSpace
 from quorate.backends.tls import context_of
 from quorate.backends.urls import ServiceUrl
 from quorate.client.flow import Flow
-from quorate.engine.fork_delay import using_openssl
+from quorate.engine.handshakes import start_tls
 from quorate.errors import AccessDenied, Indeterminate, NoQuorum
 
 __all__ = ["SpaceGuard"]
@@ -90,8 +90,7 @@ class SpaceGuard:
         try:
             if (member := self._channel.connection) is not None:
                 with contextlib.closing(self._connect(member.address)) as connection:
-                    with using_openssl():
-                        connection.request("GET", "/metrics")
+                    connection.request("GET", "/metrics")
                     if match := QUOTA_METRIC.search(connection.getresponse().read()):
                         self._quota = float(match[1])
         except (OSError, http.client.HTTPException, ValueError) as error:
@@ -100,6 +99,8 @@ class SpaceGuard:
             read.set(None)
 
     def _connect(self, address: str) -> http.client.HTTPConnection:
-        if self._context is None:
-            return http.client.HTTPConnection(address, timeout=METRICS_SECONDS)
-        return http.client.HTTPSConnection(address, timeout=METRICS_SECONDS, context=self._context)
+        connection = http.client.HTTPConnection(address, timeout=METRICS_SECONDS)
+        connection.connect()
+        if self._context is not None:
+            connection.sock = start_tls(self._context, connection.sock, connection.host)
+        return connection

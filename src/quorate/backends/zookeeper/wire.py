@@ -34,7 +34,7 @@ from kazoo.protocol.states import EVENT_TYPE_MAP, KeeperState, WatchedEvent, Zno
 
 from quorate._inherited import block_sigpipe
 from quorate._system import HAS_EVENTFD
-from quorate.engine.fork_delay import using_openssl
+from quorate.engine.handshakes import start_tls
 
 __all__ = [
     "AddTreeWatch", "CreateContainer", "EncodedTransaction", "GetEphemerals", "Handler", "ListNames", "MultiRead",
@@ -213,8 +213,7 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
         connected = super().create_connection(address, timeout=timeout)
         if self._context is None:
             return connected
-        with using_openssl():
-            return self._context.wrap_socket(connected, server_hostname=hostname or address[0])
+        return start_tls(self._context, connected, hostname or address[0])
 
     def start(self) -> None:
         self._running = True
