@@ -13,7 +13,7 @@ from quorate.app.sync import SyncRunning
 from quorate.app.tasks.task import TaskOptions
 from quorate.cli import main
 from quorate.errors import InvalidArgument
-from quorate.testing import run_app, run_app_sync, run_inline
+from quorate.testing import capture, run_app, run_app_sync, run_inline
 
 PAGE = (Path(__file__).parents[2] / "docs/guide/coming-from.md").read_text(encoding="utf-8")
 app = q.App("examples")
@@ -41,7 +41,7 @@ def names():
     )  # the reader's own values
     names |= {"q": q, "app": app, "f": task, "W": Example, "Child": Example, "self": Example, "run": q.WorkflowHandle}
     names |= {"database": q.Database, "schedules": q.Schedules, "running": SyncRunning, "run_app": run_app}
-    names |= {"run_inline": run_inline}
+    names |= {"run_inline": run_inline, "capture": capture}
     with run_app_sync(app) as rig:  # only an instance has `clock`
         return names | {"rig": rig.aio, "InvalidArgument": InvalidArgument}
 
