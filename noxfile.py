@@ -38,6 +38,7 @@ RELEASES = {
         *("sqlalchemy[asyncio]", "psycopg[binary,pool]", "django", "django-tasks"),
     ],
     "60881cc4": ["msgspec", "cronsim", "asyncpg", "pytest", "django", "django-tasks"],
+    "8ff98b20": ["msgspec", "cronsim", "asyncpg", "pytest"],
 }
 """The releases whose programs, data and clusters must keep working, with the libraries that their workers need."""
 LAST_RELEASE = list(RELEASES)[-1]
@@ -220,6 +221,7 @@ def history(session: nox.Session) -> None:
     upgrade_from(session, "735118fa", "check_mixed.py", [], ["--postgres"])
     upgrade_from(session, "825cc110", "check_mixed.py", [], ["--postgres"])
     upgrade_from(session, "d0edf7ed", "check_mixed.py", [], ["--postgres"])
+    upgrade_from(session, "60881cc4", "check_mixed.py", [], ["--postgres"])
     with installed_release(session, "d0edf7ed") as old_python:
         for options in [], ["--postgres"]:
             run_and_report(session, "python", "tests/nightly/queue_upgrade", old_python, *options)
