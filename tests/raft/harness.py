@@ -67,6 +67,7 @@ class Disk:
     entries: dict[int, Entry] = field(default_factory=dict)
     partial: bytearray = field(default_factory=bytearray)
     partial_of: tuple[int, int] = (0, 0)
+    history: bytes = b""
 
     def write_entries(self, first_index: int, entries: Iterable[Entry]) -> None:
         """Write entries. An existing entry is overwritten, and all entries after it are removed."""
@@ -171,6 +172,7 @@ class Cluster:
         seed: int = 1,
         start: bool = True,
         mutation: str | None = None,
+        compares_histories: bool = False,
         **config: Any,
     ) -> None:
         self.voters = voters
@@ -178,6 +180,7 @@ class Cluster:
         self.incarnations = dict(incarnations or {})
         self.seed = seed
         self.mutation = mutation
+        self.compares_histories = compares_histories
         self.config = RaftConfig(**{"compaction_tail": 0, **config})
         self.now = 0
         self.servers: dict[int, Server] = {}
@@ -238,6 +241,7 @@ class Cluster:
             log=log,
             applied=base,
             incarnation=self.incarnations.get(id, 0),
+            history=disk.history if self.compares_histories else None,
             **options,
         )
         if snapshot is not None:
@@ -362,6 +366,8 @@ class Cluster:
 
     def install_snapshot(self, id: int, snapshot: Snapshot) -> None:
         server = self.servers[id]
+        if self.compares_histories:
+            server.disk.history = server.core.history_at(snapshot.index)
         server.disk.install(snapshot)
         server.snapshots[snapshot.index] = snapshot
         if snapshot.index > server.applied:
@@ -538,6 +544,8 @@ class Cluster:
             self.step(id, self.compact_event(snapshot))
             return
         server.snapshots[index] = server.disk.snapshot = snapshot
+        if self.compares_histories:
+            server.disk.history = server.core.history_at(index)
         self.step(id, self.compact_event(snapshot))
         server.disk.cut(index - self.config.compaction_tail)
 

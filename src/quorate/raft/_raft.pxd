@@ -19,7 +19,8 @@ from quorate.raft._types cimport (
     CHECK_QUORUM_NEVER, COMMIT_BEYOND_MATCH, COMMIT_OLDER_TERM, COMPACT, CONFIG_NOT_UNDONE, COUNT_REPLY_TWICE,
     DISK_STALLED, EVENT_TYPES, FOLLOWER,
     FORGET_LEADER, FORWARDED, FORWARD_PROPOSAL, FORWARD_PROPOSAL_RESPONSE, FORWARD_READ, FORWARD_READ_RESPONSE,
-    HEARTBEAT, HEARTBEAT_RESPONSE, INSTALL_SNAPSHOT, INSTALL_SNAPSHOT_RESPONSE, INVALID, JOINT_AUTO, JOINT_LEAVE,
+    HEARTBEAT, HEARTBEAT_RESPONSE, HISTORY_AGREES, HISTORY_DIFFERS, HISTORY_OUTVOTED, HISTORY_UNKNOWN,
+    INSTALL_SNAPSHOT, INSTALL_SNAPSHOT_RESPONSE, INVALID, JOINT_AUTO, JOINT_LEAVE,
     JOINT_MODES, JOINT_NEEDS_ONE_MAJORITY, LEADER, LEADER_APPENDS_OVER, LEADER_CHANGED, LEADER_CONNECTION_CLOSED,
     LEADER_COUNTS_UNPERSISTED, LEARNER_COUNTS_IN_QUORUM, LEASE_IGNORES_PAUSE, LEASE_IGNORES_VOTE_PROMISE, LOG_BLOCK,
     MESSAGE_TYPES, MOVE_MEMBER, NOT_LEADER, NOT_VOTER,
@@ -31,8 +32,8 @@ from quorate.raft._types cimport (
     SNAPSHOT, SNAPSHOT_FAILED, SNAPSHOT_KEEPS_CONFLICT, SNAPSHOT_PERSISTED, SNAPSHOT_WITHOUT_CONFIGURATION, STALLED,
     STATUSES, TERM_NOT_PERSISTED, TICK, TIMEOUT_NOW, TRANSFERRING, TRANSFER_LEADERSHIP, TRUNCATE_ON_DUPLICATE,
     TWO_CHANGES_IN_FLIGHT, UNREACHABLE, VOTE_NOT_PERSISTED, VOTE_STALE_LOG, VOTE_TWICE, Change, Configuration, Core,
-    EntryRef, ForwardedRead, HardState, Inflight, Log, PendingRead, PendingWrite, Progress, ProposalResult,
-    ReadResult, Round, Settings, SnapshotChunk,
+    EntryRef, ForwardedRead, HardState, History, Inflight, Log, PendingRead, PendingWrite, Progress, ProposalResult,
+    ReadResult, Round, Settings, SnapshotChunk, Span,
     entry_pointer, quorate_enter, quorate_leave,
 )
 # Message, Event and Update without "Native" are the Python classes below.
@@ -102,6 +103,10 @@ cdef Py_ssize_t configuration_decode(const uint8_t *at, size_t length, Configura
 cdef object configuration_object(uint64_t index, const Configuration *configuration)
 cdef int configuration_from_object(object source, Configuration *result) except -1
 
+# history.pxi: which leadership wrote which entries.
+
+cdef int history_for_snapshot(Core *core, uint64_t index, vector[uint8_t] *out) except -1 nogil
+
 # core.pxi: functions that every part of the protocol uses: sending, quorums, appending, and the end of a step.
 
 # A value that each voter has and that a majority must reach.
@@ -154,6 +159,10 @@ cdef int assign_read_indexes(Core *core, NativeUpdate *update) except -1 nogil
 cdef int advance_confirmed_round(Core *core, NativeUpdate *update) except -1 nogil
 cdef int fail_pending_reads(Core *core, NativeUpdate *update, uint8_t status) except -1 nogil
 cdef int fail_forwarded_reads(Core *core, NativeUpdate *update, uint8_t status, bint expired_only) except -1 nogil
+
+# rollbacks.pxi: disks that go back in time.
+
+cdef uint64_t missing_entries(Core *core) noexcept nogil
 
 # replication.pxi: AppendEntries and heartbeats on both sides, and the commit index.
 

@@ -10,6 +10,7 @@ from quorate.raft.types import (
     Configuration,
     Entry,
     HardState,
+    HistoryReport,
     MoveMember,
     ProposalResult,
     RaftState,
@@ -284,6 +285,8 @@ class Raft:
         applied: int = 0,
         incarnation: int = 0,
         places: Mapping[int, bytes] | None = None,
+        history: bytes | None = None,
+        acknowledged: tuple[int, int] = (0, 0),
         mutation: str | None = None,
     ) -> Raft: ...
     def step(self, event: Event, /) -> Update: ...
@@ -312,6 +315,8 @@ class Raft:
     @property
     def configuration(self) -> Configuration: ...
     def configuration_at(self, index: int, /) -> Configuration: ...
+    def history_at(self, index: int, /) -> bytes: ...
+    def history_report(self) -> HistoryReport: ...
     def state(self) -> RaftState: ...
 
 @final

@@ -16,7 +16,7 @@ from cpython.object cimport PyObject
 from cython.operator cimport dereference, postincrement
 from libc.stdint cimport uint16_t, uint32_t, uint64_t, uint8_t
 from libc.stdlib cimport free, malloc
-from libc.string cimport memcpy
+from libc.string cimport memcmp, memcpy
 from libcpp.deque cimport deque
 from libcpp.map cimport map as ordered_map
 from libcpp.string cimport string
@@ -50,9 +50,11 @@ from quorate.raft.types import AddLearner, AddVoter, Entry, MoveMember, Progress
 
 include "log.pxi"            # entries by index
 include "configuration.pxi"  # members, and changes of them
+include "history.pxi"        # which leadership wrote which entries
 include "core.pxi"           # sending, quorums, the end of a step
 include "roles.pxi"          # becoming a follower
 include "reads.pxi"          # linearizable reads
+include "rollbacks.pxi"      # disks that go back in time
 include "replication.pxi"    # appends and commits
 include "snapshots.pxi"      # sending and receiving them, compaction
 include "election.pxi"       # campaigns, votes, timeouts, transfers

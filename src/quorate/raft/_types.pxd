@@ -48,6 +48,11 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
     const uint8_t FORWARD_READ_RESPONSE
     const uint8_t MESSAGE_TYPES
 
+    const uint8_t HISTORY_AGREES
+    const uint8_t HISTORY_UNKNOWN
+    const uint8_t HISTORY_DIFFERS
+    const uint8_t HISTORY_OUTVOTED
+
     cdef cppclass Message:
         uint8_t type
         bool pre_vote
@@ -65,6 +70,10 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         uint64_t commit
         uint64_t round
         uint64_t id
+        uint64_t mark
+        uint64_t comparison
+        uint64_t receiver_incarnation
+        uint64_t dissenter
         uint64_t reject_index
         uint64_t hint_index
         uint64_t hint_term
@@ -246,7 +255,32 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         uint64_t snapshot_configuration_index
         Configuration snapshot_configuration
         uint64_t sent_commit
+        uint64_t history_round
+        uint64_t dissent_round
+        uint64_t doubt_round
+        uint64_t lost_index
+        uint64_t lost_incarnation
         Progress()
+
+    cdef cppclass Span:
+        uint64_t first_index
+        uint64_t term
+        uint64_t mark
+
+    cdef cppclass History:
+        bool is_compared
+        vector[Span] own
+        vector[Span] leaders
+        vector[Span] incoming
+        uint64_t mark
+        uint64_t conflict_index
+        uint64_t received_index
+        bool is_outvoted
+        ordered_map[uint64_t, uint64_t] dissenters
+        uint64_t acknowledged_index
+        uint64_t acknowledged_term
+        uint64_t rollbacks
+        uint64_t rolled_back
 
     cdef cppclass Round:
         uint64_t number
@@ -369,6 +403,7 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         Configuration own_snapshot_configuration
         uint64_t own_snapshot_configuration_index
         SnapshotChunk incoming_snapshot
+        History history
         uint64_t random
         uint64_t *rejected
         Previous previous

@@ -45,6 +45,8 @@ cdef NativeMessage *send(Core *core, NativeUpdate *update, uint8_t type, uint64_
     message.receiver = receiver
     message.term = core.current_term
     message.incarnation = core.incarnation
+    if APPEND_ENTRIES <= type <= INSTALL_SNAPSHOT_RESPONSE:
+        message.mark = core.history.mark
     return message
 
 
@@ -54,6 +56,21 @@ cdef Progress *progress_of(Core *core, uint64_t id) noexcept nogil:
     if peer == core.progress.end():
         return NULL
     return &dereference(peer).second
+
+
+cdef void enter_replicate(Progress *peer) noexcept nogil:
+    peer.mode = REPLICATE
+    peer.paused = False
+    peer.inflights.clear()
+    peer.inflight_bytes = 0
+    peer.next_index = peer.match_index + 1
+
+
+cdef void enter_probe(Progress *peer) noexcept nogil:
+    peer.mode = PROBE
+    peer.paused = False
+    peer.inflights.clear()
+    peer.inflight_bytes = 0
 
 
 # Quorums
@@ -165,6 +182,7 @@ cdef int append_entry(Core *core, EntryRef *ref) except -1 nogil:
     cdef entry appended = entry_retained(<const entry *>ref)
     cdef Configuration configuration
     log_append(&core.log, &appended)
+    history_add(&core.history.own, core.log.last_index, &appended, core.commit_index)
     # A node does not always learn that an entry is committed. If it waited for that, it could lag several changes behind,
     # and use a majority that no longer overlaps that of the others.
     if appended.kind == ENTRY_CONFIGURATION:
@@ -178,9 +196,15 @@ cdef int adopt_configuration(Core *core) except -1 nogil:
     """Use the newest configuration in the log. A leader keeps the progress of exactly its other members."""
     cdef Configuration *configuration = configuration_of(core)
     cdef ordered_map[uint64_t, Progress].iterator peer
+    cdef ordered_map[uint64_t, uint64_t].iterator dissenter = core.history.dissenters.begin()
     cdef vector[uint64_t] removed
     cdef size_t i
     core.configuration_index = core.log.configurations.back().first
+    while dissenter != core.history.dissenters.end():
+        if is_member(configuration, dereference(dissenter).first):
+            postincrement(dissenter)
+        else:
+            core.history.dissenters.erase(postincrement(dissenter))
     if core.role != LEADER:
         return 0
     peer = core.progress.begin()
@@ -229,6 +253,8 @@ cdef int truncate_conflict(Core *core, uint64_t index) except -1 nogil:
         core.log.configurations.swap(configurations)
     else:
         log_truncate(&core.log, index)
+    history_cut(&core.history.own, core.log.last_index)
+    core.history.received_index = min(core.history.received_index, core.log.last_index)
     # The disk has the old entries at these indexes. The new ones must not count as written before they are.
     core.persisted_index = min(core.persisted_index, core.log.last_index)
     core.submitted_index = min(core.submitted_index, core.log.last_index)
@@ -243,6 +269,11 @@ cdef bint disk_is_slow(Core *core) noexcept nogil:
         return True
     return (not core.pending_writes.empty()
             and core.now_us - core.pending_writes.front().since_us > core.settings.disk_stall_us)
+
+
+cdef bint sending_paused(Core *core) noexcept nogil:
+    """Whether the leader is silent because of a transfer. With leases it must be, so that the voters' promises to it expire."""
+    return core.settings.lease_reads and core.transfer_sent and core.transfer_target != 0
 
 
 cdef bint vote_promised(Core *core) noexcept nogil:

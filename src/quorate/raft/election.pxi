@@ -15,6 +15,8 @@ cdef bint may_campaign(Core *core) noexcept nogil:
     """Whether this node could lead: it can be elected and can write, and no received snapshot is being loaded."""
     if core.disk_full or core.removed:
         return False
+    if missing_entries(core):
+        return False  # a candidate votes for itself, and this node may not vote for such a log
     return is_electable(core) and not core.incoming_snapshot.done and not disk_is_slow(core)
 
 
@@ -146,6 +148,11 @@ cdef int become_leader(Core *core, NativeUpdate *update) except -1 nogil:
     core.term_start_index = core.log.last_index + 1
     noop.term = core.current_term
     noop.kind = ENTRY_NOOP
+    if core.history.is_compared:
+        mark_leadership(core, &noop)
+        append_entry(core, &noop)
+        broadcast_heartbeat(core, update)  # first, because a follower needs its history to accept an entry
+        return send_appends(core, update)
     append_entry(core, &noop)
     send_appends(core, update)
     return broadcast_heartbeat(core, update)
@@ -202,7 +209,7 @@ cdef int on_request_vote(Core *core, NativeUpdate *update, const NativeMessage *
     # without it.
     if may_vote and vote_promised(core) and not QUORATE_MUTATION(core, LEASE_IGNORES_VOTE_PROMISE):
         may_vote = False
-    granted = may_vote and up_to_date
+    granted = may_vote and up_to_date and history_allows_vote(core, message)
     if granted and not message.pre_vote:
         core.voted_for = message.sender
         reset_election_deadline(core)

@@ -49,21 +49,23 @@ FIELDS = {
     "RequestVoteResponse": {"granted": F_SUCCESS, "pre_vote": F_PRE_VOTE},
     "AppendEntries": {
         "prev_log_index": F_INDEX, "prev_log_term": F_LOG_TERM, "entries": F_ENTRIES, "leader_commit": F_COMMIT,
-        "round": F_ROUND, "quiet": F_QUIET,
+        "round": F_ROUND, "quiet": F_QUIET, "mark": F_ID,
     },
     "AppendEntriesResponse": {
         "success": F_SUCCESS, "match_index": F_INDEX, "reject_index": F_REJECT_INDEX, "hint_index": F_HINT_INDEX,
-        "hint_term": F_HINT_TERM, "round": F_ROUND,
+        "hint_term": F_HINT_TERM, "round": F_ROUND, "mark": F_ID,
     },
-    "Heartbeat": {"leader_commit": F_COMMIT, "round": F_ROUND},
-    "HeartbeatResponse": {"round": F_ROUND},
+    "Heartbeat": {
+        "leader_commit": F_COMMIT, "round": F_ROUND, "mark": F_ID, "comparison": F_OFFSET, "lost_index": F_HINT_INDEX,
+    },
+    "HeartbeatResponse": {"round": F_ROUND, "mark": F_ID, "comparison": F_OFFSET, "lacked_index": F_REJECT_INDEX},
     "InstallSnapshot": {
         "snapshot_index": F_INDEX, "snapshot_term": F_LOG_TERM, "configuration": F_CONFIGURATION, "offset": F_OFFSET,
-        "length": F_LENGTH, "size": F_SIZE, "digest": F_DIGEST, "data": F_DATA, "round": F_ROUND,
+        "length": F_LENGTH, "size": F_SIZE, "digest": F_DIGEST, "data": F_DATA, "round": F_ROUND, "mark": F_ID,
     },
     "InstallSnapshotResponse": {
         "success": F_SUCCESS, "snapshot_index": F_INDEX, "snapshot_term": F_LOG_TERM, "offset": F_OFFSET,
-        "round": F_ROUND,
+        "round": F_ROUND, "mark": F_ID,
     },
     "TimeoutNow": {},
     "ForwardProposal": {"id": F_ID, "entries": F_FORWARDED},

@@ -84,6 +84,8 @@ cdef class Raft:
       :class:`RaftLog`; ``applied`` is the index up to which the state machine has applied the log.
     * ``incarnation``: identifies this node's data directory; 0 if the group does not use incarnations.
     * ``places``: a mapping of ids to bytes, which a leader adds to the configuration for members without a place.
+    * ``history``: makes the node notice disks that go back in time. Pass the stored result of :meth:`history_at`, or ``b""``.
+      ``acknowledged`` is the stored field of that name of :meth:`history_report`.
 
     Raises :class:`~quorate.errors.InvalidArgument` if the members or the state are not valid.
 
@@ -105,7 +107,7 @@ cdef class Raft:
 
     def __cinit__(self, uint64_t id, *, voters, learners=(), uint64_t seed, uint64_t now=0, uint64_t group=0, config=None,
                   hard_state=None, RaftLog log=None, uint64_t applied=0, uint64_t incarnation=0, places=None,
-                  mutation=None):
+                  bytes history=None, acknowledged=(0, 0), mutation=None):
         cdef Core *core = new Core()
         cdef Configuration *bootstrap
         self.core = core
@@ -157,6 +159,7 @@ cdef class Raft:
                 raise InvalidArgument(f"invalid place of {len(place)} bytes for member {member}: expected 1 to "
                                       f"{MEMBER_PLACE_MAX}")
             core.known_endpoints[member] = place
+        core.history.acknowledged_index, core.history.acknowledged_term = acknowledged
         move_log(&core.log, &log.log)
         log.owned_by_raft = True
         core.current_term = term
@@ -168,6 +171,9 @@ cdef class Raft:
         core.submitted_hard_state.vote = vote
         core.submitted_hard_state.commit = core.commit_index
         core.configuration_index = core.log.configurations.back().first
+        core.history.is_compared = history is not None
+        history = history or b""
+        load_history(core, history, len(history))
         # With leases, this node may have promised before the restart not to vote. If it voted at once, a new leader could
         # commit writes while the old one still serves reads.
         core.last_leader_contact_us = now
@@ -286,6 +292,34 @@ cdef class Raft:
             log_check(&self.core.log, index, True)
             configuration = log_configuration(&self.core.log, index, &at)
             return configuration_object(at, configuration)
+        finally:
+            quorate_leave(&self.busy)
+
+    def history_at(self, uint64_t index, /):
+        """Return the bytes to store beside a snapshot that ends at ``index``: an own one, or one whose last chunk has arrived.
+
+        Raises InvalidArgument for any other index that is not committed.
+        """
+        cdef Core *core = self.core
+        cdef vector[uint8_t] encoded
+        self.enter()
+        try:
+            if index > core.commit_index and not (core.incoming_snapshot.done and index == core.incoming_snapshot.index):
+                raise InvalidArgument(f"invalid snapshot index {index}: the commit index is {core.commit_index}")
+            history_for_snapshot(core, index, &encoded)
+            return PyBytes_FromStringAndSize(<const char *>encoded.data(), encoded.size())
+        finally:
+            quorate_leave(&self.busy)
+
+    def history_report(self):
+        """Return a :class:`HistoryReport`, which says whether a disk has gone back in time."""
+        cdef History *history = &self.core.history
+        self.enter()
+        try:
+            return types.HistoryReport(
+                tuple([dissenter.first for dissenter in history.dissenters]), history.conflict_index, history.is_outvoted,
+                history.rollbacks, missing_entries(self.core), (history.acknowledged_index, history.acknowledged_term),
+            )
         finally:
             quorate_leave(&self.busy)
 

@@ -9,11 +9,6 @@ cdef enum:
 
 # The leader sends
 
-cdef bint sending_paused(Core *core) noexcept nogil:
-    """Whether the leader is silent because of a transfer. With leases it must be, so that the voters' promises to it expire."""
-    return core.settings.lease_reads and core.transfer_sent and core.transfer_target != 0
-
-
 cdef bint has_inflight_room(Core *core, const Progress *peer) noexcept nogil:
     """Whether one more message may be sent ahead. A message that exceeds the limit of bytes goes alone."""
     return (peer.inflights.size() < core.settings.max_inflight_messages
@@ -99,8 +94,6 @@ cdef int broadcast_heartbeat(Core *core, NativeUpdate *update) except -1 nogil:
     (dissertation §6.4).
     """
     cdef ordered_map[uint64_t, Progress].iterator member
-    cdef Progress *peer
-    cdef NativeMessage *heartbeat
     cdef Round round
     core.needs_round = False
     core.heartbeat_deadline_us = core.now_us + core.settings.heartbeat_us
@@ -114,13 +107,7 @@ cdef int broadcast_heartbeat(Core *core, NativeUpdate *update) except -1 nogil:
         core.rounds.pop_front()  # an old round could only renew a lease that has expired
     member = core.progress.begin()
     while member != core.progress.end():
-        peer = &dereference(member).second
-        heartbeat = send(core, update, HEARTBEAT, dereference(member).first, False)
-        # A heartbeat does not compare the logs, as AppendEntries does. So the peer may commit only what it has
-        # acknowledged. The rest of its log may conflict with the leader's, and it would apply entries that no other node
-        # applies.
-        heartbeat.commit = min(core.commit_index, peer.match_index)
-        heartbeat.round = core.round
+        send_heartbeat(core, update, dereference(member).first, &dereference(member).second, core.round == 1)
         postincrement(member)
     return advance_confirmed_round(core, update)  # a single voter is a majority by itself
 
@@ -267,7 +254,7 @@ cdef int reject_append(Core *core, NativeUpdate *update, const NativeMessage *me
     cdef NativeMessage *response = send(core, update, APPEND_ENTRIES_RESPONSE, message.sender, True)
     response.success = False
     response.reject_index = message.index
-    response.hint_index = log_conflict_by_term(&core.log, min(message.index, core.log.last_index), message.log_term)
+    response.hint_index = log_conflict_by_term(&core.log, min(message.index, trusted_index(core)), message.log_term)
     log_term(&core.log, response.hint_index, &hint_term)
     response.hint_term = hint_term
     response.index = core.log.last_index
@@ -307,7 +294,7 @@ cdef int on_append_entries(Core *core, NativeUpdate *update, const NativeMessage
     else:
         # Rule 2, Log Matching (§5.3): if the previous entry has the leader's term, all earlier entries agree too. Without
         # this check, new entries could follow entries of a deposed leader, and committing them would commit those too.
-        agrees = log_matches(&core.log, prev, message.log_term)
+        agrees = log_matches(&core.log, prev, message.log_term) and prev <= trusted_index(core)
         if QUORATE_MUTATION(core, APPEND_WITHOUT_PREV_CHECK) and prev <= core.log.last_index:
             agrees = True
     if not agrees:
@@ -327,6 +314,7 @@ cdef int on_append_entries(Core *core, NativeUpdate *update, const NativeMessage
             # committed entry.
             truncate_conflict(core, index)
         append_entry(core, ref)  # rule 4
+    core.history.received_index = max(core.history.received_index, last)
     if message.commit > core.commit_index:
         # Rule 5: commit at most up to the last entry of this message. Later ones were not compared with the leader's log.
         # They may come from a deposed leader, and this node would apply other commands than the rest of the cluster.
@@ -341,13 +329,17 @@ cdef int on_heartbeat(Core *core, NativeUpdate *update, const NativeMessage *mes
     """Follow the leader for another election timeout, and tell it whether this disk has space."""
     cdef NativeMessage *response
     on_leader_contact(core, update, message.sender)
+    response = send(core, update, HEARTBEAT_RESPONSE, message.sender, False)
+    response.round = message.round
+    response.status = NO_ROOM if core.disk_full else ACCEPTED
+    if core.history.mark:
+        adopt_dissenter(core, message.dissenter)
+        if not check_acknowledged(core, message, response):
+            return 0  # a restored log may have a deposed leader's entries in their place, which must not be committed
     # The leader names only entries that this node has acknowledged. The check keeps a faulty message from moving the commit
     # index beyond the log.
     if message.commit > core.commit_index and message.commit <= core.log.last_index:
         core.commit_index = message.commit
-    response = send(core, update, HEARTBEAT_RESPONSE, message.sender, False)
-    response.round = message.round
-    response.status = NO_ROOM if core.disk_full else ACCEPTED
     return 0
 
 
@@ -361,21 +353,6 @@ cdef int record_response(Core *core, NativeUpdate *update, Progress *peer, uint6
         peer.acked_round = round
         advance_confirmed_round(core, update)
     return 0
-
-
-cdef void enter_replicate(Progress *peer) noexcept nogil:
-    peer.mode = REPLICATE
-    peer.paused = False
-    peer.inflights.clear()
-    peer.inflight_bytes = 0
-    peer.next_index = peer.match_index + 1
-
-
-cdef void enter_probe(Progress *peer) noexcept nogil:
-    peer.mode = PROBE
-    peer.paused = False
-    peer.inflights.clear()
-    peer.inflight_bytes = 0
 
 
 cdef int on_append_rejected(Core *core, NativeUpdate *update, const NativeMessage *message, Progress *peer) except -1 nogil:
@@ -394,6 +371,7 @@ cdef int on_append_rejected(Core *core, NativeUpdate *update, const NativeMessag
     cdef bint stale = True
     if peer.mode == REPLICATE:
         # At or below match_index the answer is late: those entries were acknowledged. From next_index on nothing was sent.
+        # A peer that has really lost them says so in its answers to heartbeats (rollbacks.pxi).
         stale = message.reject_index <= peer.match_index or message.reject_index >= peer.next_index
     elif peer.mode == PROBE:
         stale = message.reject_index != peer.next_index - 1
@@ -457,6 +435,8 @@ cdef int on_heartbeat_response(Core *core, NativeUpdate *update, const NativeMes
         core.rejected[REJECT_SENDER] += 1
         return 0
     record_response(core, update, peer, message.round)
+    if core.history.is_compared:
+        check_rollback(core, update, message, peer)
     peer.disk_full = message.status == NO_ROOM
     peer.paused = False
     if peer.mode == SNAPSHOT:

@@ -118,6 +118,9 @@ cdef int on_install_snapshot(Core *core, NativeUpdate *update, const NativeMessa
         incoming.offset += message.length
         incoming.done = incoming.offset == incoming.size
         update.chunk.done = incoming.done
+        if incoming.done:
+            core.history.incoming = core.history.leaders
+            history_end_at(&core.history.incoming, incoming.index, incoming.term)
     # A chunk with another offset is a repetition, or follows one that was lost. The answer names the offset to continue at.
     response = send(core, update, INSTALL_SNAPSHOT_RESPONSE, message.sender, True)
     response.index = message.index
@@ -164,6 +167,8 @@ cdef int on_snapshot_persisted(Core *core, NativeUpdate *update, const NativeEve
             # Figure 13, rule 7: the log is shorter, or conflicts with committed entries. Discard all of it. Entries after a
             # conflict come from a deposed leader; behind the snapshot they would look like its valid continuation.
             log_reset(&core.log, event.index, event.term, configuration_index, configuration)
+            core.history.own.swap(core.history.incoming)
+            core.history.received_index = event.index
         core.submitted_index = max(min(core.submitted_index, core.log.last_index), event.index)
         core.persisted_index = max(min(core.persisted_index, core.log.last_index), event.index)
         core.commit_index = event.index

@@ -192,6 +192,13 @@ cdef int on_receive(Core *core, NativeUpdate *update, const NativeMessage *messa
         # Raft §5.2, Election Safety: a term has at most one leader. Entries of a second one would have the same indexes
         # and terms as those of the first, and no later check could tell them apart.
         core.rejected[REJECT_SENDER] += 1
+        if core.role == LEADER and core.history.mark and message.mark:
+            # A voter's disk has gone back. The leader of a later term will compare the histories.
+            become_follower(core, update, core.current_term, 0)
+        return 0
+    if core.history.is_compared and not (
+        admit_leader(core, update, message) if from_leader else admit_response(core, update, message)
+    ):
         return 0
     learn_incarnation(core, update, message)
 

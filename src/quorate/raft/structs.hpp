@@ -67,7 +67,14 @@ enum MessageType : uint8_t {
     MESSAGE_TYPES
 };
 
-/* One struct for all messages. Each comment names the message types that use the field; unused fields are 0. */
+/* What a follower knows about its history and the leader's (rollbacks.pxi). Only a leader sends the last value.
+ *
+ *   UNKNOWN ── a heartbeat has the leader's history ──► AGREES
+ *      └──────────────────────────────────────────────► DIFFERS ── a majority follows the leader ──► OUTVOTED */
+enum Comparison : uint8_t { HISTORY_AGREES = 0, HISTORY_UNKNOWN, HISTORY_DIFFERS, HISTORY_OUTVOTED };
+
+/* One struct for all messages. Each comment names the message types that use the field; unused fields are 0. The names of a
+ * union share one number of the byte form, to which no number can be added while earlier releases must read it. */
 struct Message {
     uint8_t type = 0;
     bool pre_vote = false;     /* RequestVote and its response */
@@ -81,13 +88,29 @@ struct Message {
     uint64_t log_term = 0;     /* term of the entry at `index` */
     uint64_t commit = 0;       /* AppendEntries, Heartbeat: leader_commit */
     uint64_t round = 0;        /* AppendEntries, Heartbeat and responses: the heartbeat round that they belong to */
-    uint64_t id = 0;           /* Forward*: number of the request on the forwarding node */
-    uint64_t reject_index = 0, hint_index = 0, hint_term = 0;       /* AppendEntriesResponse that rejects */
-    uint64_t offset = 0, length = 0, size = 0, digest = 0;          /* InstallSnapshot and its response, in bytes */
+    union {
+        uint64_t id = 0;       /* Forward*: number of the request on the forwarding node */
+        uint64_t mark;         /* AppendEntries, Heartbeat, InstallSnapshot and responses: of the leadership */
+    };
+    /* AppendEntriesResponse that rejects. In a Heartbeat and its response, the hint is the last entry that the follower has
+     * lost, and reject_index is the match index that it lacks. */
+    uint64_t reject_index = 0, hint_index = 0, hint_term = 0;
+    uint64_t length = 0, size = 0;                                  /* InstallSnapshot, in bytes */
+    union {
+        uint64_t offset = 0;                                        /* InstallSnapshot and its response, in bytes */
+        uint64_t comparison;                                        /* Heartbeat and its response: a Comparison */
+    };
+    union {
+        uint64_t digest = 0;                                        /* InstallSnapshot */
+        uint64_t receiver_incarnation;                              /* Heartbeat with a hint */
+    };
     uint64_t configuration_index = 0;                               /* RequestVote: of the candidate's configuration */
-    uint64_t leader = 0;                                            /* ForwardProposalResponse */
+    union {
+        uint64_t leader = 0;                                        /* ForwardProposalResponse */
+        uint64_t dissenter;                                         /* Heartbeat: a member whose history differs */
+    };
     Configuration configuration;                                    /* InstallSnapshot */
-    std::vector<EntryRef> entries;                                  /* AppendEntries, ForwardProposal */
+    std::vector<EntryRef> entries;                                  /* AppendEntries, ForwardProposal; Heartbeat: the history */
     EntryRef data;                                                  /* InstallSnapshot: the chunk, filled in by the caller */
 };
 
@@ -264,6 +287,31 @@ struct Progress {
     uint64_t snapshot_size = 0, snapshot_digest = 0, snapshot_configuration_index = 0;
     Configuration snapshot_configuration; /* copied, so that a newer snapshot of this node does not disturb the transfer */
     uint64_t sent_commit = 0;       /* commit index of the last AppendEntries */
+    uint64_t history_round = 0;     /* in which it last got the history that it asked for */
+    uint64_t dissent_round = 0;     /* its history differs: a majority that answers this round outvotes it */
+    uint64_t doubt_round = 0;       /* it seems to lack acknowledged entries: its answer to this round decides */
+    uint64_t lost_index = 0, lost_incarnation = 0; /* its disk went back: what it had acknowledged, until it has that again */
+};
+
+/* The entries of one term, up to the next span. `mark` tells two leaders of one term apart; 0: not known. */
+struct Span {
+    uint64_t first_index, term, mark;
+};
+
+/* What a node needs to notice that a disk went back in time (history.pxi, rollbacks.pxi). */
+struct History {
+    bool is_compared = false;       /* whether this node takes part */
+    std::vector<Span> own;          /* ends with the log, and begins as early as is known */
+    std::vector<Span> leaders;      /* as the leadership with `mark` sent it */
+    std::vector<Span> incoming;     /* of the snapshot that is being received */
+    uint64_t mark = 0;              /* of the own leadership, or of the one with which this node compared itself last */
+    uint64_t conflict_index = 0;    /* from here on `own` contradicts `leaders`; 0: it does not */
+    uint64_t received_index = 0;    /* up to here, this process has the entries from a leader, or has compared them */
+    bool is_outvoted = false;       /* a majority has another history: the caller must stop this node */
+    std::map<uint64_t, uint64_t> dissenters; /* members with another history, and until when they get no vote */
+    uint64_t acknowledged_index = 0, acknowledged_term = 0; /* the last entry of this node before its disk went back */
+    uint64_t rollbacks = 0;         /* confirmed ones, of this node and of its followers */
+    uint64_t rolled_back = 0;       /* the member of the last one */
 };
 
 /* A round of heartbeats. A majority that answers it still followed this leader when the round was sent. */
@@ -392,6 +440,8 @@ struct Core {
     Configuration own_snapshot_configuration;
     uint64_t own_snapshot_configuration_index = 0;
     SnapshotChunk incoming_snapshot; /* index 0: none. `offset`: bytes received. `done`: waits for SnapshotPersisted. */
+
+    History history;
 
     uint64_t random = 0;            /* state of the seeded generator */
     uint64_t rejected[REJECTIONS] = {};

@@ -16,6 +16,7 @@ __all__ = [
     "Configuration",
     "Entry",
     "HardState",
+    "HistoryReport",
     "MoveMember",
     "ProgressState",
     "ProposalResult",
@@ -28,7 +29,7 @@ __all__ = [
 COMMAND: Final = 0
 """Kind of an entry for the state machine."""
 NOOP: Final = 1
-"""Kind of the empty entry with which a leader begins its term (Raft §5.4.2, §8)."""
+"""Kind of the entry with which a leader begins its term (Raft §5.4.2, §8). The state machine skips it."""
 CONFIGURATION: Final = 2
 """Kind of an entry that contains a cluster configuration (Raft §6)."""
 
@@ -161,6 +162,23 @@ class ProgressState(NamedTuple):
     learner: bool
     snapshot_index: int
     snapshot_offset: int
+
+
+class HistoryReport(NamedTuple):
+    """What a node knows of disks that went back in time. Without such a fault, all fields have their defaults."""
+
+    dissenters: tuple[int, ...] = ()
+    """Members whose history differs from that of this node or of its leader."""
+    conflict_index: int = 0
+    """The first entry of this node that contradicts the history of the last leader."""
+    is_outvoted: bool = False
+    """Whether a majority has another history. Stop the node then, and keep its disk."""
+    rollbacks: int = 0
+    """How often this node, or a follower while this node led, was found to lack entries that it had acknowledged."""
+    missing: int = 0
+    """How many of those entries this node has yet to get back."""
+    acknowledged: tuple[int, int] = (0, 0)
+    """Index and term of the last such entry. The node votes only for logs that reach it. Store it when it changes."""
 
 
 class RaftState(NamedTuple):
