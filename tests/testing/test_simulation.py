@@ -31,6 +31,35 @@ def test_seeds_pass(profile: str, seed: int) -> None:
     passed(run_seed(seed, nodes=3 if seed % 2 else 5, seconds=15, profile=profile))
 
 
+def test_rollbacks_reach_each_of_their_laws() -> None:
+    """Some seeds lose nothing, some lose what no member can prove, and in some a member knows more and stops."""
+    missing = {(False, False), (True, False), (True, True)}
+    for seed in range(1, 200):
+        stats = passed(run_seed(seed, seconds=15, profile="rollbacks")).stats
+        missing.discard((stats["majority_forgot"], bool(stats["outvoted"])))
+        if not missing:
+            break
+    assert not missing
+
+
+@pytest.mark.parametrize(("snapshot_every", "failure"), [(0, "differ from leader"), (5, "of another history")])
+def test_laws_of_rollbacks_fail_if_nodes_compare_no_histories(monkeypatch, snapshot_every, failure) -> None:
+    monkeypatch.setattr(SimCluster, "compares_history", lambda cluster: False)
+    profile = Profile("scripted", "", rollback=1e6, vary_config=False, snapshot_every=snapshot_every)
+    cluster = SimCluster(seed=1, profile=profile).quiet(1)
+    copy = cluster.checkers.copy_disk(cluster.nodes[2])
+    cluster.crash(3)
+    cluster.quiet(2)
+    cluster.crash(1)
+    cluster.crash(2)
+    cluster.checkers.roll_back(cluster.nodes[2], copy)
+    cluster.restart(2)
+    cluster.restart(3)
+    cluster.quiet(5)
+    with pytest.raises(SimulationFailed, match=failure):
+        cluster.heal(within=1)
+
+
 @pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_five_hundred_seeds_of_thirty_seconds_pass() -> None:

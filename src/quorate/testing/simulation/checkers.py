@@ -7,8 +7,9 @@ so that a mistake there cannot hide itself. The names are those of the Raft pape
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, Protocol, final
+from typing import Any, Final, Protocol
 
+from quorate.raft import HistoryReport
 from quorate.testing.simulation.disk import Disk
 from quorate.testing.simulation.failure import Violation
 
@@ -34,7 +35,6 @@ class ObservedNode(Protocol):
     paused: bool
 
 
-@final
 class Checkers:
     """One method for each property, called where the property could break.
 
@@ -100,8 +100,7 @@ class Checkers:
                 if other is None or voter == node.id or (voter, other.incarnation) in self._wiped:
                     votes += 1
                     continue
-                disk = other.disk
-                votes += disk.term > term or (disk.term == term and disk.vote == node.id)
+                votes += other.disk.has_voted(term, node.id)
             if half and votes <= len(half) // 2:
                 raise Violation(
                     "elected by a majority",
@@ -264,8 +263,12 @@ class Checkers:
         if index >= len(self.committed) or self.committed[index] != term:
             raise Violation("state machine safety", f"node {node.id} applies {index}@{term}, which was never committed")
 
-    def restored(self, node: ObservedNode, index: int, term: int) -> None:
+    def sent_snapshot(self, node: ObservedNode, message: Any) -> None:
+        """Note that a leader sends a chunk of its snapshot. Only the laws of rollbacks need that."""
+
+    def restored(self, node: ObservedNode, snapshot: Any) -> None:
         """A snapshot from a leader covers only committed entries."""
+        index, term = snapshot.index, snapshot.term
         if index >= len(self.committed) or self.committed[index] != term:
             raise Violation(
                 "state machine safety", f"node {node.id} loads snapshot {index}@{term}, which was never committed"
@@ -292,6 +295,11 @@ class Checkers:
                 "linearizable reads",
                 f"node {node.id} serves a read at {index} that started after {floor} was acknowledged",
             )
+
+    def reported(self, node: ObservedNode, report: Any) -> None:
+        """No node reports a difference or a loss while no disk goes back in time."""
+        if report != HistoryReport():
+            raise Violation("no false alarm", f"node {node.id} reports {report}")
 
     # -- durable before visible
 

@@ -21,6 +21,7 @@ from quorate.testing.simulation.membership import MembershipOperator
 from quorate.testing.simulation.node import SimNode
 from quorate.testing.simulation.profiles import Profile
 from quorate.testing.simulation.requests import Request, UnwatchedRequest
+from quorate.testing.simulation.rollbacks import RollbackCheckers
 from quorate.testing.simulation.state_machine import WRITE, Registers, StateMachine
 from quorate.testing.simulation.transcript import format_seconds
 from quorate.testing.simulation.world import SECOND, World
@@ -29,6 +30,8 @@ __all__ = ["SimCluster"]
 
 HEAL_SECONDS: Final = 30.0
 """Simulated seconds within which a healed cluster must have a leader, commit a write, and agree."""
+SETTLE_SECONDS: Final = 5.0
+"""Simulated seconds between two looks at a cluster that has lost something. An early report is not its last word."""
 FILLER_SESSION: Final = 0xFFFFFFFF
 FILLER_REGISTER: Final = 0xFFFF
 """A session and a register that the simulated clients do not use, for commands that only fill the log."""
@@ -145,13 +148,19 @@ class SimCluster(World):
         missing = "there is no leader"
         while self.now < deadline:
             self._advance(0.05)
-            missing = self._missing_recovery(committed_before)
+            if (checkers := self._checkers_after_loss()) is None:
+                missing = self._missing_recovery(committed_before)
+            else:
+                self._advance(SETTLE_SECONDS)
+                missing = checkers.unsettled(node for node in self.nodes.values() if node.up)
             if not missing:
                 return self
         raise self._failure("liveness", f"not recovered {within} simulated seconds after healing: {missing}")
 
     def check(self) -> None:
         """Check the final state: equal state machines, no acknowledged command lost, a linearizable history."""
+        if self._checkers_after_loss() is not None:
+            return  # heal() has checked the laws that remain
         applied = self.checkers.applied
         replayed = self.machine()
         for index in sorted(applied):
@@ -280,6 +289,8 @@ class SimCluster(World):
             "snapshots": self.snapshots,
             "snapshots_installed": self.installs,
             "changes": self.membership.done,
+            "majority_forgot": self._checkers_after_loss() is not None,
+            "outvoted": sum(node.is_outvoted for node in self.nodes.values()),
             "faults": dict(self.faults.counts),
             "network": dict(self.network.counts),
         }
@@ -329,6 +340,11 @@ class SimCluster(World):
         self.membership.settle()
         if self.clients is not None:
             self.clients.stop()
+
+    def _checkers_after_loss(self) -> RollbackCheckers | None:
+        """Return the checkers if a majority of the disks has forgotten something, so that Raft promises nothing."""
+        checkers = self.checkers
+        return checkers if isinstance(checkers, RollbackCheckers) and checkers.is_lost else None
 
     def _missing_recovery(self, committed_before: int) -> str:
         """Return what the cluster still lacks to count as healed, or an empty text."""

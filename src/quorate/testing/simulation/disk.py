@@ -10,6 +10,7 @@ after that snapshot. If a crash loses this record, the next start finds the file
 
 from __future__ import annotations
 
+import copy
 import random
 import zlib
 from dataclasses import dataclass
@@ -48,10 +49,12 @@ class Disk:
     __slots__ = (
         "_received",
         "_unsynced",
+        "acknowledged",
         "commit",
         "entries",
         "first",
         "hard_state",
+        "history",
         "snapshot",
         "snapshots",
         "term",
@@ -69,6 +72,9 @@ class Disk:
         self.snapshot: Snapshot | None = None
         self.snapshots: dict[int, Snapshot] = {}
         """Snapshots that can still be sent to followers, by index: the newest and the one before it."""
+        self.history = b""
+        self.acknowledged = (0, 0)
+        """The arguments of these names for the next start of the core."""
         self._received: Snapshot | None = None
         """The newest snapshot file that came from a leader."""
         self._unsynced: list[tuple[Any, ...]] = []
@@ -86,6 +92,18 @@ class Disk:
             return True
         position = index - self.first
         return position < len(self.entries) and self.entries[position].term == term
+
+    def has_voted(self, term: int, candidate: int) -> bool:
+        """Return whether the disk rules out a vote for another candidate in this term."""
+        return self.term > term or (self.term == term and self.vote == candidate)
+
+    def copy(self) -> Disk:
+        """Return a disk with what is durable on this one, as a snapshot of its machine would have it."""
+        twin = copy.copy(self)
+        twin.entries, twin.snapshots, twin._unsynced = list(self.entries), dict(self.snapshots), []
+        if twin._received is not None:
+            twin._store_beginning(twin._received)
+        return twin
 
     # -- writes
 

@@ -13,6 +13,7 @@ from quorate.raft import Campaign, DiskStalled, ForgetLeader, TransferLeadership
 from quorate.testing.simulation.membership import MembershipOperator
 from quorate.testing.simulation.node import SimNode
 from quorate.testing.simulation.profiles import Profile
+from quorate.testing.simulation.rollbacks import DiskCopy, RollbackCheckers
 from quorate.testing.simulation.world import SECOND, World
 
 __all__ = ["FAULTS", "Faults"]
@@ -37,8 +38,9 @@ FAULTS: Final = (
     "membership",
     "wipe",
     "restart_all",
+    "rollback",
 )
-ALWAYS: Final = ("membership",)
+ALWAYS: Final = ("membership", "rollback")
 """Kinds that a swarm never leaves out, because a profile that has them is about them."""
 UNKNOWN_NODE: Final = 99
 
@@ -57,7 +59,7 @@ class Faults:
     The methods of the kinds return whether the fault was possible at that moment.
     """
 
-    __slots__ = ("_are_planned", "_kinds", "_operator", "_profile", "_random", "_world", "counts")
+    __slots__ = ("_are_planned", "_is_careful", "_kinds", "_operator", "_profile", "_random", "_world", "counts")
 
     def __init__(self, world: World, operator: MembershipOperator, profile: Profile, draw: random.Random) -> None:
         self._world = world
@@ -70,6 +72,8 @@ class Faults:
             if mean and (not profile.swarm or name in ALWAYS or draw.random() < 0.6):
                 self._kinds.append(_Kind(name, mean, getattr(self, name)))
         self._are_planned = False
+        self._is_careful = random.Random(f"{world.seed}/rollbacks").random() < 0.5
+        """Whether a disk goes back only if a majority has everything. Otherwise nearly every run loses something."""
         self.counts: dict[str, int] = {}
 
     def begin(self) -> None:
@@ -260,6 +264,23 @@ class Faults:
         node, life = process
         if node.life == life:
             node.feed(lambda now: DiskStalled(False, now=now))
+
+    def rollback(self) -> bool:
+        """The disk of a node is copied, and the node returns from that copy later."""
+        node, checkers = self._draw_node(up=False), self._world.checkers
+        if node is None or not isinstance(checkers, RollbackCheckers):
+            return False
+        self._end_later(2.0, self._return_from_copy, (node, checkers, checkers.copy_disk(node)))
+        return True
+
+    def _return_from_copy(self, copied: tuple[SimNode, RollbackCheckers, DiskCopy]) -> None:
+        node, checkers, copy = copied
+        if self._world.faults_active and (not self._is_careful or checkers.is_harmless(node, copy)):
+            node.crash()
+            checkers.roll_back(node, copy)
+            self._end_later(0.02 if self._random.random() < 0.3 else 0.3, self._restart, node)
+            if self._random.random() < 0.2:  # the leader may have the only other copy of its entries and votes
+                self.isolate_leader()
 
     # -- clocks
 

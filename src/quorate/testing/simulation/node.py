@@ -20,6 +20,7 @@ from quorate.raft import (
     CONFIGURATION,
     Applied,
     Compact,
+    HistoryReport,
     Persisted,
     Raft,
     RaftConfig,
@@ -41,6 +42,8 @@ __all__ = ["Environment", "SimNode"]
 
 RESULTS_KEPT: Final = 4_096
 """How many results of its state machine a node remembers, for requests whose index is reported late."""
+REPORTING_TYPES: Final = frozenset({"AppendEntries", "Heartbeat", "HeartbeatResponse"})
+"""The messages by which a core can learn that a disk went back."""
 
 
 class Environment(Protocol):
@@ -72,6 +75,9 @@ class Environment(Protocol):
 
     def apply_delay(self) -> int:
         """Draw how long the state machine takes for one batch."""
+
+    def compares_history(self) -> bool:
+        """Draw whether a process compares histories, or behaves like one of an earlier release."""
 
     def install_fails(self) -> bool:
         """Draw whether a received snapshot cannot be installed."""
@@ -113,6 +119,7 @@ class SimNode:
 
     __slots__ = (
         "_batch",
+        "_compares_history",
         "_environment",
         "_events",
         "_inbox",
@@ -123,6 +130,7 @@ class SimNode:
         "_last_ticket",
         "_random",
         "_ready",
+        "_report",
         "_tick_at",
         "_tick_for",
         "_unsent",
@@ -136,6 +144,7 @@ class SimNode:
         "fresh",
         "id",
         "incarnation",
+        "is_outvoted",
         "leader",
         "life",
         "machine",
@@ -161,6 +170,8 @@ class SimNode:
         self.life = 0
         """Grows when a process starts or ends. Callbacks of an earlier process compare it, and do nothing."""
         self.raft: Any = None
+        self.is_outvoted = False
+        """The last process has stopped, because a majority has another history."""
         self.paused = False
         self.machine: StateMachine = environment.machine()
         self.configuration: Any = None
@@ -181,6 +192,7 @@ class SimNode:
         self._ready: list[_Write] = []  # not begun
         self._batch: list[_Write] | None = None  # being written now
         self._last_ticket = 0
+        self._report = HistoryReport()
         self._incoming: tuple[int, int, bytearray] | None = None  # (index, term, data so far) of a snapshot
         self._installed = 0  # index of the newest snapshot that the state machine loaded
         self._is_snapshotting = False
@@ -221,6 +233,8 @@ class SimNode:
             log = RaftLog(entries=disk.entries)
         now = self._local_time()
         mutation: dict[str, Any] = {} if environment.mutation is None else {"mutation": environment.mutation}
+        self._compares_history = environment.compares_history()
+        self.is_outvoted = False
         self.raft = Raft(
             self.id,
             voters=voters,
@@ -232,6 +246,8 @@ class SimNode:
             log=log,
             applied=self.applied,
             incarnation=self.incarnation,
+            history=disk.history if self._compares_history else None,
+            acknowledged=disk.acknowledged,
             **mutation,
         )
         self.commit = self.applied
@@ -286,6 +302,20 @@ class SimNode:
             self._inbox.append((self.receive, message))
         elif self.raft is not None:
             self.step(Receive(message, now=self._local_time()))
+            if self.raft is not None and message.type in REPORTING_TYPES:
+                self._take_report(self.raft.history_report())
+
+    def _take_report(self, report: HistoryReport) -> None:
+        """Act on what the core has found out about disks that went back."""
+        if report == self._report:
+            return
+        self._report = report
+        self._note(f"reports {report}")
+        self._environment.checkers.reported(self, report)
+        self.disk.acknowledged = report.acknowledged
+        if report.is_outvoted:
+            self.is_outvoted = True
+            self.crash()
 
     def feed(self, make_event: Callable[[int], Any]) -> None:
         """Take any other event. ``make_event`` gets the local time at which the process sees the event."""
@@ -429,6 +459,7 @@ class SimNode:
                 index, peer = message.snapshot_index, message.receiver
                 self.feed(lambda now: SnapshotFailed(index, peer=peer, now=now))
                 return
+            self._environment.checkers.sent_snapshot(self, message)
             message = message.with_data(snapshot.data[message.offset : message.offset + message.length])
         elif kind == "RequestVoteResponse" or kind == "AppendEntriesResponse":
             self._environment.checkers.released(self, message)
@@ -584,10 +615,16 @@ class SimNode:
             # compared too, because the disk may still hold an older tail that is about to be replaced.
             self._environment.after(1_000, self._save_snapshot, saved)
             return
+        self._save_history(snapshot)
         disk.save_own(snapshot)
         self._is_snapshotting = False
         self._environment.snapshots += 1
         self.step(Compact(snapshot.index, len(snapshot.data), digest=snapshot.digest, now=self._local_time()))
+
+    def _save_history(self, snapshot: Snapshot) -> None:
+        newest = self.disk.snapshot
+        if self._compares_history and snapshot.index > max(self._installed, 0 if newest is None else newest.index):
+            self.disk.history = self.raft.history_at(snapshot.index)
 
     # -- snapshots from a leader
 
@@ -624,10 +661,11 @@ class SimNode:
         """
         index, term = snapshot.index, snapshot.term
         environment = self._environment
+        self._save_history(snapshot)
         self.disk.save_received(snapshot)
         self._write(_Write(beginning=snapshot))
         self._note(f"loaded snapshot ({index}, {term})")
-        environment.checkers.restored(self, index, term)
+        environment.checkers.restored(self, snapshot)
         # If the log has caught up while the file was being written, the state machine is newer than the snapshot.
         if index > self.applied:
             self.machine.restore(snapshot.data)

@@ -80,6 +80,15 @@ class Profile:
     vary_config: bool = True
     """Whether the seed chooses other settings of the core. A healed cluster still recovers in time with all of them."""
 
+    rollback: float = 0
+    """Mean seconds between two nodes that return from an older copy of their disk. The members must not change."""
+    mixed_releases: float = 0.25
+    """Share of seeds in which some processes compare no histories, as in a rolling upgrade. Not with ``rollback``."""
+
+    def __post_init__(self) -> None:
+        if self.rollback and (self.membership or self.wipe):
+            raise InvalidArgument(f"invalid profile {self.name!r}: with rollback, set membership and wipe to 0")
+
 
 _ROUGH: Final = dict[str, Any](
     crash=4,
@@ -112,6 +121,7 @@ PROFILES: Final[Mapping[str, Profile]] = MappingProxyType(
                 swarm=False,
                 codec=0,
                 vary_config=False,
+                mixed_releases=0,
             ),
             Profile(
                 "rough", "crashes, pauses, partitions, lost, late and duplicated messages, clocks, hints", **_ROUGH
@@ -201,10 +211,17 @@ PROFILES: Final[Mapping[str, Profile]] = MappingProxyType(
                 keys=2,
                 config={"lease_reads": True, "check_quorum": True, "pre_vote": True},
             ),
+            Profile(
+                "rollbacks",
+                "disks that go back in time, under the faults of rough; acknowledged writes may be lost",
+                **{**_ROUGH, "crash": 2, "isolate_leader": 3, "partition": 3},
+                rollback=3,
+                snapshot_every=40,
+            ),
         )
     }
 )
-"""By name. ``mixed`` is not one of them: it draws one for each seed, but never ``calm``."""
+"""By name. ``mixed`` is not one of them: it draws one for each seed, but never ``calm`` or ``rollbacks``."""
 
 
 def draw_profile(profile: str | Profile, draw: random.Random) -> Profile:
@@ -212,7 +229,7 @@ def draw_profile(profile: str | Profile, draw: random.Random) -> Profile:
     if isinstance(profile, Profile):
         return profile
     if profile == "mixed":
-        return PROFILES[draw.choice([name for name in PROFILES if name != "calm"])]
+        return PROFILES[draw.choice([name for name in PROFILES if name not in ("calm", "rollbacks")])]
     if profile not in PROFILES:
         raise InvalidArgument(f"unknown profile {profile!r}: expected mixed or one of {', '.join(PROFILES)}")
     return PROFILES[profile]

@@ -18,6 +18,7 @@ from quorate.testing.simulation.network import Network
 from quorate.testing.simulation.node import SimNode
 from quorate.testing.simulation.profiles import Profile, draw_profile, draw_settings
 from quorate.testing.simulation.requests import Request, UnwatchedRequest
+from quorate.testing.simulation.rollbacks import RollbackCheckers
 from quorate.testing.simulation.state_machine import StateMachine
 
 __all__ = ["SECOND", "World"]
@@ -83,11 +84,13 @@ class World:
         self._through_codec = draw.random() < profile.codec
         self.bound = draw.random() < 0.8
         """Whether the first configuration names the incarnation of each member."""
+        self._releases = random.Random(f"{seed}/releases")
+        self._mixes_releases = not profile.rollback and self._releases.random() < profile.mixed_releases
         self.faults_active = False
         """Whether faults may begin now."""
 
         self.nodes: dict[int, SimNode] = {}
-        self.checkers = Checkers(self.nodes, self.settings, self.log_bound)
+        self.checkers = (RollbackCheckers if profile.rollback else Checkers)(self.nodes, self.settings, self.log_bound)
         self.network = Network(f"{seed}/network", self.after, self._deliver)
         self.calm_weather()
         for id in range(1, nodes + 1):
@@ -159,6 +162,10 @@ class World:
     def apply_delay(self) -> int:
         """Draw how long a state machine takes for one batch, in microseconds."""
         return int(self._random.random() * 5_000) if self._slow_apply else 0
+
+    def compares_history(self) -> bool:
+        """Draw whether a process compares histories, or behaves like one of an earlier release."""
+        return not self._mixes_releases or self._releases.random() < 0.6
 
     def install_fails(self) -> bool:
         """Draw whether a received snapshot cannot be installed."""
