@@ -499,6 +499,7 @@ cdef enum: # SnapshotJobKind
     JOB_WRITE_CHUNK = 6
     JOB_ABANDON = 7  # delete the received chunks
     JOB_INSTALL = 8  # all chunks are there: make the file durable, build a store from it, name it, delete the one before
+    JOB_NOTE_LOSS = 9  # write the note ACKNOWLEDGED
 
 cdef enum: # SnapshotResult; a negative one is -errno of the disk
     SNAPSHOT_DONE = 0
@@ -520,6 +521,7 @@ cdef cppclass SnapshotJob:
     uint64_t offset
     uint64_t configuration_index
     vector[uint8_t] configuration
+    vector[uint8_t] note          # JOB_SEAL, JOB_INSTALL: the content of HISTORY; JOB_NOTE_LOSS: of ACKNOWLEDGED
     EntryRef data                 # of a chunk
     cbool has_message
     Message message               # JOB_READ_CHUNK: to be completed and sent; JOB_WRITE_CHUNK: the answer, sent afterwards
@@ -572,6 +574,7 @@ cdef cppclass Snapshots:
     # Constant after the start.
     FaultTable *faults            # of storage
     string directory
+    string data_directory         # which has the notes
     cbool in_memory               # in anonymous memory, with durability="memory"
     uint8_t[16] cluster
     uint64_t node
@@ -585,6 +588,7 @@ cdef cppclass Snapshots:
     deque[SnapshotJob *] done     # under the lock
     int has_done                  # atomic: the loop checks this first
 
+    uint64_t noted_rollbacks      # History.rollbacks when ACKNOWLEDGED was written last
     # The newest snapshot.
     uint64_t index
     uint64_t term
@@ -627,6 +631,14 @@ cdef struct Follower:
     uint64_t heard_at             # 0: no message from it in this term
     bint learner
 
+# Of disks that went back in time. status() shows these names.
+cdef struct HistoryStats:
+    uint64_t differs              # members with another history
+    uint64_t differing_id         # one of them
+    uint64_t rollbacks
+    uint64_t rolled_back_id
+    uint64_t missing              # acknowledged entries that this node still lacks
+
 # What other threads may see; written at the end of each turn.
 cdef cppclass LoopStats:
     uint8_t role
@@ -668,6 +680,7 @@ cdef cppclass LoopStats:
     uint64_t[CLIENT_COUNTERS] client_counters
     uint32_t followers_count      # 0 unless this node leads
     Follower[FOLLOWERS_MAX] followers
+    HistoryStats history
 
 cdef cppclass Shared:
     pthread_mutex_t lock

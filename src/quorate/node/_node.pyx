@@ -21,6 +21,7 @@ from libc.stdio cimport snprintf
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset, strlen
 from libcpp.utility cimport move, pair
+from posix.fcntl cimport O_CREAT, O_TRUNC, O_WRONLY
 
 from quorate._csrc cimport *
 from quorate.node._csrc cimport *
@@ -33,6 +34,7 @@ from quorate.raft._raft cimport (
     configuration_encode,
     contains,
     endpoint_of,
+    history_for_snapshot,
     incarnation_of,
     is_member,
     is_voter,
@@ -45,6 +47,7 @@ from quorate.raft._raft cimport (
     log_term,
     message_decode,
     message_encode,
+    missing_entries,
     raft_step,
 )
 from quorate.raft._types cimport (
@@ -92,7 +95,7 @@ from quorate.raft._types cimport (
     SnapshotChunk,
     Update,
 )
-from quorate.storage._csrc cimport snapshot_head
+from quorate.storage._csrc cimport crc32c, snapshot_head
 from quorate.storage._storage cimport (
     Completion,
     Faults,
@@ -109,8 +112,12 @@ from quorate.storage._storage cimport (
     WAL_INVALID,
     WalStats,
     io_close,
+    io_fsync,
     io_open,
+    io_rename,
+    io_sync_directory,
     io_unlink,
+    io_write_bytes,
     reader_free,
     reader_new as file_reader_new,
     reader_open,
@@ -222,6 +229,7 @@ from quorate.errors import (
     NotHappened,
     StorageError,
 )
+from quorate.node.history import outvoted_error
 from quorate.node.membership import Membership
 from quorate.raft._raft import decode_configuration
 
@@ -254,8 +262,10 @@ include "peer_hello.pxi"        # the first frames of a connection, and proofs o
 include "peer_input.pxi"        # receiving
 
 include "session_expiry.pxi"    # renewals, and the end of sessions that are too late
+include "notes.pxi"             # two small files beside the log and the snapshots
 include "snapshot_files.pxi"    # the two threads that write and read snapshots
 include "snapshots.pxi"         # when a snapshot is due, sent or installed
+include "rollbacks.pxi"         # a disk of the cluster went back in time
 include "status.pxi"            # status and statistics
 
 include "topology.pxi"          # the message that names the leader and the members

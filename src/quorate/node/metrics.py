@@ -46,6 +46,14 @@ NODE_METRICS: Final[tuple[tuple[str, str, str, str], ...]] = (
     ("memory.resident", "memory_resident_bytes", "gauge", "Resident memory of the process."),
     ("memory.log_bytes", "memory_log_bytes", "gauge", "Payload bytes of the log that are in memory."),
     ("memory.log_entries", "memory_log_entries", "gauge", "Entries of the log that are in memory."),
+    ("history.differs", "history_differs", "gauge", "Members that are known to have another history than this node."),
+    (
+        "history.rollbacks",
+        "history_rollbacks",
+        "counter",
+        "Times that this node, or a follower while this node led, had lost entries that it had acknowledged.",
+    ),
+    ("history.missing", "history_missing_entries", "gauge", "Acknowledged entries that this node still lacks."),
     ("turns", "loop_turns", "counter", "Iterations of the node's native loop."),
 )
 FOLLOWER_METRICS: Final = (

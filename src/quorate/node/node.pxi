@@ -165,7 +165,7 @@ cdef class NodeRun:
         self.raft = Raft(
             id, voters=voters, seed=seed, now=clock_microseconds(), config=config, hard_state=storage.restart.hard_state,
             log=recovered, applied=self.replica.store.applied_index, incarnation=identity.incarnation,
-            places=endpoints,
+            places=endpoints, history=read_note(storage, HISTORY_NOTE), acknowledged=read_acknowledged(storage),
         )
         loop.core = self.raft.core
         loop.disk.wal = self.log.wal
@@ -504,6 +504,7 @@ cdef class NodeRun:
                 }
                 for follower in range(stats.followers_count)
             },
+            "history": stats.history,
             "sessions": stats.sessions,
             "store": {"version": stats.store_version, "keys": stats.store_keys, "bytes": stats.store_bytes},
             "limits": {str(i): stats.limits[i] for i in range(1, LIMITS_END)},

@@ -81,7 +81,10 @@ cdef void drop_file(Snapshots *snapshots, FileWriter **file) noexcept nogil:
 cdef int finish_file(Snapshots *snapshots, SnapshotJob *job, FileWriter **file) except -1 nogil:
     """Give a checked file its name, and delete the previous snapshot."""
     cdef FileWriter *writer = <FileWriter *>file[0]
-    cdef int result = writer_publish(writer)
+    cdef int result = write_note(snapshots, HISTORY_NOTE, &job.note)  # first: it also fits the previous snapshot
+    if result:
+        return fail_job(job, -result, b"writing HISTORY")
+    result = writer_publish(writer)
     if result < 0:
         return fail_job(job, result, writer.reason)
     if writer.memory:
@@ -332,6 +335,10 @@ ctypedef int (*restore_function)(SnapshotWorker *worker, SnapshotJob *job, FileR
 
 cdef int run_job(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
     """Do a job, by its kind."""
+    cdef int error
+    if job.kind == JOB_NOTE_LOSS:
+        error = write_note(worker.snapshots, ACKNOWLEDGED_NOTE, &job.note)
+        return fail_job(job, -error, b"writing ACKNOWLEDGED") if error else 0
     if job.kind == JOB_WRITE:
         return write_snapshot(worker, job)
     if job.kind == JOB_SEAL:

@@ -35,6 +35,7 @@ cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed
     snapshots.in_memory = storage.directory is None
     if storage.directory is not None:
         snapshots.directory = os.fsencode(storage.directory.snapshot_path)
+        snapshots.data_directory = os.fsencode(storage.directory.path)
     memcpy(snapshots.cluster, <const char *>(<bytes>identity.cluster), 16)
     snapshots.node, snapshots.incarnation = identity.node, identity.incarnation
     snapshots.log_bytes = config.snapshot_log_bytes
@@ -208,6 +209,7 @@ cdef int maybe_seal(Loop *loop) except -1 nogil:
         return 0
     else:
         job.kind = JOB_SEAL
+        history_for_snapshot(loop.core, job.index, &job.note)
         job.old_index = snapshots.index
         job.old_term = snapshots.term
         snapshots.own = PROGRESS_ENDING
@@ -364,6 +366,7 @@ cdef int maybe_install(Loop *loop) except -1 nogil:
         return refuse_incoming(loop, snapshots.incoming_index)
     job = new_job(JOB_INSTALL)
     job.index = snapshots.incoming_index
+    history_for_snapshot(loop.core, job.index, &job.note)
     job.term = snapshots.incoming_term
     job.id = snapshots.incoming_id
     job.size = snapshots.incoming_size
@@ -469,6 +472,8 @@ cdef int finish_job(Loop *loop, SnapshotJob *job) except -1 nogil:
         return snapshot_failed(loop, job)
     if job.kind == JOB_SEAL:
         return snapshot_sealed(loop, job)
+    if job.kind == JOB_NOTE_LOSS and job.result:
+        return note_failure(loop, job)
     return 0
 
 

@@ -72,6 +72,7 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     cdef LoopStats *seen = &loop.shared.stats
     cdef StoreState *store = loop.store
     cdef WalStats disk
+    cdef HistoryStats history = history_stats(loop.core)
     cdef char[32] name
     cdef int count = 0, i
     if sink_u16(out, 0) < 0:
@@ -101,6 +102,11 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     count += put_number(out, b"memory.log_bytes", loop.core.log.payload_bytes)
     count += put_number(out, b"memory.log_entries", loop.core.log.last_index - loop.core.log.snapshot_index)
     count += put_followers(out, loop)
+    count += put_number(out, b"history.differs", history.differs)
+    count += put_number(out, b"history.differing_id", history.differing_id)
+    count += put_number(out, b"history.rollbacks", history.rollbacks)
+    count += put_number(out, b"history.rolled_back_id", history.rolled_back_id)
+    count += put_number(out, b"history.missing", history.missing)
     count += put_number(out, b"queues.requests", mailbox_size(loop.requests.inbox))
     count += put_number(out, b"queues.pending", loop.requests.pending)
     count += put_number(out, b"queues.parked", loop.queries.waiters)
@@ -190,6 +196,7 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
     status.log_entries = loop.core.log.last_index - loop.core.log.snapshot_index
     status.log_bytes = loop.core.log.payload_bytes
     publish_followers(loop.core, status)
+    status.history = history_stats(loop.core)
     publish_snapshots(loop)
     pthread_mutex_unlock(&loop.shared.lock)
     return 0
