@@ -24,7 +24,9 @@ enum query_what {
     QUERY_PERMIT = 6,      /* u32 limit, name */
     QUERY_CLIENTS = 7,     /* u32 limit: the clients that use most of what one client may use */
     QUERY_BACKUP = 8,      /* u64 offset: the next piece of a snapshot of the store; 0 begins one */
-    QUERY_PERMIT_NAMES = 9 /* u32 limit (0: none), start, end: the permits that have a holder or a waiter */
+    /* U32 limit (0: none), start, end: the permits that have a holder or a waiter. */
+    QUERY_PERMIT_NAMES = 9,
+    QUERY_DIGEST = 10 /* u64 index: begins or continues the hash of the store at that index */
 };
 
 enum { WATCH_SPACES_ALL = 3, CLIENT_HELLO_VERSION = 1, CLIENT_NONCE = 16, CLUSTER_ID = 16, ASK_HEAD = 13 };
@@ -32,7 +34,7 @@ enum { WATCH_SPACES_ALL = 3, CLIENT_HELLO_VERSION = 1, CLIENT_NONCE = 16, CLUSTE
 /* u8 consistency (0: linearizable, 1: local), u64 revision, u8 what (query_what), and the fields listed there. */
 typedef struct query {
     uint64_t min_revision; /* the node answers a local query only after it has applied this revision */
-    uint64_t session, acquisition, offset;
+    uint64_t session, acquisition, offset, index;
     view start, end; /* start also holds the key or the name */
     uint32_t limit, bytes_most;
     uint8_t local, what, keys_only;

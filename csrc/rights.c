@@ -78,6 +78,7 @@ int rights_of_query(rights_check *check, const void *body, size_t length) {
     case QUERY_RANGE:
     case QUERY_COUNT: return may_use_range(check, 0, request.start, request.end);
     case QUERY_BACKUP:
+    case QUERY_DIGEST:
     case QUERY_CLIENTS: return RIGHT_OPERATOR;
     default: return may_use_session(check, request.session);
     }

@@ -37,6 +37,12 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full. The node continues when there is room."
 
+      - alert: QuorateFilesLost
+        expr: quorate_files_lost == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has lost files. Save a backup before you stop it; see `quorate status`."
+
       - alert: QuorateFrequentElections
         expr: increase(quorate_elections_total[1h]) > 5
         labels: {severity: warning}

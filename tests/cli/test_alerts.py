@@ -101,6 +101,15 @@ def test_slow_and_full_disks_raise_alerts(tmp_path):
         faults.clear()
 
 
+@needs_promtool
+def test_lost_file_raises_an_alert(tmp_path):
+    with Cluster(1, tmp_path) as nodes:
+        node, before = nodes.leader(), scrape(nodes)
+        (tmp_path / "a" / "IDENTITY").unlink()
+        until(lambda: node.status()["disk"]["lost"])
+        check_alerts("quorate", before, scrape(nodes), "QuorateFilesLost")
+
+
 # Workers
 
 

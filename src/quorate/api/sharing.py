@@ -7,9 +7,11 @@ directory.
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import logging
 import os
+import socket
 import threading
 import time
 import weakref
@@ -80,10 +82,11 @@ class Sharing:
                 if self._take(fcntl.LOCK_EX | fcntl.LOCK_NB):
                     self._run()
                     return
-            except BaseException:
-                self.wanted = False
+            except BaseException as error:
                 self._give_back()
-                raise
+                if not (isinstance(error, ConfigError) and self._runs_elsewhere()):
+                    self.wanted = False
+                    raise
             self._wait()
 
     def stop(self) -> None:
@@ -92,6 +95,14 @@ class Sharing:
             self.wanted = False
             self._node.stop()
             self._give_back()
+
+    def _runs_elsewhere(self) -> bool:
+        """Return whether a process answers at the socket. It may hold the lock on a SHARE that was deleted."""
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
+            probe.settimeout(RETRY_SECONDS)
+            probe.connect(socket_path(self._directory))
+            return True
+        return False
 
     def _wait(self) -> None:
         threading.Thread(target=self._take_over, name="quorate-shared", daemon=True).start()
@@ -149,10 +160,13 @@ class Sharing:
                     else:
                         self._give_back()
                     return
-            except QuorateError as error:  # noqa: PERF203
+            except (QuorateError, OSError) as error:  # noqa: PERF203
                 self._give_back()
-                _log.warning("cannot take over the shared node %s: %s", self._node.name, error)
-                time.sleep(RETRY_SECONDS)
+                if not self._runs_elsewhere():
+                    _log.warning("cannot take over the shared node %s: %s", self._node.name, error)
+                    time.sleep(RETRY_SECONDS)
+                while self.wanted and self._runs_elsewhere():
+                    time.sleep(RETRY_SECONDS)
 
     def begin_in_child(self) -> None:
         """In a forked child, which has neither the node nor the lock of its parent."""

@@ -14,6 +14,7 @@ from quorate.aio import Client
 from quorate.app.admin.state import Document
 from quorate.console.display import HISTORY_SECONDS, chart, duration
 from quorate.errors import AccessDenied, QuorateError
+from quorate.node.lost_files import describe_loss
 from quorate.store.views import Limit
 
 __all__ = ["Monitor", "Survey"]
@@ -146,6 +147,9 @@ class Monitor:
                 continue
             if member.get("trouble"):
                 yield f"Member {name}: {member['trouble']}"
+            if member["disk"].get("lost"):
+                yield f"Member {name}: {describe_loss(member['disk']['loss'], member['address'])}."
+                continue
             if member["disk"].get("full"):
                 yield f"The disk of {name} is full. It cannot write until you free some space."
             if member.get("sync", 0) > SLOW_DISK_SECONDS:

@@ -16,6 +16,7 @@ from quorate.store.views import EventKind
 
 __all__ = [
     "ClientUse",
+    "DigestState",
     "Kind",
     "StoredKey",
     "WatchAnswer",
@@ -26,11 +27,13 @@ __all__ = [
     "count_query",
     "decode_clients",
     "decode_count",
+    "decode_digest",
     "decode_key",
     "decode_permit_names",
     "decode_range",
     "decode_status",
     "decode_watch",
+    "digest_query",
     "key_query",
     "permit_names_query",
     "permit_query",
@@ -128,6 +131,26 @@ def clients_query(limit: int) -> bytes:
 def backup_query(offset: int, *, min_revision: int = 0) -> bytes:
     """Read the next piece of a snapshot of the store. Offset 0 begins one, once the node has ``min_revision``."""
     return _query(8, True, min_revision) + struct.pack("<Q", offset)
+
+
+class DigestState(IntEnum):
+    """How far a node is with a digest."""
+
+    MISSED = 0
+    WAITING = 1
+    HASHING = 2
+    COMPLETE = 3
+
+
+def digest_query(index: int) -> bytes:
+    """Begin or continue the digest of the store at an index."""
+    return _query(10, True, 0) + struct.pack("<Q", index)
+
+
+def decode_digest(data: bytes) -> tuple[DigestState, int]:
+    """Decode the answer to :func:`digest_query`. The digest has a meaning only when it is complete."""
+    state, digest = _Cursor(data).take("<BQ")
+    return DigestState(state), digest
 
 
 def permit_names_query(start: bytes, end: bytes, limit: int) -> bytes:

@@ -20,6 +20,7 @@ cdef extern from "request.h" nogil:
         QUERY_CLIENTS
         QUERY_BACKUP
         QUERY_PERMIT_NAMES
+        QUERY_DIGEST
     ctypedef struct ask_frame:
         uint64_t id
         uint32_t patience_ms
@@ -37,6 +38,7 @@ cdef extern from "request.h" nogil:
         uint64_t session
         uint64_t acquisition
         uint64_t offset
+        uint64_t index
         view start
         view end
         uint32_t limit

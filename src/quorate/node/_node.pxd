@@ -127,7 +127,6 @@ cdef cppclass PeerProcess:
 cdef cppclass Peers:
     # Constant after the start.
     poller *poll                  # owned by the loop
-    int[2] listeners              # for all hosts, and for processes of this host; -1: none
     uint64_t id
     uint64_t incarnation
     uint8_t[16] cluster
@@ -137,6 +136,8 @@ cdef cppclass Peers:
     uint64_t started
 
     tls_secret *secret            # one reference; may be replaced while the node runs. NULL: nothing is encrypted
+    int[2] listeners              # for all hosts, and for processes of this host; -1: none
+    cbool withdrawn               # this node has no connections with members any more (withdrawal.pxi)
     vector[Peer] known            # pointers into it are valid until the table changes
     vector[Connection] connections # of a fixed size
     uint32_t top                  # all slots from here on are free
@@ -185,7 +186,14 @@ cdef enum: # ClientCounter
     CLIENT_BYTES_RECEIVED = 18
     CLIENT_YIELDED = 19      # times that a client with large writes left time for others
     CLIENT_CROWDED = 20      # closed to make room for another grant
-    CLIENT_COUNTERS = 21
+    CLIENT_DISMISSED = 21    # closed because this node has lost its files
+    CLIENT_COUNTERS = 22
+
+cdef enum: # DigestState
+    DIGEST_MISSED = 0        # none was asked for, or the version at its index is gone
+    DIGEST_WAITING = 1       # for its index
+    DIGEST_HASHING = 2       # Client.backup holds the version
+    DIGEST_COMPLETE = 3
 
 # Its slot and each of its unanswered requests hold a reference.
 cdef cppclass Client:
@@ -212,6 +220,9 @@ cdef cppclass Client:
     uint64_t output_due      # some of the output must be taken by then; 0: no output waits
     SnapshotWriter *backup   # owned; the version of the store that it is reading (backups.pxi), or NULL
     uint64_t backup_due      # it must ask for the next piece by then; 0: there is no backup
+    uint8_t digest_state     # DigestState (client_digests.pxi)
+    uint64_t digest_index
+    uint64_t digest
     uint64_t output_memory   # as counted in Clients.output_memory
     uint64_t welcomed_at
     uint32_t partial_bytes   # of a frame that has begun, as counted in Clients.partial_bytes
@@ -235,6 +246,7 @@ cdef cppclass Clients:
     uint64_t queued_bytes        # of all clients
     uint64_t output_memory       # of the buffers that hold them
     uint64_t partial_bytes       # of frames that have begun, of all clients
+    uint64_t digest_index        # no client waits for a digest at a lower index; 0: none waits
     uint64_t announced_leader    # the topology that was sent last
     uint64_t announced_term
     uint64_t announced_configuration
@@ -326,6 +338,7 @@ cdef cppclass Disk:
     uint64_t wanted_ticket   # the newest of the core that must be durable before deferred messages leave
     uint64_t durable_ticket
     cbool full
+    cbool lost               # files that a restart needs are gone or replaced; final
 
 # waiters.pxi and queries.pxi: requests that the loop answers from its store
 
@@ -571,6 +584,7 @@ cdef cppclass SnapshotStats:
 cdef cppclass Snapshots:
     # Constant after the start.
     FaultTable *faults            # of storage
+    Wal *wal                      # its watchdog watches the newest snapshot too
     string directory
     cbool in_memory               # in anonymous memory, with durability="memory"
     uint8_t[16] cluster
@@ -631,6 +645,7 @@ cdef struct Follower:
 cdef cppclass LoopStats:
     uint8_t role
     cbool disk_full
+    cbool withdrawn
     uint64_t term
     uint64_t leader
     uint64_t commit
@@ -693,6 +708,7 @@ cdef cppclass LoopThread:
     uint8_t failure               # Failure; other threads read it after `failed`
     int ended                     # atomic; set by the thread when all requests are answered
     tls_secret *new_secret        # atomic; one reference, which the loop takes
+    void *new_listener            # atomic; a descriptor above 2, which the loop takes
 
 # The core as of its last step.
 cdef cppclass Stepping:

@@ -16,7 +16,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_CheckSignals
 from cython.operator cimport dereference, postincrement, preincrement
-from libc.errno cimport EAGAIN, EBADMSG, EINVAL, EMFILE, ENFILE, ENOBUFS, ENOMEM
+from libc.errno cimport EAGAIN, EBADMSG, EINVAL, EMFILE, ENFILE, ENOBUFS, ENOENT, ENOMEM
 from libc.stdio cimport snprintf
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset, strlen
@@ -56,6 +56,7 @@ from quorate.raft._types cimport (
     CHANGE_IN_FLIGHT,
     COMPACT,
     DISK_STALLED,
+    FORGET_LEADER,
     FORWARDED,
     FORWARD_PROPOSAL,
     FORWARD_PROPOSAL_RESPONSE,
@@ -119,10 +120,13 @@ from quorate.storage._storage cimport (
     snapshot_file,
     snapshot_remove,
     table_of,
+    wal_loss,
     wal_state,
     wal_stats,
     wal_submission_max,
     wal_submit,
+    wal_watch,
+    wal_watch_snapshot,
     writer_append,
     writer_begin,
     writer_free,
@@ -265,6 +269,8 @@ include "client_output.pxi"     # answers to clients, and the memory of unread o
 include "rights.pxi"            # what a client may do
 include "clients.pxi"           # accepting clients, and receiving their requests
 include "backups.pxi"           # a snapshot that a client reads piece by piece
+include "client_digests.pxi"    # the hash of such a snapshot, at an index that the client chooses
+include "withdrawal.pxi"        # what a node still does when its files are lost
 
 include "members.pxi"           # the members, according to the configuration in the log
 include "store_version.pxi"     # upgrades of the replicated store

@@ -60,6 +60,7 @@ cdef void track_frame(Client *client, size_t size, uint64_t now) noexcept nogil:
 
 cdef void end_backup(Loop *loop, Client *client) noexcept nogil:
     """Release the version that a client was reading, if there is one."""
+    client.digest_state = DIGEST_MISSED
     if client.backup == NULL:
         return
     snapshot_end(client.backup)

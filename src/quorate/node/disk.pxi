@@ -13,7 +13,13 @@ cdef enum:
     RECORD_OVERHEAD = 64        # more than a record adds to its payload
 
 
-cdef int raise_disk_failure() except -1 nogil:
+cdef int log_failed(Loop *loop) except -1 nogil:
+    """The log writes nothing any more. That ends the loop, unless its memory may be all that is left (withdrawal.pxi)."""
+    if not wal_loss(loop.disk.wal).empty():
+        loop.disk.lost = True
+        loop.disk.backlog.clear()
+        return 0
+    note_loop_failure(loop, FAILURE_DISK)
     with gil:
         raise StorageError("cannot write the log")
 
@@ -116,8 +122,7 @@ cdef int submit_writes(Loop *loop) except -1 nogil:
             note_loop_failure(loop, FAILURE_LOG_RULE)
             return raise_rejected_write(submission.broken_rule)
         if status != WAL_ACCEPTED:
-            note_loop_failure(loop, FAILURE_DISK)
-            return raise_disk_failure()
+            return log_failed(loop)
         if first and write.has_hard_state and write.hard_state.commit >= loop.disk.lazy_state.commit:
             loop.disk.has_lazy_state = False
         if submission.hard_state != NULL:
@@ -211,8 +216,7 @@ cdef int collect_durable(Loop *loop, Durable *out) except -1 nogil:
     out.ticket = out.index = out.term = 0
     out.full_changed = False
     if wal_state(loop.disk.wal, &completion, &full) != 0:
-        note_loop_failure(loop, FAILURE_DISK)
-        return raise_disk_failure()
+        return log_failed(loop)
     while not loop.disk.tickets.empty() and loop.disk.tickets.front().wal <= completion.ticket:
         if loop.disk.tickets.front().core:
             out.ticket = loop.disk.tickets.front().core

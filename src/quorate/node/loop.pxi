@@ -273,6 +273,10 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
         read_unread(loop)
     if pointer_get(<void **>&loop.thread.new_secret) != NULL:
         adopt_secret(loop)
+    if pointer_get(&loop.thread.new_listener) != NULL:
+        replace_local_listener(&loop.peers, <int><size_t>pointer_swap(&loop.thread.new_listener, NULL), clock_microseconds())
+    if loop.disk.lost:
+        withdraw(loop)
     accept_clients(loop)
     watch_member_processes(loop)
     continue_clients(loop)

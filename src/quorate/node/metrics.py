@@ -33,6 +33,7 @@ NODE_METRICS: Final[tuple[tuple[str, str, str, str], ...]] = (
     ("uptime", "uptime_seconds", "gauge", "Seconds since the node started."),
     ("sessions", "sessions", "gauge", "Client sessions in this node's store."),
     ("disk.full", "disk_full", "gauge", "1 while there is no disk space for the next segment of the log."),
+    ("disk.lost", "files_lost", "gauge", "1 if files that the running node needs were deleted or replaced."),
     ("disk.durable", "durable", "gauge", "1 if acknowledged writes are on disk, 0 with durability=memory."),
     ("disk.bytes", "disk_written_bytes", "counter", "Payload bytes written to the log since the start."),
     ("disk.batches", "disk_batches", "counter", "Batches written to the log; entries that arrive together share one."),

@@ -236,6 +236,8 @@ cdef class NodeRun:
         event_queue_free(self.loop.event_queue)
         tls_secret_release(self.loop.peers.secret)
         tls_secret_release(self.loop.thread.new_secret)
+        if self.loop.thread.new_listener != NULL:
+            c_close(<int><size_t>self.loop.thread.new_listener)
         del self.loop
 
     cdef int check_process(self) except -1:
@@ -297,6 +299,18 @@ cdef class NodeRun:
         self.secret = secret
         poller_wake(self.loop.poll)
 
+    def replace_local_listener(self, size_t descriptor):
+        """Accept the processes of this host on another listening socket, which the run owns from now on."""
+        cdef void *unused = pointer_swap(&self.loop.thread.new_listener, <void *>descriptor)
+        if unused != NULL:
+            c_close(<int><size_t>unused)
+        poller_wake(self.loop.poll)
+
+    @property
+    def loss(self):
+        """Which file that the node needs is lost and how, or None."""
+        return None if self.forked else (<bytes>wal_loss(self.loop.disk.wal)).decode(errors="replace") or None
+
     def abandon(self):
         """In a forked child: close the inherited sockets, so that they end with the parent."""
         cdef size_t i
@@ -325,6 +339,8 @@ cdef class NodeRun:
 
     def describe(self, uint8_t outcome, uint64_t leader):
         """Return the exception for an outcome."""
+        if outcome == OUTCOME_NO_LEADER and self.loss:
+            return NoQuorum(f"this node has lost its files: {self.loss}; its log says how to save a backup before you stop it")
         if outcome == OUTCOME_NO_LEADER and self.loop.members.standing >= STANDING_JOINING:
             return NoQuorum(STANDING_WORDS[self.loop.members.standing])
         if outcome == OUTCOME_STOPPED_BEFORE or outcome == OUTCOME_STOPPED_AFTER:
@@ -494,7 +510,8 @@ cdef class NodeRun:
                        "held": stats.deferred, "backlog": stats.backlog, "parked": stats.waiters,
                        "output_bytes": stats.output_bytes},
             "questions": stats.queries,
-            "disk": {"durable": self.log.durable, "full": bool(stats.disk_full), **self.log.statistics},
+            "disk": {"durable": self.log.durable, "full": bool(stats.disk_full), "lost": bool(stats.withdrawn),
+                     **({"loss": self.loss} if stats.withdrawn else {}), **self.log.statistics},
             "followers": {
                 names.get(stats.followers[follower].id, str(stats.followers[follower].id)): {
                     "match": stats.followers[follower].match_index,

@@ -29,6 +29,7 @@ from quorate.limits import MEMBERS_MAX, NODE_NAME_MAX
 from quorate.node import _node
 from quorate.node.copies import check_copy
 from quorate.node.joining import learn
+from quorate.node.lost_files import LossReporter
 from quorate.node.membership import REQUEST_TRANSFER, Manager, Membership, MemberStatus, encode_endpoint, member_id
 from quorate.node.warnings import WarningLog
 from quorate.storage import Faults, Storage
@@ -181,7 +182,9 @@ class NativeNode:
                 self._run.stop()
             self._run = self._open()
             self._start_thread()
-            self._warnings = WarningLog(self._run, self.name)
+            addresses = [self._listen_address] if self._listen_address else []
+            addresses += [f"unix:{self._beside}"] if self._beside else []
+            self._warnings = WarningLog(self._run, self.name, LossReporter(self.name, self.data_dir, addresses))
             self._started_at = time.monotonic()
             if self._stops != stops:  # a signal handler called stop() before there was a node to stop
                 self.stop()

@@ -172,6 +172,34 @@ cdef int watch_listeners(Peers *peers) except -1 nogil:
     return 0
 
 
+cdef void pause_listeners(Peers *peers, uint64_t until) noexcept nogil:
+    """Accept no connections until peers_tick() sees that time."""
+    cdef int i
+    for i in range(2):
+        if peers.listeners[i] >= 0:
+            poller_remove(peers.poll, peers.listeners[i])
+    peers.listen_again_at = until
+
+
+cdef void replace_local_listener(Peers *peers, int fd, uint64_t now) noexcept nogil:
+    """Take over another listener for the processes of this host."""
+    cdef int old = peers.listeners[1]
+    pause_listeners(peers, now)
+    peers.listeners[1] = fd
+    if old >= 0:
+        net_close(old)
+
+
+cdef int leave_peers(Peers *peers, uint64_t now) except -1 nogil:
+    """Close the connections with all members for good. Clients are still accepted."""
+    cdef size_t i
+    peers.withdrawn = True
+    for i in range(peers.connections.size()):
+        if peers.connections[i].peer:
+            close_connection(peers, i, now)
+    return 0
+
+
 cdef void close_peers(Peers *peers) noexcept nogil:
     """Close all connections and listeners. May be called again."""
     cdef size_t i

@@ -51,6 +51,8 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
     cdef bint has_process
     cdef size_t length
     cdef int old
+    if peers.withdrawn:
+        return close_connection(peers, slot, now)
     if received.kind == KIND_REFUSAL and not connection.incoming:
         receive_refusal(peers, connection.peer, received.payload, received.length)
         return close_connection(peers, slot, now)

@@ -50,7 +50,7 @@ cdef int connect_peer(Peers *peers, Peer *peer, uint64_t now) except -1 nogil:
     cdef net_address to
     cdef int fd = -1
     cdef int slot = -1
-    if next_address(peer, peers.poll, &to):
+    if not peers.withdrawn and next_address(peer, peers.poll, &to):
         fd = net_connect(&to)
     elif peer.pending_lookup != NULL:
         return 0
@@ -90,10 +90,7 @@ cdef int accept_connections(Peers *peers, int listener, uint64_t now) except -1 
         if fd < 0:
             if fd in (-EMFILE, -ENFILE, -ENOBUFS, -ENOMEM):
                 # The poller would report the listeners again and again, so stop listening for a while.
-                for j in range(2):
-                    if peers.listeners[j] >= 0:
-                        poller_remove(peers.poll, peers.listeners[j])
-                peers.listen_again_at = now + LISTEN_PAUSE_US
+                pause_listeners(peers, now + LISTEN_PAUSE_US)
                 return 0
             continue
         most = min(<uint32_t>INCOMING_MAX, descriptor_limit() // 4)

@@ -384,9 +384,7 @@ cdef int apply_entries(Loop *loop, Update *update) except -1 nogil:
     cdef uint64_t index
     cdef size_t start, end
     loop.applied.results.length = 0
-    store_apply_batch(
-        loop.store, first, <const entry *>update.apply.data(), count, &loop.applied.results, &loop.applied.result_ends
-    )
+    apply_and_hold(loop, first, <const entry *>update.apply.data(), count, &loop.applied.results, &loop.applied.result_ends)
     loop.applied.index = first + count - 1
     loop.applied.unreported = True
     track_sessions(loop)

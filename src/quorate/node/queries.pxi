@@ -36,6 +36,9 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
     cdef const tree_version *version
     if decoded.what == QUERY_BACKUP:
         return answer_backup(loop, request, decoded.offset)
+    if decoded.what == QUERY_DIGEST:
+        loop.queries.produced += <uint64_t>DIGEST_PIECES * BACKUP_PIECE_BYTES
+        return answer_digest(loop, request, decoded.index)
     version = forest_pin(store.trees, &ticket)
     if decoded.what == QUERY_CLIENTS:
         short = write_largest_clients(store, min(decoded.limit, <uint32_t>CLIENTS_PER_ANSWER), out) < 0
@@ -171,6 +174,8 @@ cdef int take_query(Loop *loop, Request *request) except -1 nogil:
     """Take a request of any kind but proposals and barriers. It counts as pending."""
     cdef uint8_t kind = request.kind
     loop.queries.received += 1
+    if loop.peers.withdrawn:
+        dismiss_reader(loop, request)
     if is_ahead(loop, request):
         return QUERY_NEEDS_ROUND
     if kind == REQUEST_QUERY:

@@ -81,9 +81,14 @@ cdef void drop_file(Snapshots *snapshots, FileWriter **file) noexcept nogil:
 cdef int finish_file(Snapshots *snapshots, SnapshotJob *job, FileWriter **file) except -1 nogil:
     """Give a checked file its name, and delete the previous snapshot."""
     cdef FileWriter *writer = <FileWriter *>file[0]
-    cdef int result = writer_publish(writer)
+    cdef int result
+    if not wal_loss(snapshots.wal).empty():
+        return fail_job(job, -ENOENT, b"naming the snapshot")
+    result = writer_publish(writer)
     if result < 0:
         return fail_job(job, result, writer.reason)
+    if not writer.memory:
+        wal_watch_snapshot(snapshots.wal, writer.final_path, writer.fd)
     if writer.memory:
         job.fd = fcntl(writer.fd, F_DUPFD_CLOEXEC, 3)
         if job.fd < 0:

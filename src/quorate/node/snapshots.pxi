@@ -25,6 +25,7 @@ cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed
     """Prepare the snapshots of a node. `storage` must stay open until the threads have stopped."""
     cdef Snapshots *snapshots = new Snapshots()
     cdef Faults faults = storage.snapshots.faults
+    cdef string newest
     identity = storage.identity
     meta = storage.restart.snapshot
     loop.snapshots = snapshots
@@ -32,6 +33,7 @@ cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed
     snapshots.idle = True
     pthread_mutex_init(&snapshots.lock, NULL)
     snapshots.faults = table_of(faults)
+    snapshots.wal = loop.disk.wal
     snapshots.in_memory = storage.directory is None
     if storage.directory is not None:
         snapshots.directory = os.fsencode(storage.directory.snapshot_path)
@@ -42,8 +44,11 @@ cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed
     if meta is not None:
         with storage.snapshots.open(term=meta.term, index=meta.index) as reader:
             snapshots.index, snapshots.term, snapshots.id, snapshots.size = meta.index, meta.term, meta.id, reader.size
+        newest = snapshot_file(snapshots.directory, snapshots.index, snapshots.term, b"snap")
     snapshots.base_term, snapshots.base_index = storage.restart.base
     storage.snapshots.clean(snapshots.index)
+    if storage.directory is not None:
+        wal_watch(snapshots.wal, storage.directory, newest)
     return 0
 
 
@@ -511,7 +516,7 @@ cdef int snapshots_tick(Loop *loop) except -1 nogil:
     if snapshots.base_due and submit_log_base(loop, snapshots.base_index, snapshots.base_term):
         snapshots.base_due = False
     # A full disk is a reason too: a shorter log may free a segment.
-    if snapshots.own == PROGRESS_NONE and snapshots.log_bytes and (
+    if snapshots.own == PROGRESS_NONE and snapshots.log_bytes and not loop.disk.lost and (
         snapshots.log_since >= max(snapshots.log_bytes, snapshots.size) or (loop.disk.full and snapshots.log_since)
     ):
         now = clock_microseconds()

@@ -10,7 +10,7 @@ cdef extern from *:
     static const char *const quorate_client_counters[] = {
         "welcomed", "ended", "turned_away", "wrong_cluster", "newer_version", "malformed", "too_large", "slow", "stuck",
         "asks", "answers", "overloaded", "stalled", "denied", "revoked", "idle", "news", "bytes_sent", "bytes_received",
-        "yielded", "crowded",
+        "yielded", "crowded", "dismissed",
     };
     static const char *const quorate_roles[] = {"follower", "pre_candidate", "candidate", "leader"};
     """
@@ -72,6 +72,7 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     cdef LoopStats *seen = &loop.shared.stats
     cdef StoreState *store = loop.store
     cdef WalStats disk
+    cdef string loss
     cdef char[32] name
     cdef int count = 0, i
     if sink_u16(out, 0) < 0:
@@ -89,6 +90,7 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     count += put_number(out, b"steps", loop.raft.steps)
     count += put_number(out, b"uptime_ms", (clock_microseconds() - loop.queries.started_at) // 1000)
     count += put_number(out, b"disk.full", loop.disk.full)
+    count += put_number(out, b"disk.lost", loop.disk.lost)
     wal_stats(loop.disk.wal, &disk)
     count += put_number(out, b"disk.batches", disk.batches)
     count += put_number(out, b"disk.bytes", disk.bytes)
@@ -129,8 +131,12 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
         count += put_number(out, name, store.limits[i])
     out.bytes[start] = <uint8_t>(count & 255)
     out.bytes[start + 1] = <uint8_t>(count >> 8)
-    if sink_u16(out, <uint16_t>(loop.queries.texts_count + 1)) < 0:
+    if sink_u16(out, <uint16_t>(loop.queries.texts_count + 1 + loop.disk.lost)) < 0:
         raise_no_memory()
+    if loop.disk.lost:
+        loss = wal_loss(loop.disk.wal)
+        put_name(out, b"disk.loss")
+        put_name(out, loss.c_str() + loss.size() - min(loss.size(), <size_t>255))  # of a long path, the end says more
     put_name(out, b"role")
     put_name(out, role_names[loop.raft.role])
     if loop.queries.texts != NULL and sink_put(out, loop.queries.texts.bytes, loop.queries.texts.length) < 0:
@@ -163,6 +169,7 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
     status.last_index = loop.core.log.last_index
     status.durable_index = loop.core.persisted_index
     status.disk_full = loop.disk.full
+    status.withdrawn = loop.peers.withdrawn
     status.pending = loop.requests.pending
     status.writes = loop.core.pending_writes.size()
     status.deferred = loop.disk.deferred.size()

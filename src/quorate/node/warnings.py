@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from quorate.errors import QuorateError
+from quorate.node.lost_files import LossReporter
 from quorate.node.membership import ASK_SECONDS, OWN_VIEW, REQUEST_MEMBERS, Membership
 
 __all__ = ["WARNINGS", "CounterChanges", "WarningLog"]
@@ -95,7 +96,8 @@ class CounterChanges:
 class WarningLog:
     """The thread that writes warnings about a running node. It does not keep the node alive, and ends with it."""
 
-    def __init__(self, run: Any, name: str) -> None:
+    def __init__(self, run: Any, name: str, losses: LossReporter) -> None:
+        self._losses = losses
         self._run = weakref.ref(run)
         self._name = name
         self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()  # an Event must not be set in signal handlers
@@ -107,6 +109,10 @@ class WarningLog:
         self._ended.put(None)
 
     def _watch(self) -> None:
+        with contextlib.closing(self._losses):
+            self._check_until_end()
+
+    def _check_until_end(self) -> None:
         changes = CounterChanges()
         refused = False
         while True:
@@ -118,6 +124,7 @@ class WarningLog:
                 return
             try:
                 status = run.status()
+                self._losses.check(run)
                 if (status["standing"] == "refused") != refused:
                     refused = not refused
                     if refused:

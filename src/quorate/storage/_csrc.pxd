@@ -94,6 +94,12 @@ cdef extern from "<fcntl.h>" nogil:
         O_TRUNC
         O_DIRECTORY
 
+cdef extern from "<sys/file.h>" nogil:
+    enum:
+        LOCK_EX
+        LOCK_NB
+    int flock(int fd, int operation)
+
 cdef extern from "snapshot.h" nogil:
     enum:
         SNAPSHOT_FORMAT

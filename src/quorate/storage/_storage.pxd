@@ -9,7 +9,7 @@ from libcpp.string cimport string
 from libcpp.vector cimport vector
 from quorate._csrc cimport (
     ENTRY_BYTES_MAX, ENTRY_KINDS, buffer, buffer_new, buffer_release, buffer_retain, entry, entry_bytes,
-    entry_release, load_le64, store_le64,
+    entry_release, load_le32, load_le64, store_le64,
 )
 from quorate._posix cimport *
 from quorate.storage._csrc cimport *
@@ -129,9 +129,41 @@ cdef struct WalOp:
     int base_kind
     cbool has_hard_state
 
+# Four bytes of a checksum in a file, which the watchdog reads back.
+cdef struct Sample:
+    uint64_t sequence    # of the segment; 0: none
+    uint64_t end         # offset after them
+    uint32_t word
+
 cdef struct SegmentInfo:
     uint64_t sequence
     uint64_t last_index  # of the log when this segment began; no entry in earlier segments is higher
+    Sample tail          # of its last durable record; zeros: it has none yet
+
+# A file that a restart needs.
+cdef cppclass NeededFile:
+    string path
+    uint64_t sequence    # 0 unless it is a segment
+    uint64_t inode       # 0 unless it is being written
+    uint64_t size
+    vector[Sample] samples
+
+cdef cppclass Watchdog:
+    # Constant while its thread runs.
+    cbool running
+    pthread_t thread
+    string root          # the data directory
+    string lock_path
+    string holder        # the content of LOCK
+    int root_fd          # both owned by the DataDirectory
+    int lock_fd
+    vector[NeededFile] constant_files
+
+    # Use these with the lock of the log.
+    pthread_cond_t wakeup
+    NeededFile snapshot     # the newest one; without a path if there is none
+    vector[Sample] samples  # of batches since the last check; at most SAMPLES_MAX
+    uint64_t stride         # one of so many batches is sampled
 
 # Statistics since the log was opened. The quantiles are those of the last few thousand calls of fdatasync.
 cdef struct WalStats:
@@ -183,6 +215,9 @@ cdef cppclass Wal:
     const char *failed_operation
     string error_path
     uint64_t error_offset
+    string loss                 # which file is lost and how, if that is the error
+    uint64_t active_inode       # of the last of `segments`
+    Watchdog watchdog
     uint64_t batches            # for WalStats
     uint64_t bytes_written
     histogram sync_times_us
@@ -244,6 +279,12 @@ cdef int log_put(Wal *wal, int kind, uint64_t term, uint64_t index, const uint8_
 cdef int log_put_hard_state(Wal *wal, const HardState *hard) noexcept nogil
 cdef int log_end_batch(Wal *wal) noexcept nogil
 cdef int log_write_preface(Wal *wal) noexcept nogil
+
+# watchdog.pxi: deleted and replaced files
+
+cdef int wal_watch(Wal *wal, object directory, const string &snapshot_path) except -1
+cdef void wal_watch_snapshot(Wal *wal, const string &path, int fd) noexcept nogil
+cdef string wal_loss(Wal *wal) noexcept nogil
 
 # replay.pxi: reading the segments at the start
 

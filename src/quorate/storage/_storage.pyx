@@ -12,7 +12,7 @@ import time
 
 cimport cython
 from cpython.exc cimport PyErr_CheckSignals
-from libc.errno cimport EBADMSG, EDQUOT, EINTR, EINVAL, EIO, ENOENT, ENOMEM, ENOSPC, EOPNOTSUPP, errno
+from libc.errno cimport EAGAIN, EBADMSG, EDQUOT, EINTR, EINVAL, EIO, ENOENT, ENOMEM, ENOSPC, ENOTDIR, EOPNOTSUPP, ESTALE, errno
 from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t, uint8_t
 from libc.stdio cimport snprintf
 from libc.stdlib cimport calloc, free, malloc
@@ -20,6 +20,9 @@ from libc.string cimport memcpy, memset
 from libcpp cimport bool as cbool
 from libcpp.string cimport string
 from libcpp.vector cimport vector
+from posix.fcntl cimport F_SETFD, FD_CLOEXEC
+from posix.stat cimport fstat, stat, struct_stat
+from posix.unistd cimport dup2
 
 from quorate.errors import InvalidArgument, NodeFailed, Overloaded, StorageError
 from quorate.storage.meta import SnapshotMeta
@@ -27,6 +30,7 @@ from quorate.storage.meta import SnapshotMeta
 include "io.pxi"        # every system call on a file, and faults for tests
 include "wal.pxi"       # the log: its queue and its two threads
 include "segment.pxi"   # the writer thread's work: records, batches, segments
+include "watchdog.pxi"  # the thread that notices deleted and replaced files
 include "replay.pxi"    # reading the segments at the start
 include "log.pxi"       # the Python class for a log; opening and repairing one
 include "chunks.pxi"    # snapshot files, written and read in chunks

@@ -6,6 +6,8 @@ log/         segments (16-digit sequence number), and `reserve`, the next one
 snapshots/   finished snapshots, and `.part` files of unfinished ones
 SHARE        locked with flock by the process that runs a shared node
 socket       through which the other processes use that node
+
+The directory itself is locked too, because people delete lock files that look stale.
 """
 
 from __future__ import annotations
@@ -169,7 +171,9 @@ class DataDirectory:
         self.path: Final = Path(os.path.abspath(path))
         self.faults: Final = faults
         self.pid: Final = os.getpid()
-        self._lock = -1
+        self.holder: Final = f"process {self.pid} on {socket.gethostname()}\n".encode()
+        """The content of LOCK."""
+        self._root = self._lock = -1
         created: list[Path] = []
         if not self.path.is_dir():
             if not create:
@@ -179,8 +183,8 @@ class DataDirectory:
             self.path.mkdir(mode=PRIVATE)
         elif create:
             self._refuse_foreign()
-        self._take_lock(create)
         try:
+            self._take_lock(create)
             identity_path = self.path / "IDENTITY"
             self.committed = identity_path.exists()
             """Whether the directory is complete. Without IDENTITY its first start was interrupted, and begins again."""
@@ -221,33 +225,41 @@ class DataDirectory:
 
     def _take_lock(self, create: bool) -> None:
         path = self.path / "LOCK"
-        if not create and not path.exists():
+        if not create and not path.exists() and not (self.path / "IDENTITY").exists():
             raise StorageError("not a data directory: LOCK is missing", file=str(path))
-        flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        self._lock = above_standard(os.open(path, flags, 0o644))
+        _open_locks.add(self)
+        self._root = above_standard(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        try:
+            fcntl.flock(self._root, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise self._in_use() from None
+        except OSError:
+            pass  # some network file systems lock only files that are open for writing
+        self._lock = above_standard(os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_CREAT, 0o644))
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            holder = os.read(self._lock, 200).decode(errors="replace").strip()
-            is_ours = any(
-                not other.closed and os.path.sameopenfile(self._lock, other._lock) for other in list(_open_locks)
-            )
-            self.close()
-            if is_ours:
-                raise ConfigError(
-                    f"the data directory {self.path} is already open in this process: stop the node that uses it, or "
-                    "choose another directory"
-                ) from None
-            raise ConfigError(
-                f"the data directory {self.path} is open in another process"
-                + (f" ({holder})" if holder else "")
-                + ". Run one node per host: share it by Node(…, shared=True), or connect by quorate.connect(…)"
-            ) from None
-        if create:  # tools that only read change nothing
+            raise self._in_use() from None
+        if create:  # tools that only read leave it as it is
             with contextlib.suppress(OSError):  # the disk may be full; only the lock matters
                 os.ftruncate(self._lock, 0)
-                os.write(self._lock, f"process {os.getpid()} on {socket.gethostname()}\n".encode())
-        _open_locks.add(self)
+                os.write(self._lock, self.holder)
+
+    def _in_use(self) -> ConfigError:
+        others = [other for other in list(_open_locks) if other is not self and not other.closed]
+        if any(os.path.sameopenfile(self._root, other._root) for other in others):
+            return ConfigError(
+                f"the data directory {self.path} is already open in this process: stop the node that uses it, or "
+                "choose another directory"
+            )
+        holder = ""
+        with contextlib.suppress(OSError):
+            holder = (self.path / "LOCK").read_bytes()[:200].decode(errors="replace").strip()
+        return ConfigError(
+            f"the data directory {self.path} is open in another process"
+            + (f" ({holder})" if holder else "")
+            + ". Run one node per host: share it by Node(…, shared=True), or connect by quorate.connect(…)"
+        )
 
     def _compare(self, cluster: bytes | None, node: int | None, name: str | None) -> None:
         for kind, expected, actual in (
@@ -275,6 +287,11 @@ class DataDirectory:
         """Path of the snapshots."""
         return str(self.path / "snapshots")
 
+    @property
+    def descriptors(self) -> tuple[int, int]:
+        """The locked descriptors of the directory and of LOCK, for the watchdog of the log."""
+        return self._root, self._lock
+
     def commit(self) -> None:
         """Write IDENTITY. From now on the directory is complete, and a missing log is an error."""
         write_file(str(self.path / "IDENTITY"), self.identity.encode(), self.faults)
@@ -287,10 +304,12 @@ class DataDirectory:
 
     def close(self) -> None:
         """Release the lock. A second call does nothing."""
-        if self._lock >= 0:
-            with contextlib.suppress(OSError):
-                os.close(self._lock)
-            self._lock = -1
+        descriptors = self._lock, self._root
+        self._lock = self._root = -1
+        for descriptor in descriptors:
+            if descriptor >= 0:
+                with contextlib.suppress(OSError):
+                    os.close(descriptor)
 
     def _close_in_child(self) -> None:
         # Parent and child share the open file, which has the lock. Closing it in the child leaves the lock to the

@@ -415,6 +415,7 @@ cdef int create_log(Log log) except -1:
     set_cursor(wal, SEGMENT_HEADER, chain)
     info.sequence = 1
     info.last_index = 0
+    info.tail = Sample(0, 0, 0)
     wal.segments.push_back(info)
     return write_opening_batch(log)
 
@@ -437,9 +438,11 @@ cdef int continue_log(Log log, Replayed replayed) except -1:
     # began when the one before was.
     for path, start, end in replayed.last_batches[max(0, len(replayed.last_batches) - 2):]:
         write_again(path, start, end, log.faults)
-    for path, sequence, last_index, _sealed, _offset in replayed.segments:  # no-cython-lint: path is used below
+    for path, sequence, last_index, _sealed, end in replayed.segments:
         info.sequence = sequence
         info.last_index = last_index
+        with open(path, "rb", buffering=0) as file:
+            info.tail = Sample(sequence, end, int.from_bytes(os.pread(file.fileno(), 4, end - 4), "little"))
         wal.segments.push_back(info)
     if replayed.orphan is not None:
         remove_file(replayed.orphan, log.faults)

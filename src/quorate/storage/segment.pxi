@@ -39,6 +39,8 @@ cdef int log_fail(Wal *wal, int error, const char *operation, const char *path, 
     pthread_mutex_lock(&wal.lock)
     if wal.error == 0:
         wal.error = error
+        if means_gone(-error) and wal.loss.empty():  # the writer has noticed it before the watchdog
+            wal.loss.append(path).append(<const char *>b" ").append(GONE)
         wal.failed_operation = operation
         wal.error_path = string(path)
         wal.error_offset = offset
@@ -266,17 +268,46 @@ cdef int log_write_preface(Wal *wal) noexcept nogil:
     return encode_record(wal, &fields, vote)
 
 
+cdef int wait_for_reserve(Wal *wal) noexcept nogil:
+    """Wait until the reserve can be used. wal_submit accepts only what fits, so it exists unless someone has deleted it."""
+    cdef string active = segment_path(wal, wal.sequence)
+    cdef string reserve = reserve_path(wal)
+    cdef const char *change
+    cdef cbool ready
+    while True:
+        pthread_mutex_lock(&wal.lock)
+        while not wal.reserve_ready and wal.error == 0 and not wal.stopping:
+            pthread_cond_wait(&wal.writer_wakeup, &wal.lock)
+        ready = wal.reserve_ready and wal.error == 0
+        pthread_mutex_unlock(&wal.lock)
+        if not ready:
+            return log_fail(wal, -EINTR, b"waiting for the next segment", reserve.c_str(), 0)
+        if not wal.running:
+            return 0  # the log is being opened, and has just checked both files
+        change = compare_open_file(active.c_str(), wal.fd)
+        if change != NULL:
+            return log_lose(wal, active.c_str(), change)
+        change = compare_open_file(reserve.c_str(), wal.reserve_fd)
+        if change == NULL and io_size(wal.reserve_fd) == <int64_t>wal.identity.segment_bytes:
+            return 0
+        io_close(wal.reserve_fd)
+        wal.reserve_fd = -1
+        pthread_mutex_lock(&wal.lock)
+        wal.reserve_ready = False
+        pthread_cond_signal(&wal.preallocator_wakeup)
+        pthread_mutex_unlock(&wal.lock)
+
+
 cdef int change_segment(Wal *wal) noexcept nogil:
     """Seal the active segment and continue in the reserve."""
     cdef SegmentInfo info
     cdef record seal
     cdef uint32_t chain = 0
     cdef int fd = -1
-    pthread_mutex_lock(&wal.lock)
-    # wal_submit accepts only what fits, so the reserve exists already. Wait all the same.
-    while not wal.reserve_ready and wal.error == 0 and not wal.stopping:
-        pthread_cond_wait(&wal.writer_wakeup, &wal.lock)
-    pthread_mutex_unlock(&wal.lock)
+    cdef Sample sealed
+    cdef uint64_t inode
+    if wait_for_reserve(wal) < 0:
+        return -1
     seal.kind = RECORD_SEAL
     seal.flags = RECORD_ENDS_BATCH
     seal.term = wal.last.term
@@ -289,6 +320,8 @@ cdef int change_segment(Wal *wal) noexcept nogil:
     if flush_and_sync(wal) < 0:
         io_close(fd)
         return -1
+    sealed = last_checksum(wal)
+    inode = inode_of(fd)
     io_close(wal.fd)
     wal.fd = fd
     wal.sequence += 1
@@ -299,9 +332,12 @@ cdef int change_segment(Wal *wal) noexcept nogil:
     wal.flushed = SEGMENT_HEADER
     info.sequence = wal.sequence
     info.last_index = wal.last.index
+    info.tail = Sample(0, 0, 0)
     pthread_mutex_lock(&wal.lock)
     wal.reserve_ready = False
+    wal.segments.back().tail = sealed
     wal.segments.push_back(info)
+    wal.active_inode = inode
     pthread_cond_signal(&wal.preallocator_wakeup)
     pthread_mutex_unlock(&wal.lock)
     return log_write_preface(wal)

@@ -40,6 +40,8 @@ cdef Wal *wal_new() except NULL:
     condition_init(&wal.writer_wakeup)
     condition_init(&wal.preallocator_wakeup)
     condition_init(&wal.progress)
+    condition_init(&wal.watchdog.wakeup)
+    wal.watchdog.running = False
     wal.faults = NULL
     wal.memory = False
     wal.sync = True
@@ -92,6 +94,7 @@ cdef void wal_free(Wal *wal) noexcept nogil:
     pthread_cond_destroy(&wal.writer_wakeup)
     pthread_cond_destroy(&wal.preallocator_wakeup)
     pthread_cond_destroy(&wal.progress)
+    pthread_cond_destroy(&wal.watchdog.wakeup)
     pthread_mutex_destroy(&wal.lock)
     free(wal.scratch)
     free(wal.parts)
@@ -384,6 +387,7 @@ cdef void *run_writer(void *context) noexcept nogil:
             wal.completion.index = wal.last.index
             wal.batches += 1
             wal.bytes_written += bytes
+            sample_batch(wal)
             drop_covered_segments(wal)
         wal.working_ops.clear()
         wal.working_entries.clear()
@@ -434,13 +438,16 @@ cdef void *run_preallocator(void *context) noexcept nogil:
     while not wal.stopping:
         build = not wal.reserve_ready
         obsolete = wal.obsolete.front() if wal.obsolete.size() else 0
-        if not build and not obsolete:
+        if (not build and not obsolete) or not wal.loss.empty():
             pthread_cond_wait(&wal.preallocator_wakeup, &wal.lock)
             continue
         pthread_mutex_unlock(&wal.lock)
         removed = built = 0
         recycle = False
-        if obsolete:
+        if compare_open_file(wal.directory.c_str(), wal.directory_fd) != NULL:
+            removed = -ENOENT  # the files at this path are not ours to change
+            build = False
+        elif obsolete:
             # Recycle one file for the next reserve. Its blocks are allocated, even if the disk is full by now.
             recycle = not wal.recycled
             removed = remove_segment(wal, obsolete, recycle)
@@ -502,6 +509,7 @@ cdef void stop_thread(Wal *wal, pthread_t thread) noexcept nogil:
     wal.stopping = True
     pthread_cond_broadcast(&wal.writer_wakeup)
     pthread_cond_broadcast(&wal.preallocator_wakeup)
+    pthread_cond_broadcast(&wal.watchdog.wakeup)
     pthread_cond_broadcast(&wal.progress)
     pthread_mutex_unlock(&wal.lock)
     pthread_join(thread, NULL)
@@ -514,6 +522,8 @@ cdef void wal_stop(Wal *wal) noexcept nogil:
     if not wal.memory:
         stop_thread(wal, wal.writer)
         stop_thread(wal, wal.preallocator)
+        if wal.watchdog.running:
+            stop_thread(wal, wal.watchdog.thread)
         close_files(wal)
     wal.running = False
     pthread_mutex_lock(&wal.lock)

@@ -11,6 +11,7 @@ import click
 from rich.progress import BarColumn, DownloadColumn, Progress, TransferSpeedColumn
 
 from quorate._system import expand_home
+from quorate.cli import visible
 from quorate.cli.data.backup import save_running
 from quorate.cli.inputs.connection import url_option
 from quorate.cli.inputs.options import PathParam, Seconds, json_option
@@ -55,7 +56,8 @@ def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: f
       quorate snapshot save /var/lib/quorate backup
 
     The backup of a running cluster has every write that was acknowledged before the command started. It needs operator
-    rights. The backup of a directory has every entry that its node knew to be committed.
+    rights. The backup of a directory has every entry that its node knew to be committed. If a running member has
+    lost its files, the backup needs no quorum.
     """
     from quorate.cli.data.offline import fold
 
@@ -92,7 +94,10 @@ def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
         def show(done: int, total: int) -> None:
             bars.update(task, completed=done, total=total)
 
-        return save_running(parse_url(url), file, timeout=timeout, progress=show)
+        def warn(words: str) -> None:
+            click.echo(visible(f"Warning: {words}."), err=True)
+
+        return save_running(parse_url(url), file, timeout=timeout, progress=show, warn=warn)
 
 
 @snapshot.command()

@@ -13,6 +13,7 @@ import click
 from quorate.api.connect import connect
 from quorate.backends.urls import is_service_url
 from quorate.cli import visible
+from quorate.cli.data import digests
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console, fitted
@@ -22,6 +23,7 @@ from quorate.client.urls import parse_url
 from quorate.engine.messages import Kind, decode_status
 from quorate.engine.secret import secret_of
 from quorate.errors import NoQuorum, QuorateError, Unsupported
+from quorate.node.lost_files import describe_loss
 from quorate.node.membership import OWN_VIEW, Membership, MemberStatus
 from quorate.node.metrics import metrics_text
 
@@ -32,36 +34,64 @@ __all__ = ["query_members", "status"]
 
 CONCURRENT_QUERIES: Final = 16
 SILENT_SECONDS: Final = 5.0
+DIFFERENT_EXIT_CODE: Final = 3
+RESULT_WORDS: Final = {
+    "same": "{digest}",
+    "different": "{digest} differs",
+    "alone": "{digest}, but there is no other digest to compare it with",
+    "behind": "not compared: it is behind, at entry {applied}; let it catch up, or raise --timeout",
+    "ahead": "not compared: it has applied entry {applied}, which the leader does not have; writes may be lost",
+    "busy": "not compared: it is busy with backups or writes; try again, or raise --timeout",
+    "too_old": "not compared: it runs Quorate 0.7 or earlier; upgrade it",
+    "no_answer": "not compared: it does not answer",
+}
+VERDICT_WORDS: Final = {
+    "same": "all members have the same state at entry {index}",
+    "different": "the members differ at entry {index}; keep a copy of each directory, then remove the members that "
+    "differ and add them again with empty directories",
+    "incomplete": "not all members could be compared at entry {index}",
+}
 
 
 @click.command()
 @click.option("--prometheus", is_flag=True, help="Print metrics for Prometheus.")
+@click.option("--verify", is_flag=True, help="Compare a digest of every member's state. Needs operator rights.")
 @client_options
-def status(prometheus: bool, url: str | None, timeout: float, as_json: bool) -> None:
+def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_json: bool) -> None:
     """Show the role, term, progress and disk latency of every member.
 
     Exit codes: 0 all members are healthy and one leads; 1 there is no leader, or a member does not answer, has lost its
-    data, has a full disk or is cut off from the leader.
+    data, has a full disk or is cut off from the leader. With --verify: also 1 if a member could not be compared, and 3
+    if members differ.
     """
+    if verify and prometheus:
+        raise click.UsageError("--verify has no metrics; omit --prometheus")
     if is_service_url(url):
+        if verify:
+            raise Unsupported("--verify compares Quorate's nodes; use the tools of this service instead")
         _show_service(url, timeout, prometheus=prometheus, as_json=as_json)
         return
     members = query_members(url, timeout)
     if not any("term" in member for member in members):
         raise NoQuorum(f"no member shows its status: {_summarize_errors(members)}")
+    comparison = digests.verify(members, secret_of(parse_url(url).secret), timeout) if verify else None
     if prometheus:
         click.echo(metrics_text([member for member in members if "term" in member]), nl=False)
     elif as_json:
-        print_json({"members": members})
+        print_json({"members": members} | ({"verify": comparison} if comparison else {}))
     else:
         _show(members)
+        if comparison:
+            _show_comparison(comparison)
+    if comparison and comparison["verdict"] != "same":
+        raise SystemExit(DIFFERENT_EXIT_CODE if comparison["verdict"] == "different" else 1)
     has_leader = any(member.get("role") == "leader" for member in members)
     raise SystemExit(0 if has_leader and all(map(_is_healthy, members)) and not _cut_off(members) else 1)
 
 
 def _is_healthy(member: dict[str, Any]) -> bool:
     """Return whether a member answers, has its data and can write."""
-    return "term" in member and not member.get("trouble") and not member["disk"].get("full")
+    return "term" in member and not member.get("trouble") and not any(map(member["disk"].get, ("full", "lost")))
 
 
 def _cut_off(members: list[dict[str, Any]]) -> list[str]:
@@ -203,9 +233,10 @@ def _show(members: list[dict[str, Any]]) -> None:
             continue
         memory = member.get("memory", {}).get("resident", 0) / (1 << 20)
         lag = max(highest_commit - member["applied"], 0)
+        role = "lost files" if member["disk"].get("lost") else member["role"].replace("_", " ")
         rows.append([
             visible(str(member.get("name", member["id"]))), visible(member["address"]),
-            member["role"].replace("_", " "), str(member["term"]), str(member["commit"]), str(member["applied"]),
+            role, str(member["term"]), str(member["commit"]), str(member["applied"]),
             str(lag), f"{member['disk'].get('sync_p99_us', 0) / 1000:.2f}", str(member["sessions"]), f"{memory:.0f}",
             _age(member["uptime"]),
         ])  # fmt: skip
@@ -219,10 +250,18 @@ def _show(members: list[dict[str, Any]]) -> None:
             out.print(visible(f"{member['name']}: {member['trouble']}"))
         if member.get("disk", {}).get("full"):
             out.print(f"{visible(member['name'])}: no disk space")
+        if member.get("disk", {}).get("lost"):
+            click.echo(visible(f"{member['name']}: {describe_loss(member['disk']['loss'], member['address'])}"))
     if not any(member.get("role") == "leader" for member in members):
         out.print("no leader; a majority of the members must run and reach each other")
     for name in _cut_off(members):
         out.print(f"{visible(name)}: cut off from the leader; check the network and the addresses of the members")
+
+
+def _show_comparison(comparison: dict[str, Any]) -> None:
+    for member in comparison["members"]:
+        click.echo(visible(f"{member['name']}: {RESULT_WORDS[member['result']].format_map(member)}"))
+    click.echo(VERDICT_WORDS[comparison["verdict"]].format_map(comparison))
 
 
 def _age(seconds: float) -> str:

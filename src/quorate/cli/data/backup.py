@@ -9,8 +9,9 @@ import os
 import struct
 import tempfile
 import time
+import warnings
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -25,12 +26,14 @@ from quorate.errors import (
     ConnectionLost,
     Indeterminate,
     InvalidArgument,
+    NoQuorum,
     NotHappened,
+    NotLeader,
     Overloaded,
     Rejected,
     Unsupported,
 )
-from quorate.node.membership import Membership
+from quorate.node.membership import OWN_VIEW, Membership
 from quorate.storage.directory import DataDirectory
 from quorate.storage.meta import SnapshotMeta
 from quorate.storage.snapshots import Snapshots
@@ -51,14 +54,27 @@ KEY_OVERHEAD_BYTES: Final = 15
 """The store counts this many more bytes for each key than a snapshot needs."""
 
 
-def save_running(target: Target, file: Path, *, timeout: float, progress: Progress) -> SnapshotMeta:
+def save_running(
+    target: Target, file: Path, *, timeout: float, progress: Progress, warn: Callable[[str], object] = warnings.warn
+) -> SnapshotMeta:
     """Write one revision of the store to a new file. It has every write that was acknowledged before this call.
 
     ``timeout`` applies to each request. If a member fails, the backup starts over on the next one.
+
+    Without a quorum there is a backup only if a member has lost its files. It may lack writes, so ``warn`` is called.
     """
     secret = secret_of(target.secret)
     with whole_file(file) as temporary:
-        cluster, revision, addresses = _sources(target, secret, timeout)
+        try:
+            cluster, revision, addresses = _sources(target, secret, timeout)
+        except (NoQuorum, NotLeader, Indeterminate):
+            cluster, revision, addresses = _last_copies(target, secret, timeout)
+            if not addresses:
+                raise
+            warn(
+                f"there is no quorum, and a member has lost its files, so this saves the memory of {addresses[0]}. "
+                "It may lack the latest writes; keep the directories of the other members too"
+            )
         failures = []
         for address in addresses:
             with (
@@ -89,6 +105,26 @@ def _sources(target: Target, secret: Secret | None, timeout: float) -> tuple[byt
         known = [member.address for member in members if member.address and target.follow]
         # Behind mapped ports, only the addresses of the URL can be reached.
         return client.cluster, revision, list(dict.fromkeys([*known, *client.addresses]))
+
+
+def _last_copies(target: Target, secret: Secret | None, timeout: float) -> tuple[bytes | None, int, list[str]]:
+    """Do the same without a quorum, for the members that have applied most, if any member has lost its files."""
+    cluster, has_loss = target.cluster, False
+    applied: dict[str, int] = {}
+    addresses = list(target.addresses)
+    for address in addresses:  # grows while it is read
+        with (
+            suppress(NotHappened, Indeterminate),
+            NativeClient([address], cluster=cluster, follow=False, label=LABEL, secret=secret) as node,
+        ):
+            status = decode_status(node.ask(Kind.STATUS, b"", timeout).wait()[1] or b"")
+            cluster, applied[address] = node.cluster, status["applied"]
+            has_loss = has_loss or bool(status["disk"].get("lost"))
+            members = Membership.decode(node.ask(Kind.MEMBERS, OWN_VIEW, timeout).wait()[1] or b"").members
+            others = [member.address for member in members if member.id != status["id"] and target.follow]
+            addresses += [other for other in others if other and other not in addresses]
+    revision = max(applied.values(), default=0)
+    return cluster, revision, [address for address in applied if has_loss and applied[address] == revision]
 
 
 def _chunks(node: NativeClient, revision: int, timeout: float, progress: Progress) -> Iterator[bytes]:

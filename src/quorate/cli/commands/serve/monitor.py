@@ -80,6 +80,9 @@ class NodeMonitor:
 
     def check(self, status: Mapping[str, Any], now: float) -> None:
         """Log how the status differs from the previous one."""
+        if status["disk"].get("lost"):  # the node logs it, and advice about a missing leader would mislead
+            self.notifier.notify(STATUS=f"{status['disk']['loss']}; read the log before you stop the node")
+            return
         leadership = (status["role"], status["term"], status["leader"])
         if leadership != self.leadership:
             if status["leader"] is not None and (not self.leadership or leadership[1:] != self.leadership[1:]):
