@@ -43,6 +43,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has lost files. Save a backup before you stop it; see `quorate status`."
 
+      - alert: QuorateDiskWentBack
+        expr: quorate_history_differs > 0 or quorate_history_missing_entries > 0 or increase(quorate_history_rollbacks_total[1h]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reports that a member's disk went back in time. See `quorate status`."
+
       - alert: QuorateFrequentElections
         expr: increase(quorate_elections_total[1h]) > 5
         labels: {severity: warning}

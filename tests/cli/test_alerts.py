@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import errno
 import re
+import shutil
 import socket
 import time
 from pathlib import Path
@@ -108,6 +109,24 @@ def test_lost_file_raises_an_alert(tmp_path):
         (tmp_path / "a" / "IDENTITY").unlink()
         until(lambda: node.status()["disk"]["lost"])
         check_alerts("quorate", before, scrape(nodes), "QuorateFilesLost")
+
+
+@needs_promtool
+def test_restored_disk_raises_an_alert(tmp_path):
+    with Cluster(3, tmp_path) as nodes:
+        leader, before = nodes.leader(), scrape(nodes)
+        follower = next(node for node in nodes.running if node is not leader)
+        follower.stop()
+        shutil.copytree(tmp_path / follower.name, tmp_path / "copy")
+        follower.start()
+        leader.execute(commands.put("k", "v"), timeout=60)
+        last_index = leader.status()["last_index"]
+        until(lambda: leader.status()["followers"][follower.name]["match"] >= last_index)
+        follower.stop()
+        shutil.copytree(tmp_path / "copy", tmp_path / follower.name, dirs_exist_ok=True)
+        follower.start()
+        until(lambda: follower.status()["history"]["rollbacks"] and nodes.leader())
+        check_alerts("quorate", before, scrape(nodes), "QuorateDiskWentBack")
 
 
 # Workers

@@ -14,6 +14,7 @@ from quorate.aio import Client
 from quorate.app.admin.state import Document
 from quorate.console.display import HISTORY_SECONDS, chart, duration
 from quorate.errors import AccessDenied, QuorateError
+from quorate.node.history import history_alarms
 from quorate.node.lost_files import describe_loss
 from quorate.store.views import Limit
 
@@ -158,6 +159,8 @@ class Monitor:
                 yield f"Member {name} is {member['lag']:,} entries behind. Check its disk and network."
             if not member["leader"] and member["uptime"] > SILENT_SECONDS:
                 yield f"Member {name} runs, but hears from no leader."
+        for alarm in history_alarms(list(self._members.values())):
+            yield f"Member {alarm}."
         for usage in self._usage():
             if usage["used"] >= FULL_SHARE * usage["limit"] > 0:
                 share = usage["used"] / usage["limit"]

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Final
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Final, final
 
 from quorate.errors import StorageError
 from quorate.node.membership import MemberStatus
 
-__all__ = ["describe_difference", "describe_missing", "describe_rollback", "outvoted_error"]
+__all__ = ["HistoryLog", "history_alarms", "outvoted_error", "past_rollbacks"]
 
 CAUSE: Final = "restored from an older copy, such as a snapshot of its machine"
 
@@ -16,7 +17,50 @@ NameOf = Callable[[int], str | None]
 """Returns the name of the member with an id."""
 
 
-def describe_difference(history: Mapping[str, int], name_of: NameOf) -> str:
+@final
+class HistoryLog:
+    """Logs an error for each new finding in the group ``history`` of a node's status."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._seen: Mapping[str, int] = {"differing_id": 0, "rollbacks": 0, "missing": 0}
+
+    def check(self, history: Mapping[str, int], name_of: NameOf) -> None:
+        """Log what has changed since the last call."""
+        seen, self._seen = self._seen, history
+        if history["differing_id"] not in (0, seen["differing_id"]):
+            self.error(_describe_difference(history, name_of))
+        if history["rollbacks"] > seen["rollbacks"]:
+            self.error(_describe_rollback(history, name_of))
+        if history["missing"] and not seen["missing"]:
+            self.error(_describe_missing(history))
+
+    def error(self, text: str) -> None:
+        """Log an error of this node."""
+        logging.getLogger("quorate.node").error(text, extra={"fields": {"node": self._name}})
+
+
+def history_alarms(members: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield what is wrong now, according to the statuses of all members. Those of earlier releases say nothing."""
+    for member in members:
+        history = member.get("history", {})
+        if history.get("differs"):
+            yield f"{member['name']}: {_describe_difference(history, _names(members).get)}"
+        if history.get("missing"):
+            yield f"{member['name']}: {_describe_missing(history)}"
+
+
+def past_rollbacks(members: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Describe the last rollback that each member knows of. The leader and the follower give the same text."""
+    histories = [member["history"] for member in members if member.get("history", {}).get("rollbacks")]
+    return sorted({_describe_rollback(history, _names(members).get) for history in histories})
+
+
+def _names(members: Sequence[Mapping[str, Any]]) -> dict[int, str]:
+    return {member["id"]: member["name"] for member in members if "id" in member and "name" in member}
+
+
+def _describe_difference(history: Mapping[str, int], name_of: NameOf) -> str:
     """Describe ``differs`` in the group ``history`` of a node's status."""
     name = name_of(history["differing_id"]) or history["differing_id"]
     return (
@@ -26,16 +70,16 @@ def describe_difference(history: Mapping[str, int], name_of: NameOf) -> str:
     )
 
 
-def describe_rollback(history: Mapping[str, int], name_of: NameOf) -> str:
+def _describe_rollback(history: Mapping[str, int], name_of: NameOf) -> str:
     """Describe the last of the ``rollbacks`` in the group ``history`` of a node's status."""
     name = name_of(history["rolled_back_id"]) or history["rolled_back_id"]
     return (
-        f"the member {name} has lost entries that it had acknowledged, and the leader sends them again. Its disk was "
+        f"the member {name} lost entries that it had acknowledged, so it had to receive them again. Its disk was "
         f"probably {CAUSE}. If it was not, check whether the disk ignores fsync"
     )
 
 
-def describe_missing(history: Mapping[str, int]) -> str:
+def _describe_missing(history: Mapping[str, int]) -> str:
     """Describe ``missing`` in the group ``history`` of a node's status."""
     return (
         f"this node lacks {history['missing']:,} of the entries that it had acknowledged, and votes only for members "

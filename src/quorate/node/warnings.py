@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from quorate.errors import QuorateError
+from quorate.node.history import HistoryLog
 from quorate.node.lost_files import LossReporter
 from quorate.node.membership import ASK_SECONDS, OWN_VIEW, REQUEST_MEMBERS, Membership
 
@@ -115,16 +116,22 @@ class WarningLog:
     def _check_until_end(self) -> None:
         changes = CounterChanges()
         refused = False
+        history_log = HistoryLog(self._name)
         while True:
             with contextlib.suppress(queue.Empty):
                 self._ended.get(timeout=CHECK_SECONDS)
                 return
             run = self._run()
-            if run is None or not run.alive:
+            if run is None:
+                return
+            if not run.alive:
+                if run.failed is not None:  # a program that makes no request would not learn of it
+                    history_log.error(f"the node has failed: {run.failed}")
                 return
             try:
                 status = run.status()
                 self._losses.check(run)
+                history_log.check(status["history"], run.name_of)
                 if (status["standing"] == "refused") != refused:
                     refused = not refused
                     if refused:

@@ -20,7 +20,19 @@ if TYPE_CHECKING:
 
 __all__ = ["sim"]
 
-PROFILES = ("mixed", "calm", "rough", "membership", "snapshots", "disks", "clocks", "reads", "lease", "storm")
+PROFILES = (
+    "mixed",
+    "calm",
+    "rough",
+    "membership",
+    "snapshots",
+    "disks",
+    "clocks",
+    "reads",
+    "lease",
+    "storm",
+    "rollbacks",
+)
 
 
 class Seeds(click.ParamType[list[int]] if TYPE_CHECKING else click.ParamType):  # type: ignore[misc]

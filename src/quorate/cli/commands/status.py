@@ -23,6 +23,7 @@ from quorate.client.urls import parse_url
 from quorate.engine.messages import Kind, decode_status
 from quorate.engine.secret import secret_of
 from quorate.errors import NoQuorum, QuorateError, Unsupported
+from quorate.node.history import history_alarms, past_rollbacks
 from quorate.node.lost_files import describe_loss
 from quorate.node.membership import OWN_VIEW, Membership, MemberStatus
 from quorate.node.metrics import metrics_text
@@ -61,8 +62,8 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
     """Show the role, term, progress and disk latency of every member.
 
     Exit codes: 0 all members are healthy and one leads; 1 there is no leader, or a member does not answer, has lost its
-    data, has a full disk or is cut off from the leader. With --verify: also 1 if a member could not be compared, and 3
-    if members differ.
+    data, has another history, has a full disk or is cut off from the leader. With --verify: also 1 if a member could
+    not be compared, and 3 if members differ.
     """
     if verify and prometheus:
         raise click.UsageError("--verify has no metrics; omit --prometheus")
@@ -86,7 +87,8 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
     if comparison and comparison["verdict"] != "same":
         raise SystemExit(DIFFERENT_EXIT_CODE if comparison["verdict"] == "different" else 1)
     has_leader = any(member.get("role") == "leader" for member in members)
-    raise SystemExit(0 if has_leader and all(map(_is_healthy, members)) and not _cut_off(members) else 1)
+    is_healthy = all(map(_is_healthy, members)) and not _cut_off(members) and not any(history_alarms(members))
+    raise SystemExit(0 if has_leader and is_healthy else 1)
 
 
 def _is_healthy(member: dict[str, Any]) -> bool:
@@ -171,7 +173,7 @@ def query_members(url: str | None, timeout: float) -> list[dict[str, Any]]:
         if id in by_node:  # it answered at another address, such as a mapped port
             by_node.pop(address, None)
         elif address in by_node and id in names:
-            by_node[address]["name"] = names[id]
+            by_node[address] |= {"id": id, "name": names[id]}
     if any("term" in status for status in by_node.values()):
         for status in by_node.values():
             if "error" in status:
@@ -252,6 +254,8 @@ def _show(members: list[dict[str, Any]]) -> None:
             out.print(f"{visible(member['name'])}: no disk space")
         if member.get("disk", {}).get("lost"):
             click.echo(visible(f"{member['name']}: {describe_loss(member['disk']['loss'], member['address'])}"))
+    for line in (*history_alarms(members), *past_rollbacks(members)):
+        click.echo(visible(line))
     if not any(member.get("role") == "leader" for member in members):
         out.print("no leader; a majority of the members must run and reach each other")
     for name in _cut_off(members):
