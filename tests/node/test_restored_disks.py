@@ -52,10 +52,10 @@ def test_member_that_knew_more_stops_and_its_advice_works(tmp_path, elects):
         assert cluster.command("recover", "kept", "--force-new-cluster", "--yes").exit_code == 0
         first, last = map(int, re.search(r"revisions (\d+) to (\d+)", error).groups())
         with quorate.Node(knowing, data_dir=tmp_path / "kept") as node:
-            assert first <= node.client.get("lost", timeout=PATIENCE).mod_revision <= last
+            assert first <= node.client().get("lost", timeout=PATIENCE).mod_revision <= last
 
         cluster.start(knowing)
-        for command in re.findall(r'quorate (members [^;"]+)', error):
+        for command in re.findall(r"`quorate (members .+?)`", error):
             assert cluster.command(*command.split(), f"--timeout={PATIENCE}").exit_code == 0
         until(lambda: cluster.command("status", "--verify").exit_code == 0)
 

@@ -29,14 +29,13 @@ class HistoryLog:
         """Log what has changed since the last call."""
         seen, self._seen = self._seen, history
         if history["differing_id"] not in (0, seen["differing_id"]):
-            self.error(_describe_difference(history, name_of))
+            self._log(_describe_difference(history, name_of))
         if history["rollbacks"] > seen["rollbacks"]:
-            self.error(_describe_rollback(history, name_of))
+            self._log(_describe_rollback(history, name_of))
         if history["missing"] and not seen["missing"]:
-            self.error(_describe_missing(history))
+            self._log(_describe_missing(history))
 
-    def error(self, text: str) -> None:
-        """Log an error of this node."""
+    def _log(self, text: str) -> None:
         logging.getLogger("quorate.node").error(text, extra={"fields": {"node": self._name}})
 
 
@@ -91,8 +90,8 @@ def outvoted_error(member: MemberStatus | None, directory: str | None, first: in
     """Return the error of a node whose entries from ``first`` to ``last`` are not those of the majority."""
     name, address = ("NAME", "ADDRESS") if member is None else (member.name, member.address)
     advice = (
-        f"To rejoin, start the node with an empty data directory, and run: quorate members remove {name}; "
-        f"quorate members add {name} {address} --promote"
+        f"To rejoin, start the node with an empty data directory, and run `quorate members remove {name}` and "
+        f"`quorate members add {name} {address} --promote`"
     )
     if directory is not None:
         advice = f"Keep this directory: `quorate recover` makes the lost writes readable in a copy of it. {advice}"

@@ -126,7 +126,8 @@ class WarningLog:
                 return
             if not run.alive:
                 if run.failed is not None:  # a program that makes no request would not learn of it
-                    history_log.error(f"the node has failed: {run.failed}")
+                    fields = {"node": self._name}
+                    logging.getLogger("quorate.node").error("the node failed: %s", run.failed, extra={"fields": fields})
                 return
             try:
                 status = run.status()
