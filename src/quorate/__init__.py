@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from quorate.recipes._sync.barrier import Barrier
     from quorate.recipes._sync.counter import Counter
     from quorate.recipes._sync.double_barrier import DoubleBarrier
-    from quorate.recipes._sync.election import Election, Observation, Term
+    from quorate.recipes._sync.election import Candidate, Election, Observation, Term
     from quorate.recipes._sync.group import Group, GroupWatch, Membership
     from quorate.recipes._sync.lock import Lock
     from quorate.recipes._sync.multi_lock import MultiLock
@@ -89,6 +89,7 @@ __all__ = [
     "CallCycle",
     "CallFailed",
     "Canceled",
+    "Candidate",
     "Capabilities",
     "Change",
     "Claim",
@@ -180,6 +181,7 @@ _LATER: Final = {
     "Claim": "recipes.inspection",
     "Client": "api.client",
     "Counter": "recipes._sync.counter",
+    "Candidate": "recipes._sync.election",
     "Election": "recipes._sync.election",
     "Event": "api.watch",
     "EventKind": "store.views",

@@ -11,6 +11,7 @@ from quorate.mapping.mapping import AsyncLiveMapping as LiveMapping
 from quorate.recipes.barrier import AsyncBarrier as Barrier
 from quorate.recipes.counter import AsyncCounter as Counter
 from quorate.recipes.double_barrier import AsyncDoubleBarrier as DoubleBarrier
+from quorate.recipes.election import AsyncCandidate as Candidate
 from quorate.recipes.election import AsyncElection as Election
 from quorate.recipes.election import AsyncObservation as Observation
 from quorate.recipes.election import AsyncTerm as Term
@@ -33,6 +34,7 @@ from quorate.services.services import AsyncServices as Services
 
 __all__ = [
     "Barrier",
+    "Candidate",
     "Client",
     "Counter",
     "DistributedLock",

@@ -21,6 +21,9 @@ This module imports nothing else of Quorate. The tree is part of the public inte
 
 from __future__ import annotations
 
+from functools import cached_property
+from typing import Any
+
 __all__ = [
     "AccessDenied",
     "CallCycle",
@@ -69,6 +72,11 @@ class QuorateError(Exception):
 
 class NotHappened(QuorateError):
     """The operation did not happen: nothing was written to the log. It is safe to retry."""
+
+    @cached_property
+    def holders(self) -> list[Any]:
+        """A :class:`Claim` for each holder of a lock that was not granted, at most 100. Empty for other causes."""
+        return []
 
 
 class NotLeader(NotHappened):

@@ -275,13 +275,16 @@ class Client:
     # Sessions
 
     @opening
-    async def session(self, ttl: float = 10.0, *, label: str = "", timeout: float | None = None) -> AsyncSession:
+    async def session(
+        self, ttl: float = 10.0, *, label: str = "", timeout: float | None = None, full_lease: bool = False
+    ) -> AsyncSession:
         """Open a session that owns the keys written with ``session=``.
 
-        The cluster ends it after ``ttl`` seconds without a sign of life. Operators see ``label``.
+        The cluster ends it after ``ttl`` seconds without a sign of life. Operators see ``label``. The session also ends
+        when Python collects it, or a node on the same host sees this process exit, unless it has ``full_lease``.
         """
-        client_session = await self._runner.run(self._core.open_session(ttl, label, timeout))
-        return AsyncSession(self._core, client_session, self._runner)
+        client_session = await self._runner.run(self._core.open_session(ttl, label, timeout, full_lease))
+        return AsyncSession(self._core, client_session, self._runner, label)
 
     # Reading
 
@@ -388,16 +391,18 @@ class Client:
         max_hold: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
         background_release: bool = False,
     ) -> AsyncLock:
         """Return a :class:`Lock` that excludes every other process of the cluster. Nothing is sent yet.
 
         - ``lease``: seconds without a sign of life after which the next process gets the lock. Native threads renew it.
-        - ``timeout``: seconds to wait for the lock. None means the client's timeout.
+        - ``timeout``: seconds to wait for the lock. None means the client's timeout, and ``math.inf`` no limit.
         - ``reentrant``: the holder may acquire the lock again, and releases it as often.
         - ``max_hold``: the lock is lost after this many seconds, even if the process runs.
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
+        - ``full_lease``: if this process dies, others wait until the lease has passed, even on the same host.
         - ``background_release``: leaving the block queues the release and returns. A later acquisition by this client
           finds the lock released, and :meth:`close` waits for the release. If it shows that the lock had been lost,
           ``on_lost`` is called.
@@ -407,7 +412,7 @@ class Client:
 
         return AsyncLock(
             self._core, self._runner, name, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
-            on_suspect=on_suspect, on_lost=on_lost, background_release=background_release,
+            on_suspect=on_suspect, on_lost=on_lost, full_lease=full_lease, background_release=background_release,
         )  # fmt: skip
 
     def multi_lock(
@@ -420,6 +425,7 @@ class Client:
         max_hold: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> AsyncMultiLock:
         """Return several locks as one, without deadlock: see :class:`MultiLock`.
 
@@ -430,7 +436,7 @@ class Client:
 
         return AsyncMultiLock(
             self._core, self._runner, names, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
-            on_suspect=on_suspect, on_lost=on_lost,
+            on_suspect=on_suspect, on_lost=on_lost, full_lease=full_lease,
         )  # fmt: skip
 
     def counter(self, name: Key) -> AsyncCounter:
@@ -491,13 +497,15 @@ class Client:
         timeout: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> AsyncRWLock:
         """Return a read-write lock: see :class:`RWLock`.
 
         - ``lease``: seconds without a sign of life after which others get the lock.
-        - ``timeout``: seconds to wait for the lock. None means the client's timeout.
+        - ``timeout``: seconds to wait for the lock. None means the client's timeout, and ``math.inf`` no limit.
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
+        - ``full_lease``: if this process dies, others wait until the lease has passed, even on the same host.
         """
         with lazy_import():
             from quorate.recipes.rwlock import AsyncRWLock
@@ -510,6 +518,7 @@ class Client:
             timeout=timeout,
             on_suspect=on_suspect,
             on_lost=on_lost,
+            full_lease=full_lease,
         )
 
     def semaphore(
@@ -521,6 +530,7 @@ class Client:
         timeout: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> AsyncSemaphore:
         """Return a semaphore with this many units: see :class:`Semaphore`. The other options are those of
         :meth:`rwlock`.
@@ -530,7 +540,7 @@ class Client:
 
         return AsyncSemaphore(
             self._core, self._runner, name, permits, lease=lease, timeout=timeout, on_suspect=on_suspect,
-            on_lost=on_lost,
+            on_lost=on_lost, full_lease=full_lease,
         )  # fmt: skip
 
     def election(
@@ -541,6 +551,7 @@ class Client:
         timeout: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> AsyncElection:
         """Return an election: see :class:`Election`. The options are those of :meth:`rwlock`."""
         with lazy_import():
@@ -554,6 +565,7 @@ class Client:
             timeout=timeout,
             on_suspect=on_suspect,
             on_lost=on_lost,
+            full_lease=full_lease,
         )
 
     def sticky_lock(
@@ -564,6 +576,7 @@ class Client:
         timeout: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> AsyncStickyLock:
         """Return a lock that stays with this process until another asks for it: see :class:`StickyLock`.
 
@@ -573,7 +586,14 @@ class Client:
             from quorate.recipes.sticky import AsyncStickyLock
 
         return AsyncStickyLock(
-            self._core, self._runner, name, lease=lease, timeout=timeout, on_suspect=on_suspect, on_lost=on_lost
+            self._core,
+            self._runner,
+            name,
+            lease=lease,
+            timeout=timeout,
+            on_suspect=on_suspect,
+            on_lost=on_lost,
+            full_lease=full_lease,
         )
 
     # The cluster
@@ -673,9 +693,11 @@ class Client:
     async def close(self) -> None:
         """Close the client and its sessions. A second call does nothing.
 
-        It first waits for releases in the background, at most for the client's timeout.
+        It first closes its candidates, and waits for releases in the background, at most for the client's timeout.
         """
         if self._owns:
+            for close in self._core.closers.copy():
+                await self._runner.run(close())
             if self._services is not None:
                 self._services._end()
             await self._runner.call(self._core.close)  # it may stop a node, which takes a moment

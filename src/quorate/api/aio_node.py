@@ -9,9 +9,9 @@ from typing import Any, final
 from quorate.api import node as threaded
 from quorate.api.aio_client import Client
 from quorate.api.connect import Connecting
-from quorate.client.flow import seconds
 from quorate.client.runner import in_thread
 from quorate.recipes.context import TaskRunner
+from quorate.recipes.endless import wait_limit
 
 __all__ = ["Node", "local"]
 
@@ -74,7 +74,7 @@ class Node:
         """Wait until this node knows a leader and has applied everything that was acknowledged before."""
         runner = TaskRunner()
         try:
-            await runner.run(self._node._ready(seconds(timeout)))
+            await runner.run(self._node._ready(wait_limit(timeout)))
         finally:
             runner.close()
 

@@ -256,13 +256,16 @@ class Client:
 
     # Sessions
 
-    def session(self, ttl: float = 10.0, *, label: str = "", timeout: float | None = None) -> Session:
+    def session(
+        self, ttl: float = 10.0, *, label: str = "", timeout: float | None = None, full_lease: bool = False
+    ) -> Session:
         """Open a session that owns the keys written with ``session=``.
 
-        The cluster ends it after ``ttl`` seconds without a sign of life. Operators see ``label``.
+        The cluster ends it after ``ttl`` seconds without a sign of life. Operators see ``label``. The session also ends
+        when Python collects it, or a node on the same host sees this process exit, unless it has ``full_lease``.
         """
-        client_session = self._runner.run(self._core.open_session(ttl, label, timeout))
-        return Session(self._core, client_session, self._runner)
+        client_session = self._runner.run(self._core.open_session(ttl, label, timeout, full_lease))
+        return Session(self._core, client_session, self._runner, label)
 
     # Reading
 
@@ -366,16 +369,18 @@ class Client:
         max_hold: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
         background_release: bool = False,
     ) -> Lock:
         """Return a :class:`Lock` that excludes every other process of the cluster. Nothing is sent yet.
 
         - ``lease``: seconds without a sign of life after which the next process gets the lock. Native threads renew it.
-        - ``timeout``: seconds to wait for the lock. None means the client's timeout.
+        - ``timeout``: seconds to wait for the lock. None means the client's timeout, and ``math.inf`` no limit.
         - ``reentrant``: the holder may acquire the lock again, and releases it as often.
         - ``max_hold``: the lock is lost after this many seconds, even if the process runs.
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
+        - ``full_lease``: if this process dies, others wait until the lease has passed, even on the same host.
         - ``background_release``: leaving the block queues the release and returns. A later acquisition by this client
           finds the lock released, and :meth:`close` waits for the release. If it shows that the lock had been lost,
           ``on_lost`` is called.
@@ -385,7 +390,7 @@ class Client:
 
         return Lock(
             self._core, self._runner, name, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
-            on_suspect=on_suspect, on_lost=on_lost, background_release=background_release,
+            on_suspect=on_suspect, on_lost=on_lost, full_lease=full_lease, background_release=background_release,
         )  # fmt: skip
 
     def multi_lock(
@@ -398,6 +403,7 @@ class Client:
         max_hold: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> MultiLock:
         """Return several locks as one, without deadlock: see :class:`MultiLock`.
 
@@ -408,7 +414,7 @@ class Client:
 
         return MultiLock(
             self._core, self._runner, names, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
-            on_suspect=on_suspect, on_lost=on_lost,
+            on_suspect=on_suspect, on_lost=on_lost, full_lease=full_lease,
         )  # fmt: skip
 
     def counter(self, name: Key) -> Counter:
@@ -468,13 +474,15 @@ class Client:
         timeout: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> RWLock:
         """Return a read-write lock: see :class:`RWLock`.
 
         - ``lease``: seconds without a sign of life after which others get the lock.
-        - ``timeout``: seconds to wait for the lock. None means the client's timeout.
+        - ``timeout``: seconds to wait for the lock. None means the client's timeout, and ``math.inf`` no limit.
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
+        - ``full_lease``: if this process dies, others wait until the lease has passed, even on the same host.
         """
         with lazy_import():
             from quorate.recipes._sync.rwlock import RWLock
@@ -487,6 +495,7 @@ class Client:
             timeout=timeout,
             on_suspect=on_suspect,
             on_lost=on_lost,
+            full_lease=full_lease,
         )
 
     def semaphore(
@@ -498,6 +507,7 @@ class Client:
         timeout: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> Semaphore:
         """Return a semaphore with this many units: see :class:`Semaphore`. The other options are those of
         :meth:`rwlock`.
@@ -507,7 +517,7 @@ class Client:
 
         return Semaphore(
             self._core, self._runner, name, permits, lease=lease, timeout=timeout, on_suspect=on_suspect,
-            on_lost=on_lost,
+            on_lost=on_lost, full_lease=full_lease,
         )  # fmt: skip
 
     def election(
@@ -518,6 +528,7 @@ class Client:
         timeout: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> Election:
         """Return an election: see :class:`Election`. The options are those of :meth:`rwlock`."""
         with lazy_import():
@@ -531,6 +542,7 @@ class Client:
             timeout=timeout,
             on_suspect=on_suspect,
             on_lost=on_lost,
+            full_lease=full_lease,
         )
 
     def sticky_lock(
@@ -541,6 +553,7 @@ class Client:
         timeout: float | None = None,
         on_suspect: Callable[[], Any] | None = None,
         on_lost: Callable[[str], Any] | None = None,
+        full_lease: bool = False,
     ) -> StickyLock:
         """Return a lock that stays with this process until another asks for it: see :class:`StickyLock`.
 
@@ -550,7 +563,14 @@ class Client:
             from quorate.recipes._sync.sticky import StickyLock
 
         return StickyLock(
-            self._core, self._runner, name, lease=lease, timeout=timeout, on_suspect=on_suspect, on_lost=on_lost
+            self._core,
+            self._runner,
+            name,
+            lease=lease,
+            timeout=timeout,
+            on_suspect=on_suspect,
+            on_lost=on_lost,
+            full_lease=full_lease,
         )
 
     # The cluster
@@ -650,9 +670,11 @@ class Client:
     def close(self) -> None:
         """Close the client and its sessions. A second call does nothing.
 
-        It first waits for releases in the background, at most for the client's timeout.
+        It first closes its candidates, and waits for releases in the background, at most for the client's timeout.
         """
         if self._owns:
+            for close in self._core.closers.copy():
+                self._runner.run(close())
             if self._services is not None:
                 self._services._end()
             self._runner.call(self._core.close)  # it may stop a node, which takes a moment

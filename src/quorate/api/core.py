@@ -14,6 +14,7 @@ from typing import Any, Final, TypeVar
 from quorate._switches import check_switch
 from quorate.api import limits
 from quorate.api.op import Operation, delete_range
+from quorate.client import full_leases
 from quorate.client.backend import Backend, ClientSession, Member
 from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Flow, Pause, seconds
@@ -31,6 +32,7 @@ from quorate.errors import (
     RequestTimeout,
 )
 from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX, VALUE_BYTES_MAX
+from quorate.recipes.endless import is_endless, outlast
 from quorate.recipes.release_queue import ReleaseQueue
 from quorate.store import KeyValue, Reader, commands
 from quorate.store._store import decode_parts
@@ -123,7 +125,7 @@ def pairs_of(pairs: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> Iterator[t
 class Core:
     """A backend and a namespace; most methods return a flow."""
 
-    __slots__ = ("backend", "departures", "prefix", "releases", "timeout")
+    __slots__ = ("backend", "closers", "departures", "prefix", "releases", "timeout")
 
     def __init__(
         self, backend: Backend, prefix: bytes = b"", timeout: float = TIMEOUT, releases: ReleaseQueue | None = None
@@ -133,11 +135,13 @@ class Core:
         self.timeout = timeout
         self.releases = releases or ReleaseQueue(timeout)
         self.departures: dict[bytes, tuple[list[bytes], list[bytes]]] = {}
+        self.closers: set[Callable[[], Flow[None]]] = set()
 
     def inside(self, prefix: Key) -> Core:
         """Return a core for a namespace inside this one."""
         core = Core(self.backend, key_of(prefix, self.prefix), self.timeout, self.releases)
         core.departures = self.departures
+        core.closers = self.closers
         return core
 
     def close(self) -> None:
@@ -182,8 +186,18 @@ class Core:
             head["session"] = client_session.session
             head["owned"] = True
         command = operation.command(self.prefix, **head)
-        result = yield from self.backend.write(command, self.seconds(timeout), client_session)
+        result = yield from self._send(command, self.seconds(timeout), client_session)
         return operation.outcome(checked(result))
+
+    def _send(self, command: bytes, timeout: float, client_session: ClientSession | None) -> Flow[Result]:
+        if client_session is None:
+            return self.backend.write(command, timeout, None)
+        return self._send_in_session(command, timeout, client_session)
+
+    def _send_in_session(self, command: bytes, timeout: float, client_session: ClientSession) -> Flow[Result]:
+        result = yield from self.backend.write(command, timeout, client_session)
+        yield from full_leases.catch_up(self.backend, client_session, timeout)
+        return result
 
     def delete_range(
         self,
@@ -207,7 +221,7 @@ class Core:
         while True:
             command = commands.delete_range(first, last, limit=DELETE_KEYS if total else 0, fence=fence, **head)
             try:
-                result = checked((yield from self.backend.write(command, self.seconds(timeout), client_session)))
+                result = checked((yield from self._send(command, self.seconds(timeout), client_session)))
             except NotHappened as error:
                 if not total:
                     raise
@@ -232,6 +246,8 @@ class Core:
         make = commands.put
         encoded = [make(key_of(key, prefix), value_of(value), **head) for key, value in pairs_of(pairs)]
         replies = yield from self.backend.write_many(encoded, self.seconds(timeout), client_session)
+        if client_session is not None:
+            yield from full_leases.catch_up(self.backend, client_session, self.seconds(timeout))
         outcomes: list[int | QuorateError] = []
         first: QuorateError | None = None
         for one in replies:
@@ -305,7 +321,7 @@ class Core:
             if status.get("store", {}).get("version", 1) >= 4:
                 head["reserve"] = True
         command = commands.transaction(conditions, then, otherwise, fence=fence_of(if_fence, self.prefix), **head)
-        return checked((yield from self.backend.write(command, left, client_session)))
+        return checked((yield from self._send(command, left, client_session)))
 
     # Reading
 
@@ -351,6 +367,9 @@ class Core:
 
     def ready(self, timeout: float | None) -> Flow[None]:
         """Wait until the cluster answers and has a quorum."""
+        if is_endless(timeout):
+            yield from outlast(lambda _: self.ready(TIMEOUT))
+            return
         deadline = time.monotonic() + self.seconds(timeout)
         while True:
             left = deadline - time.monotonic()
@@ -365,14 +384,18 @@ class Core:
 
     # Sessions
 
-    def open_session(self, ttl: float, label: str, timeout: float | None) -> Flow[ClientSession]:
+    def open_session(
+        self, ttl: float, label: str, timeout: float | None, full_lease: bool = False
+    ) -> Flow[ClientSession]:
         """Open a separate session."""
         if not isinstance(label, str) or len(label.encode(errors="replace")) > LABEL_BYTES_MAX:
             raise InvalidArgument(f"invalid label {label!r}: expected text of at most {LABEL_BYTES_MAX} bytes")
         limit = seconds(ttl)
         if not limit:
             raise InvalidArgument(f"invalid ttl {ttl!r}: expected a number of seconds above 0")
-        return self.backend.open_session(limit, label, self.seconds(timeout))
+        check_switch("full_lease", full_lease)
+        open_session = self.backend.open_full_lease if full_lease else self.backend.open_session
+        return open_session(limit, label, self.seconds(timeout))
 
     def on_lost(self, client_session: ClientSession, callback: Callable[[], Any]) -> Callable[[], None]:
         """Call back once when a session is lost."""

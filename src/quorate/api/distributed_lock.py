@@ -7,14 +7,17 @@ cluster. This file only remembers who holds which, to find it again for the rele
 from __future__ import annotations
 
 import asyncio
+import math
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Generic, TypeVar, final
 
 from quorate._old_names import keep_thread_classes
+from quorate._switches import check_switch
 from quorate.api.aio_client import Client as AsyncClient
 from quorate.api.connect import core_of
 from quorate.client.keys import Key, name_of
 from quorate.errors import Rejected
+from quorate.recipes.endless import is_endless
 from quorate.recipes.lock import AsyncLock
 from quorate.recipes.options import lease_of
 
@@ -77,16 +80,21 @@ class AsyncDistributedLock:
     False
 
     Processes of the same cluster exclude each other, and so do the tasks of one process. ``url`` is that of
-    :func:`quorate.connect`, and ``lease`` that of :meth:`quorate.Client.lock`. Raises ConfigError if no cluster is
-    named.
+    :func:`quorate.connect`, and ``lease``, ``timeout`` and ``full_lease`` are those of :meth:`quorate.Client.lock`.
+    Raises ConfigError if no cluster is named.
 
     While the client is CONNECTED or SUSPENDED, a lock stays held until its lease ends. After it was LOST, :meth:`held`
     is false and :meth:`release` raises LockLost. Check the token where a late write would do harm.
     """
 
-    def __init__(self, url: str | None = None, *, lease: float = 10.0, timeout: float | None = None) -> None:
+    def __init__(
+        self, url: str | None = None, *, lease: float = 10.0, timeout: float | None = None, full_lease: bool = False
+    ) -> None:
+        check_switch("full_lease", full_lease)
+        self._full_lease: Final = bool(full_lease)
         self._lease: Final = lease_of(lease)
-        self._client: Final = AsyncClient(core_of(url, timeout))
+        self._timeout: Final = math.inf if is_endless(timeout) else None  # of acquisitions; a release stays finite
+        self._client: Final = AsyncClient(core_of(url, None if self._timeout else timeout))
         self._held: Final[HeldLocks[AsyncLock]] = HeldLocks()
 
     async def acquire(self, key: Key, timeout: float | None = None) -> int:
@@ -97,7 +105,9 @@ class AsyncDistributedLock:
         """
         name, owner = name_of(key, self._client._core.prefix), asyncio.current_task()
         self._held.check_free(name, owner)
-        lock = self._client.lock(key, lease=self._lease, timeout=timeout)
+        if timeout is None or timeout is True:
+            timeout = self._timeout
+        lock = self._client.lock(key, lease=self._lease, timeout=timeout, full_lease=self._full_lease)
         try:
             await lock._acquire_or_raise()
             self._held.add(name, owner, lock)

@@ -18,13 +18,14 @@ from quorate.api.core import Core
 from quorate.api.sharing import Sharing, socket_path
 from quorate.client._client import NativeClient
 from quorate.client.embedded import EmbeddedBackend
-from quorate.client.flow import Flow, run, seconds
+from quorate.client.flow import Flow, run
 from quorate.client.remote import RemoteBackend
 from quorate.config import RaftConfig
 from quorate.engine.secret import secret_of
 from quorate.errors import ConfigError
 from quorate.node.membership import first_members
 from quorate.node.node import NativeNode
+from quorate.recipes.endless import wait_limit
 from quorate.recipes.release_queue import ReleaseQueue
 from quorate.recipes.weak_values import WeakValues
 from quorate.storage.directory import Identity
@@ -193,7 +194,7 @@ class Node:
 
         Raises NoQuorum after ``timeout`` seconds, and NodeFailed if the node stops.
         """
-        run(self._ready(seconds(timeout)))
+        run(self._ready(wait_limit(timeout)))
 
     def _ready(self, timeout: float) -> Flow[None]:
         core = self._core()

@@ -3,17 +3,25 @@
 from __future__ import annotations
 
 import time
+import weakref
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, final
 
 from quorate._old_names import keep_thread_classes
 from quorate.api.core import Core
+from quorate.client import full_leases
 from quorate.client.backend import ClientSession
 from quorate.recipes.context import TaskRunner
+from quorate.recipes.dropped import warn_dropped
 from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["AsyncSession"]
+
+
+def _warn_if_alive(core: Core, client_session: ClientSession, label: str) -> None:
+    if client_session.held() and not full_leases.has(client_session):
+        warn_dropped(core, f"the session {label!r}" if label else "a session")
 
 
 class SessionProperties:
@@ -64,9 +72,11 @@ class AsyncSession(SessionProperties):
     also while Python is busy. A context manager, made by :meth:`Client.session`.
     """
 
-    def __init__(self, core: Core, client_session: ClientSession, runner: TaskRunner) -> None:
+    def __init__(self, core: Core, client_session: ClientSession, runner: TaskRunner, label: str = "") -> None:
         super().__init__(core, client_session)
         self._runner = runner
+        self._finalizer = weakref.finalize(self, _warn_if_alive, core, client_session, label)
+        self._finalizer.atexit = False
 
     def on_lost(self, callback: Callable[[], Any]) -> Callable[[], None]:
         """Call ``callback`` once when the session is lost, or at once if it is lost already.
@@ -75,6 +85,7 @@ class AsyncSession(SessionProperties):
         the session is not a loss. Returns a function that removes the callback.
         """
         self._runner.attach()
+        self._finalizer.detach()  # the client keeps the callback, and so this object
         return self._core.on_lost(self._client_session, lambda: self._runner.notify(callback))
 
     async def close(self, *, timeout: float | None = None) -> None:
@@ -82,6 +93,7 @@ class AsyncSession(SessionProperties):
 
         A second call does nothing.
         """
+        self._finalizer.detach()
         await self._runner.run(self._core.backend.close_session(self._client_session, self._core.seconds(timeout)))
 
     async def __aenter__(self) -> AsyncSession:

@@ -14,10 +14,11 @@ from typing import Final, final
 
 from quorate._old_names import keep_thread_classes
 from quorate.api.core import Core
-from quorate.client.flow import Flow, Pause, seconds
+from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key, key_of, prefix_end
 from quorate.errors import Compacted, Indeterminate, InvalidArgument, NoQuorum, NotLeader, Overloaded
 from quorate.recipes.context import TaskRunner, TaskWatchRunner
+from quorate.recipes.endless import wait_limit, within
 from quorate.store.views import EventKind, WatchEvent
 
 __all__ = ["AsyncWatch", "Event", "WatchedHistory"]
@@ -80,7 +81,7 @@ class WatchedHistory:
         deadline = time.monotonic() + timeout
         while not self.events:
             assert self._fetched is not None, "a watch begins before it fetches"
-            left = deadline - time.monotonic()
+            left = min(deadline - time.monotonic(), POLL_SECONDS)
             if left < 0:
                 return
             try:
@@ -145,10 +146,10 @@ class AsyncWatch:
 
     async def next(self, timeout: float = 5.0) -> Event | None:
         """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed."""
-        limit = seconds(timeout)
+        limit = wait_limit(timeout)
         await self._runner.begun()
         if not self._history.events:
-            await self._runner.run(self._history.fetch(limit))
+            await self._runner.run(within(limit, self._history.fetch))
         return self._history.take() if self._history.events and not self._runner.closed else None
 
     def __aiter__(self) -> AsyncWatch:

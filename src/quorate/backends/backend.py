@@ -46,6 +46,8 @@ class ServiceBackend:
         self._sessions = sessions = Sessions(link, layout, label)
         self.pooled = sessions.pooled
         self.open_session = sessions.open_session
+        self.pooled_full_lease = sessions.pooled_full_lease
+        self.open_full_lease = sessions.open_full_lease
         self.close_session = sessions.close_session
         self.refusal = sessions.refusal
         self.acquisition = sessions.acquisition

@@ -28,6 +28,7 @@ from quorate.backends.link import Link, weakly
 from quorate.backends.reply import Reply, carry, failed, settled
 from quorate.backends.service import Session, Use
 from quorate.backends.transactions import Transactions
+from quorate.client import full_leases
 from quorate.client.background import BackgroundLoop
 from quorate.client.flow import Flow
 from quorate.client.flow import seconds as seconds_of
@@ -196,6 +197,8 @@ class ServiceSession:
         self._check_process()
         closing = self._closing = self._closing or Reply(timeout)
         if self.state in ("lost", "closed"):
+            if self._session is not None and self._is_expired:
+                self._session.close()  # lose() postpones this for a full lease
             closing.set(None)
         elif self._is_active:
             self._start()
@@ -285,7 +288,9 @@ class ServiceSession:
         self.state, self.loss = "lost", why
         if self.executor is not None:
             self.executor.transactions.loss = why
-        if self._session is not None:
+        if self._session is not None and self._is_expired and full_leases.has(self):
+            self._link.at(time.monotonic() + self._ttl, self._session.close)  # only the local deadline has passed
+        elif self._session is not None:
             self._session.close()  # so that others need not wait until it expires
         for request in self._running_commands:
             request.fail(SessionLost(f"the session was lost: {why}", outcome=Indeterminate("it may have been applied")))

@@ -14,6 +14,7 @@ from quorate.backends.link import Link
 from quorate.backends.listeners import Listeners
 from quorate.backends.reply import Reply
 from quorate.backends.service import LAST_SECONDS, REFUSED, RETRY_SECONDS, Session, Use
+from quorate.client import full_leases
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow, Pause
 from quorate.client.native import own_label
@@ -56,6 +57,7 @@ class Sessions:
         self.listeners.reset()
         self._label = self._given_label or own_label()
         self._writers: dict[float, ServiceSession] = {}  # by ttl
+        self._full_leases: dict[float, ServiceSession] = {}
         self._readers: dict[float, ServiceSession] = {}
         # All open sessions by id. A session without other references ends.
         self._open: weakref.WeakValueDictionary[int, ServiceSession] = weakref.WeakValueDictionary()
@@ -77,7 +79,9 @@ class Sessions:
         """End all sessions, and wait briefly for the service to confirm."""
         client_sessions = list(self._open.values())
         self._writers.clear()
+        self._full_leases.clear()
         self._readers.clear()
+        full_leases.forget_all(self)
         deadline = time.monotonic() + CLOSE_SECONDS
         for closing in [client_session.close(CLOSE_SECONDS) for client_session in client_sessions]:
             with contextlib.suppress(QuorateError):
@@ -103,6 +107,11 @@ class Sessions:
             raise
         return client_session
 
+    def open_full_lease(self, ttl: float, label: str, timeout: float) -> Flow[ClientSession]:
+        client_session = yield from self.open_session(ttl, label, timeout)
+        full_leases.keep(self, client_session)
+        return client_session
+
     def close_session(self, client_session: ClientSession, timeout: float) -> Flow[None]:
         with contextlib.suppress(SessionLost):
             yield client_session.close(timeout)
@@ -117,6 +126,11 @@ class Sessions:
 
     def pooled(self, ttl: float) -> ServiceSession:
         return self._from_pool(self._writers, ttl, Use.SHARED).activate()
+
+    def pooled_full_lease(self, ttl: float) -> ServiceSession:
+        client_session = self._from_pool(self._full_leases, ttl, Use.SHARED).activate()
+        full_leases.keep(self, client_session)
+        return client_session
 
     def reader(self) -> ServiceSession:
         """Return the session for reads and watches, which need no right to write."""

@@ -203,6 +203,12 @@ class Backend(Protocol):
         with SessionLost, and :meth:`refusal` returns the reason.
         """
 
+    def open_full_lease(self, ttl: float, label: str, timeout: float) -> Flow[ClientSession]:
+        """Like :meth:`open_session`, for a session that neither an exit nor garbage collection ends."""
+
+    def pooled_full_lease(self, ttl: float) -> ClientSession:
+        """Like :meth:`pooled`, for such a session."""
+
     def refusal(self, client_session: ClientSession) -> QuorateError | None:
         """Return why the cluster refused to open a session; None if it did not."""
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final, final
 
-from quorate.client.backend import Rows
+from quorate.client.backend import ClientSession, Rows
 from quorate.client.flow import Flow
 from quorate.client.native import NativeBackend
 from quorate.engine._engine import PendingReply
+from quorate.engine.fork_delay import lazy_import
 from quorate.engine.messages import Kind
 from quorate.errors import RequestTimeout
 from quorate.node.node import NativeNode
@@ -114,6 +115,14 @@ class EmbeddedBackend(NativeBackend):
     def acquisition(self, session: int, acquisition: int, timeout: float) -> Flow[Acquisition | None]:
         """See :class:`~quorate.client.backend.Backend`."""
         return (yield from self._fresh_reader(False, timeout)).acquisition(session, acquisition)
+
+    # Sessions
+
+    def _anonymous_session(self, ttl: float, label: bytes, timeout: float) -> ClientSession:
+        with lazy_import():
+            from quorate.client._client import unmarked_session
+
+        return unmarked_session(self._engine(), ttl, label, timeout)
 
     # The cluster
 

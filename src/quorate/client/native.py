@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
+from quorate.client import full_leases
 from quorate.client._requests import VALUE_BYTES, BaseBackend
 from quorate.client.backend import ClientSession, Events, Member, Rows, State
 from quorate.client.background import BackgroundLoop, EventDispatcher, dispatcher_of, run_callback
@@ -116,7 +117,8 @@ class NativeBackend(BaseBackend):
         self._label = self._given_label or own_label()
         self._closes = Slot(True)  # taken by the caller that closes the client
         self._turn = Turn()  # for callers that open a shared session
-        # Shared sessions by their ttl, each with its engine. Key 0 is for writes without a session.
+        # Shared sessions by their ttl, each with its engine. Key 0 is for writes without a session, and a
+        # full lease has its negative ttl.
         self._pools: dict[float, tuple[Any, ClientSession]] = {}
         self._remember_default_session(None)
         self._background = _background()
@@ -161,7 +163,8 @@ class NativeBackend(BaseBackend):
                 return pooled[1]
             if pooled is not None:
                 self._client_sessions.pop(pooled[1].id, None)
-            client_session: ClientSession = engine.client_session(ttl, label=self._label.encode()[:255])
+            open_session = self._new_full_lease if key < 0 else engine.client_session
+            client_session: ClientSession = open_session(ttl, label=self._label.encode()[:255])
             self._client_sessions[client_session.id] = client_session
             self._pools[key] = (engine, client_session)
             if not key:
@@ -170,6 +173,15 @@ class NativeBackend(BaseBackend):
                 self._forget_shared_sessions()
                 self._check_open()
             return client_session
+
+    def _new_full_lease(self, ttl: float, *, label: bytes, timeout: float = 5.0) -> ClientSession:
+        client_session = self._anonymous_session(ttl, label, timeout)
+        full_leases.keep(self, client_session)
+        return client_session
+
+    def _anonymous_session(self, ttl: float, label: bytes, timeout: float) -> ClientSession:
+        """Begin to open a session that no node can attribute to this process, and so none ends at its exit."""
+        raise NotImplementedError
 
     def _forget_shared_sessions(self) -> None:
         self._pools.clear()
@@ -385,9 +397,19 @@ class NativeBackend(BaseBackend):
         client_session: Any = self._engine().client_session(
             ttl, label=(label or self._label).encode()[:255], timeout=timeout
         )
+        return (yield from self._wait_until_open(client_session, timeout))
+
+    def open_full_lease(self, ttl: float, label: str, timeout: float) -> Flow[ClientSession]:
+        """See :class:`~quorate.client.backend.Backend`."""
+        self._check_open()
+        client_session = self._new_full_lease(ttl, label=(label or self._label).encode()[:255], timeout=timeout)
+        return (yield from self._wait_until_open(client_session, timeout))
+
+    def _wait_until_open(self, client_session: Any, timeout: float) -> Flow[ClientSession]:
         try:
             _, result = yield client_session.opening
             checked(Result.decode(result))
+            yield from full_leases.catch_up(self, client_session, timeout)
         except BaseException:
             with contextlib.suppress(QuorateError):
                 client_session.close(timeout)
@@ -400,6 +422,11 @@ class NativeBackend(BaseBackend):
         """See :class:`~quorate.client.backend.Backend`."""
         self._check_open()
         return self._shared_session(ttl, ttl)
+
+    def pooled_full_lease(self, ttl: float) -> ClientSession:
+        """See :class:`~quorate.client.backend.Backend`."""
+        self._check_open()
+        return self._shared_session(-ttl, ttl)
 
     def refusal(self, client_session: ClientSession) -> QuorateError | None:
         """See :class:`~quorate.client.backend.Backend`."""
@@ -599,6 +626,7 @@ class NativeBackend(BaseBackend):
         self._callbacks.clear()
         self._watched.clear()
         self._forget_shared_sessions()
+        full_leases.forget_all(self)
         self._background.close()
         if self._dispatcher is not None:
             self._dispatcher.forget(self._handle_event)

@@ -55,6 +55,12 @@ cdef str describe_endpoint_error(const EndpointError *error):
     return "connecting" if error.kind == ERROR_UNTRIED else "connected"
 
 
+def unmarked_session(node, double ttl, bytes label not None, double timeout):
+    """Open a session on a node in this process, without the mark by which other nodes end it when the process exits."""
+    cdef RequestQueue queue = node.request_queue()
+    return client_session_open(node, queue.mail, queue.poll, queue.ended, node.describe, ttl, label, None, timeout, 0)
+
+
 @cython.final
 cdef class NativeClient:
     """A client of a cluster over the network. Its thread starts at once, and connects and reconnects by itself.
@@ -65,6 +71,7 @@ cdef class NativeClient:
     * ``near``: keep a connection to a node that does not lead, for local reads.
     * ``follow``: also connect to members that are not in ``addresses``.
     * ``secret``: proves the client's identity, and encrypts every connection.
+    * ``anonymous``: do not identify this process, so that no node ends the client's sessions when it exits.
 
     Raises ConfigError for invalid addresses, and InvalidArgument for other invalid arguments. All threads may use it. A forked
     child cannot.
@@ -81,7 +88,9 @@ cdef class NativeClient:
     cdef readonly str label
     cdef readonly object secret  # Secret or None
 
-    def __cinit__(self, addresses, *, cluster=None, label="", bint near=True, bint follow=True, Secret secret=None):
+    def __cinit__(
+        self, addresses, *, cluster=None, label="", bint near=True, bint follow=True, Secret secret=None, bint anonymous=False
+    ):
         cdef ClientLoop *loop
         cdef bytes encoded_address
         given = (addresses,) if isinstance(addresses, str) else tuple(addresses)
@@ -107,8 +116,9 @@ cdef class NativeClient:
         self.secret = secret
         if secret is not None:
             loop.secret = tls_secret_retain(secret.native)
+        birth = 0 if anonymous else own_birth()
         hello = (bytes([CLIENT_VERSION]) + (cluster or bytes(16)) + nonce + os.getpid().to_bytes(4, "little")
-                 + own_birth().to_bytes(8, "little") + bytes([len(encoded_label)]) + encoded_label)
+                 + birth.to_bytes(8, "little") + bytes([len(encoded_label)]) + encoded_label)
         loop.hello.resize(len(hello))
         memcpy(loop.hello.data(), <const char *> (<bytes> hello), len(hello))
         if cluster is not None:
@@ -157,6 +167,17 @@ cdef class NativeClient:
         """Do nothing: the thread already runs. A node has the same method."""
         self.check_process()
         return self
+
+    def anonymous_twin(self):
+        """Return a new, anonymous client of the same cluster. It also knows the members that this one has found."""
+        self.check_process()
+        addresses = list(self.addresses)
+        if self.loop.follow_members:
+            addresses += [member[2] for member in self.members() if member[2] and member[2] not in self.addresses]
+        return NativeClient(
+            addresses[-limits.MEMBERS_MAX:], cluster=self.cluster, label=self.label.encode()[:limits.LABEL_BYTES_MAX],
+            near=False, follow=self.loop.follow_members, secret=self.secret, anonymous=True,
+        )
 
     def close(self):
         """Answer all requests, close the connections and end the thread. A second call does nothing."""

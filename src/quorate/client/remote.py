@@ -10,7 +10,8 @@ from typing import Any, Final, final
 
 from quorate._forks import after_fork
 from quorate.client._client import NativeClient
-from quorate.client.background import LEAVE_SECONDS
+from quorate.client.backend import ClientSession
+from quorate.client.background import LEAVE_SECONDS, dispatcher_of
 from quorate.client.flow import Flow
 from quorate.client.native import NativeBackend
 from quorate.client.outcomes import checked
@@ -33,6 +34,7 @@ class RemoteBackend(NativeBackend):
     def __init__(self, connect: Callable[[], NativeClient]) -> None:
         self._connect: Final = connect
         self._native: NativeClient | None = connect()
+        self._anonymous: NativeClient | None = None  # for sessions with a full lease
         super().__init__(self._native.label)
         _backends.add(self)
 
@@ -57,10 +59,31 @@ class RemoteBackend(NativeBackend):
         self._listen(self._native)
         return self._native
 
+    def _anonymous_session(self, ttl: float, label: bytes, timeout: float) -> ClientSession:
+        # A node binds every session to the process that the connection has named, so these need their own connection.
+        with self._turn.taken(self._check_open):
+            if self._anonymous is None:
+                self._anonymous = self.native.anonymous_twin()
+            anonymous = self._anonymous
+        if self._closed:  # close() has run meanwhile, and may not have seen this connection
+            anonymous.close()
+            self._check_open()
+        dispatcher_of(anonymous).listen(self._handle_anonymous_event)
+        return anonymous.client_session(ttl, label=label, timeout=timeout)
+
+    def _handle_anonymous_event(self, event: tuple[Any, ...]) -> None:
+        if event[0] != "state":  # the first connection decides the state of the client
+            self._handle_event(event)
+
+    def close_anonymous(self) -> None:
+        """Close the connection of full leases. Those that are still open expire."""
+        if self._anonymous is not None:
+            self._anonymous.close()
+
     def begin_in_child(self) -> None:
         """Forget the connections and sessions of the parent process. The next call connects again."""
         if not self._closed:
-            self._native = None
+            self._native = self._anonymous = None
             self._begin()
 
     def load(self, commands: list[bytes], *, count: int, window: int, timeout: float) -> dict[str, Any]:
@@ -85,6 +108,7 @@ class RemoteBackend(NativeBackend):
         }
 
     def _end(self) -> None:
+        self.close_anonymous()
         if self._native is not None:
             self._native.close()
 
@@ -100,6 +124,7 @@ def _begin_in_child() -> None:
 def _end_threads() -> None:
     """Close all clients and wait for their threads: Python aborts if a daemon thread outlives a subinterpreter."""
     for backend in list(_backends):
+        backend.close_anonymous()
         backend.close()
     for thread in threading.enumerate():
         if thread.name.startswith("quorate-"):

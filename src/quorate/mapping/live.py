@@ -10,9 +10,10 @@ from types import TracebackType
 from typing import Any, Final, Generic, TypeVar, final
 
 from quorate._old_names import keep_thread_classes
-from quorate.client.flow import Flow, seconds
+from quorate.client.flow import Flow
 from quorate.mapping.wakeup import Wakeup
 from quorate.recipes.context import TaskRunner
+from quorate.recipes.endless import wait_limit
 
 __all__ = ["AsyncUpdates", "Live"]
 
@@ -116,7 +117,7 @@ class AsyncUpdates(_Updates[T]):
 
     async def next(self, timeout: float = 5.0) -> T | None:
         """Return the next value, or None if there is none within ``timeout`` seconds or this iterator is closed."""
-        return await self._runner.run(self._next(seconds(timeout)))
+        return await self._runner.run(self._next(wait_limit(timeout)))
 
     async def close(self) -> None:
         """End the iteration. A second call does nothing."""

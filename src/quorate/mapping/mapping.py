@@ -17,6 +17,7 @@ from quorate.mapping.shapes import shape_of
 from quorate.mapping.spawner import Spawner, TaskSpawner
 from quorate.mapping.table import SettingsTable
 from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
+from quorate.recipes.dropped import warn_dropped
 
 __all__ = ["AsyncLiveMapping"]
 
@@ -43,6 +44,7 @@ class _Settings(Generic[T]):
 
     def __init__(self, context: RecipeContext, prefix: Key, type: Any, spawner: Spawner) -> None:
         self.prefix = prefix_of(prefix)
+        self._context = context
         self.live: Live[T] = Live(None)  # type: ignore[arg-type]  # the first read sets the value
         self.set_value: Callable[[T], None] = lambda value: None
         self.errors: dict[str, ConfigError] = {}
@@ -58,6 +60,12 @@ class _Settings(Generic[T]):
                 _log.warning("%s; the last good value stays in force", error)
         self.set_value(table.value)  # before the callbacks, so that they see the new value
         self.live.publish(table.value, revision)
+
+    def drop(self) -> None:
+        """Stop following because the mapping was garbage-collected. Only callbacks could miss it."""
+        if self.live.listeners and not self.follower.closed:
+            warn_dropped(self._context, f"the mapping {self.prefix!r} with its callbacks")
+        self.follower.abandon()
 
     def is_needed(self) -> bool:
         return True  # until it is closed
@@ -101,7 +109,7 @@ class LiveMappingView(Mapping[str, Any], Generic[T]):
 
         settings.set_value = set_value
         set_value(settings.live.value)
-        weakref.finalize(self, settings.follower.abandon).atexit = False
+        weakref.finalize(self, settings.drop).atexit = False
 
     def __setattr__(self, name: str, value: object) -> None:
         raise AttributeError(f"{name!r} of a mapping cannot be set: change settings with client.put(key, value)")

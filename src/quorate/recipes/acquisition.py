@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
+import math
 import os
 import threading
 import weakref
@@ -18,11 +20,14 @@ from typing import Any, Final, Protocol
 
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
+from quorate.client.outcomes import KINDS
 from quorate.engine.slot import Slot
 from quorate.errors import LockLost, NodeFailed, NotHappened, QuorateError, Rejected
 from quorate.recipes import permits
 from quorate.recipes._grant import Grant, HeldFlag
 from quorate.recipes.context import Notifier
+from quorate.recipes.dropped import warn_dropped
+from quorate.recipes.endless import outlast
 from quorate.recipes.grant_watcher import GrantWatcher
 from quorate.recipes.inspection import refusal
 from quorate.recipes.options import PermitOptions, wait_seconds
@@ -271,18 +276,22 @@ class PermitHolders(HeldFlag):
             mine = self._held.get(owner) or self._by_another_handle(owner)
             if mine is not None:
                 return self._acquire_again(owner, mine)
-            return (yield from self._acquire(Acquisition(self.options, notifier, owner), timeout))
+            limit = wait_seconds(timeout, self.options.timeout)
+            if limit == math.inf:
+                return (yield from outlast(functools.partial(self._acquire, notifier, owner)))
+            return (yield from self._acquire(notifier, owner, limit))
         finally:
             if owner is None:
                 self._turn.put(True)
 
-    def _acquire(self, acquisition: Acquisition, timeout: float | None) -> Flow[bool]:
-        options, owner = self.options, acquisition.owner
+    def _acquire(self, notifier: Notifier, owner: object, timeout: float) -> Flow[bool]:
+        options = self.options
+        acquisition = Acquisition(options, notifier, owner)
         acquisition.levels.append(self)
         try:
             if options.max_hold is not None:
                 acquisition.client_session = yield from self._own_session()
-            granted = yield from acquisition.acquire(wait_seconds(options.context, timeout, options.timeout))
+            granted = yield from acquisition.acquire(timeout)
             if granted:
                 if options.max_hold is not None and acquisition.client_session is not None:
                     acquisition.client_session.limit(options.max_hold)
@@ -293,7 +302,7 @@ class PermitHolders(HeldFlag):
                 self._update_flag()
                 if options.reentrant:
                     _reentrant[id(options.context.backend), options.name, id(owner)] = acquisition
-                if (handle := self.handle()) is not None:
+                if (handle := self.handle()) is not None and not options.full_lease:
                     acquisition.finalizer = weakref.finalize(handle, _drop, weakref.ref(acquisition))
                     acquisition.finalizer.atexit = False
                 _remember_task(owner)
@@ -332,7 +341,8 @@ class PermitHolders(HeldFlag):
             if client_session.held():
                 return client_session
         context = self.options.context
-        return (yield from context.backend.open_session(self.options.lease, "", context.timeout))
+        open_session = context.backend.open_full_lease if self.options.full_lease else context.backend.open_session
+        return (yield from open_session(self.options.lease, "", context.timeout))
 
     def _return_session(self, acquisition: Acquisition) -> None:
         client_session, acquisition.client_session = acquisition.client_session, None
@@ -449,7 +459,11 @@ class PermitHolders(HeldFlag):
 def _drop(reference: weakref.ref[Acquisition]) -> None:
     """Release the permit of a collected handle. The reference is weak, because callbacks may refer to the handle."""
     if (acquisition := reference()) is not None:
+        was_held = acquisition.grant is not None and acquisition.grant.held()
         acquisition.drop()
+        if was_held:
+            options = acquisition.options
+            warn_dropped(options.context, f"the hold on {KINDS[options.kind]} named {options.shown_name!r}")
 
 
 def _remember_task(owner: object) -> None:

@@ -21,7 +21,8 @@ class AsyncBarrier:
 
     * CONNECTED: when ``wait`` returns, all parties were there at the same moment.
     * SUSPENDED: the party keeps waiting, but the others may have continued already.
-    * LOST: ``wait`` raises SessionLost. The others may have continued with this party.
+    * LOST: ``wait`` raises SessionLost. The others may have continued with this party. A wait without a limit
+      returns if they have, and otherwise arrives again.
 
     asyncio: A party whose wait is canceled has left.
 

@@ -67,6 +67,10 @@ class RecipeContext(Protocol):
     def departures(self) -> dict[bytes, tuple[list[bytes], list[bytes]]]:
         """The transactions with which parties are still leaving barriers in the background, by their arrival's key."""
 
+    @property
+    def closers(self) -> set[Callable[[], Flow[None]]]:
+        """The flows that closing the client runs while its sessions are still open."""
+
     def seconds(self, timeout: float | None) -> float:
         """Return the time limit of a call: the given one, or the client's own."""
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from types import TracebackType
 from typing import Any, Final, final
 
 from quorate._old_names import keep_thread_classes
@@ -11,6 +13,8 @@ from quorate.client.keys import Key, Value, value_of
 from quorate.client.outcomes import KINDS, checked
 from quorate.errors import Indeterminate, LockLost, NoQuorum, NotLeader, Overloaded, Rejected, SessionLost
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.calls import TaskCaller
+from quorate.recipes.candidacy import Candidacy
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.handle import HeldPermit, TaskHandle
 from quorate.recipes.inspection import AsyncInspection
@@ -19,7 +23,7 @@ from quorate.recipes.options import permit_options
 from quorate.store import commands
 from quorate.store.views import PermitKind, Result
 
-__all__ = ["AsyncElection", "AsyncObservation", "AsyncTerm", "Leader"]
+__all__ = ["AsyncCandidate", "AsyncElection", "AsyncObservation", "AsyncTerm", "Leader"]
 
 POLL_SECONDS: Final = 30.0
 """How long one query of the history of an election stays open."""
@@ -96,8 +100,8 @@ class LeaderObserver:
 class AsyncTerm(HeldPermit, TaskHandle):
     """A term as leader. A context manager that resigns at the end.
 
-    ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms. The term also
-    ends when Python collects this object.
+    ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms. A term from
+    :meth:`Election.campaign` also ends when Python collects this object, unless the election has ``full_lease``.
 
     asyncio: The body of ``async with`` is canceled when the term is lost.
     """
@@ -127,6 +131,54 @@ class AsyncTerm(HeldPermit, TaskHandle):
     async def __aenter__(self) -> AsyncTerm:
         self._enter_scope()
         return self
+
+
+@final
+class AsyncCandidate:
+    """A standing candidacy. A context manager, made by :meth:`Election.candidate`.
+
+    It campaigns again after every loss, until it or its client is closed. Garbage collection does not end it. Called
+    from one of its own callbacks, its methods return without waiting.
+    """
+
+    def __init__(self, candidacy: Candidacy[AsyncTerm], runner: TaskRunner) -> None:
+        self._candidacy = candidacy
+        self._runner = runner
+
+    @property
+    def term(self) -> AsyncTerm | None:
+        """The :class:`Term` while this process certainly leads, and None otherwise. This sends no request."""
+        return self._candidacy.term
+
+    async def wait(self, timeout: float | None = None) -> AsyncTerm | None:
+        """Wait until this process leads and ``on_elected`` has returned, and return :attr:`term`.
+
+        That is None if this process does not lead after ``timeout`` seconds, or the candidate is closed. The default is
+        the timeout of the election. If the cluster refuses the campaign, this raises the reason, such as Rejected.
+        """
+        return await self._runner.run(self._candidacy.wait(timeout))
+
+    async def resign(self) -> None:
+        """Call ``on_deposed``, release the leadership, and campaign again behind the others. A standby does nothing."""
+        await self._runner.run(self._candidacy.resign())
+
+    async def close(self) -> None:
+        """Stop campaigning. A leader calls ``on_deposed``, and releases the leadership when that has returned.
+
+        In an outage, this waits for the release at most for the client's timeout. A second call does nothing.
+        """
+        await self._runner.run(self._candidacy.close())
+
+    async def __aenter__(self) -> AsyncCandidate:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    def __repr__(self) -> str:
+        return f"<Candidate {self._candidacy!r}>"
 
 
 @final
@@ -184,6 +236,37 @@ class AsyncElection(AsyncInspection):
         term = AsyncTerm(PermitHolders(replace(self._options, value=value_of(value))), self._runner)
         await term._acquire_or_raise(timeout)
         return term
+
+    def candidate(
+        self,
+        value: Value = b"",
+        *,
+        on_elected: Callable[[AsyncTerm], Any] | None = None,
+        on_deposed: Callable[[], Any] | None = None,
+    ) -> AsyncCandidate:
+        """Campaign in the background with a ``value`` that others can read, and return the :class:`Candidate` at once.
+
+        - ``on_elected(term)``: starts the leader's work, and returns. If it raises, the candidate logs that, steps
+          down, and campaigns again after a second.
+        - ``on_deposed()``: stops that work, when the term is no longer certain or is about to be released.
+
+        The two alternate and never overlap, so ``on_deposed`` also follows an ``on_elected`` that has raised.
+
+        asyncio: They may be coroutine functions. An ``on_elected`` that still runs at the end of the term is canceled.
+
+        >>> import quorate.aio
+        >>> async with quorate.aio.local() as client:
+        ...     async with client.election("scheduler").candidate(b"me", on_deposed=lambda: print("stop")) as candidate:
+        ...         (await candidate.wait()).value
+        b'me'
+        stop
+        """
+        options, runner = replace(self._options, value=value_of(value)), self._runner
+        runner.attach()
+        candidacy = Candidacy(
+            options, runner, TaskCaller(), lambda holders: AsyncTerm(holders, runner), on_elected, on_deposed
+        )
+        return AsyncCandidate(candidacy, runner)
 
     async def leader(self, timeout: float | None = None) -> Leader | None:
         """Return the current :class:`Leader`, or None."""

@@ -12,10 +12,11 @@ from typing import Any, Final, Protocol, final
 from quorate._old_names import keep_thread_classes
 from quorate._switches import check_switch
 from quorate.client.backend import ClientSession
-from quorate.client.flow import Flow, seconds
+from quorate.client.flow import Flow
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import QuorateError
 from quorate.recipes.context import RecipeContext, TaskRunner, TaskWatchRunner
+from quorate.recipes.endless import wait_limit, within
 from quorate.recipes.group_view import Change, GroupMember, GroupView
 from quorate.recipes.names import Name, query_seconds
 from quorate.recipes.opening import opening
@@ -165,7 +166,7 @@ class AsyncGroupWatch:
 
     async def next(self, timeout: float = 5.0) -> Change | None:
         """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed."""
-        return await self._runner.run(self._changes.next(seconds(timeout)))
+        return await self._runner.run(within(wait_limit(timeout), self._changes.next))
 
     async def close(self) -> None:
         """End the watch. An iteration ends. A second call does nothing."""

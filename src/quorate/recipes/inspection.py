@@ -49,12 +49,16 @@ class Claim:
         return f"{client}, {'waiting' if self.waiting else 'holding'} since {self.since:%Y-%m-%d %H:%M:%S}Z"
 
 
-def claims(context: RecipeContext, name: bytes, timeout: float, limit: int = CLAIMS_MAX) -> Flow[list[Claim]]:
+def claims(
+    context: RecipeContext, name: bytes, timeout: float, limit: int = CLAIMS_MAX, *, waiters: bool = True
+) -> Flow[list[Claim]]:
     """Return up to ``limit`` holders, then waiters in their order. The answer is linearizable."""
     permit = yield from context.backend.permit(name, limit, timeout)
     labels: dict[int, str] = {}
     result: list[Claim] = []
     for place in () if permit is None else permit.queue:
+        if not (place.token or waiters):
+            break
         if place.session not in labels:
             session = yield from context.backend.session_view(place.session, timeout)
             labels[place.session] = "" if session is None else session.label.decode(errors="replace")
@@ -67,11 +71,14 @@ def claims(context: RecipeContext, name: bytes, timeout: float, limit: int = CLA
 def refusal(options: PermitOptions) -> Flow[QuorateError]:
     """Return the error for a permit that was not granted in time. It names the holders."""
     try:
-        queue = yield from claims(options.context, options.name, options.context.timeout, NAMED_MAX)
+        limit = min(options.capacity, CLAIMS_MAX)
+        holders = yield from claims(options.context, options.name, options.context.timeout, limit, waiters=False)
     except QuorateError:
-        queue = []  # no node can answer, which is the reason
-    holders = "; ".join(str(claim) for claim in queue if not claim.waiting)
-    return NotHappened(f"{options.label} was not granted in time{f': {holders}' if holders else ''}")
+        holders = []  # no node can answer, which is the reason
+    named = "; ".join(map(str, holders[:NAMED_MAX]))
+    error = NotHappened(f"{options.label} was not granted in time{f': {named}' if named else ''}")
+    error.holders = holders
+    return error
 
 
 def force_release(options: PermitOptions, reason: str, token: int | None, timeout: float | None) -> Flow[int]:

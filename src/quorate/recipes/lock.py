@@ -53,9 +53,9 @@ class AsyncLockable(TaskHandle):
     async def acquire(self, timeout: float | None = None) -> bool:
         """Wait for the lock up to ``timeout`` seconds, and return whether it was granted.
 
-        None means the timeout that the lock was made with, and 0 tries once. Raises Rejected if this task holds the
-        lock already and the lock is not ``reentrant``, or if the name has another use. A wait that ends early leaves
-        nothing behind.
+        None means the timeout that the lock was made with, 0 tries once, and ``math.inf`` waits without a limit.
+        Raises Rejected if this task holds the lock already and the lock is not ``reentrant``, or if the name has
+        another use. A wait that ends early leaves nothing behind.
         """
         return await self._acquire(timeout)
 

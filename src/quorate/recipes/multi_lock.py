@@ -3,6 +3,7 @@ circle, and released together."""
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -47,6 +48,23 @@ class Acquisitions:
         """Return the scope, which has ended."""
         first, *_ = [acquisition.exit() for _, acquisition in self.parts]
         return first
+
+
+@final
+class _MutedNotifier:
+    """Drops callbacks about locks that the caller has not been given yet."""
+
+    def __init__(self, notifier: Notifier) -> None:
+        self.is_muted = True
+        self._notifier = notifier
+
+    def notify(self, callback: Callable[..., Any], *arguments: Any) -> None:
+        if not self.is_muted:
+            self._notifier.notify(callback, *arguments)
+
+    def in_order(self) -> Callable[..., None]:
+        notify = self._notifier.in_order()
+        return lambda *call: None if self.is_muted else notify(*call)
 
 
 @final
@@ -100,7 +118,22 @@ class MultiHolders:
 
     def acquire(self, notifier: Notifier, owner: object, timeout: float | None) -> Flow[bool]:
         """Return whether all locks were granted in time. Otherwise none is held."""
-        deadline = time.monotonic() + wait_seconds(self.options.context, timeout, self.options.timeout)
+        limit = wait_seconds(timeout, self.options.timeout)
+        if limit != math.inf or self.depth(owner):
+            return (yield from self._acquire_each(notifier, owner, limit))
+        # An outage during the wait for one lock may take those before it. Then begin again, to keep their order.
+        while True:
+            muted = _MutedNotifier(notifier)
+            granted = yield from self._acquire_each(muted, owner, limit)
+            muted.is_muted = False
+            grants = [holders.grant(owner) for holders in self._holders]
+            if granted and all(grant is not None and grant.held() for grant in grants):
+                return True
+            muted.is_muted = True
+            self.undo(owner, 0)
+
+    def _acquire_each(self, notifier: Notifier, owner: object, timeout: float) -> Flow[bool]:
+        deadline = time.monotonic() + timeout
         depths: list[tuple[PermitHolders, int]] = []
         self._blocking = None
         if not self.depth(owner):

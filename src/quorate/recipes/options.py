@@ -11,6 +11,7 @@ from quorate.client.flow import seconds
 from quorate.client.keys import Key, name_of
 from quorate.errors import InvalidArgument
 from quorate.recipes.context import RecipeContext
+from quorate.recipes.endless import wait_limit
 from quorate.store.views import PermitKind
 
 __all__ = ["PermitOptions", "callback_of", "count_of", "lease_of", "permit_options", "wait_seconds"]
@@ -34,6 +35,7 @@ class PermitOptions:
     units: int = 1
     value: bytes = b""  # visible to others while the permit is held
     background_release: bool = False
+    full_lease: bool = False
 
     @property
     def shown_name(self) -> str:
@@ -60,25 +62,29 @@ def permit_options(
     on_lost: Callable[[str], Any] | None = None,
     capacity: int = 1,
     background_release: bool = False,
+    full_lease: bool = False,
 ) -> PermitOptions:
     """Return checked options. Raises InvalidArgument."""
     if reentrant:
         check_switch("reentrant", reentrant)
     if background_release:
         check_switch("background_release", background_release)
+    if full_lease:
+        check_switch("full_lease", full_lease)
     return PermitOptions(
         context,
         kind,
         noun,
         name_of(name, context.prefix),
         lease_of(lease),
-        wait_seconds(context, timeout, context.timeout),
+        wait_seconds(timeout, context.timeout),
         bool(reentrant),
         None if max_hold is None else lease_of(max_hold, "max_hold"),
         callback_of(on_suspect, "on_suspect"),
         callback_of(on_lost, "on_lost"),
         capacity,
         background_release=bool(background_release),
+        full_lease=full_lease,
     )
 
 
@@ -100,12 +106,12 @@ def lease_of(lease: float, argument: str = "lease") -> float:
     return limit
 
 
-def wait_seconds(context: RecipeContext, timeout: float | None, default: float) -> float:
-    """Return the seconds that an acquisition waits.
+def wait_seconds(timeout: float | None, default: float) -> float:
+    """Return the seconds that an acquisition waits, which may be infinite.
 
     True and False mean what they mean to `threading.Lock.acquire`: wait as long as usual, and try once.
     """
-    return default if timeout is None or timeout is True else context.seconds(timeout)
+    return default if timeout is None or timeout is True else wait_limit(timeout)
 
 
 def callback_of(callback: Callable[..., Any] | None, argument: str) -> Callable[..., Any] | None:

@@ -14,6 +14,7 @@ import itertools
 import time
 from typing import Final
 
+from quorate.client import full_leases
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow, Pause
 from quorate.client.outcomes import checked
@@ -60,7 +61,12 @@ def acquire(options: PermitOptions, timeout: float, client_session: ClientSessio
     deadline = time.monotonic() + (timeout or context.timeout)
     wait, is_repeated = timeout > 0, False
     while True:
-        session = context.backend.pooled(options.lease) if client_session is None else client_session
+        if client_session is not None:
+            session = client_session
+        elif options.full_lease:
+            session = context.backend.pooled_full_lease(options.lease)
+        else:
+            session = context.backend.pooled(options.lease)
         yield from context.releases.wait_for_other_session(options.name, session, deadline)
         try:
             grant = yield from _request(options, session, wait, deadline)
@@ -108,6 +114,8 @@ def _request(options: PermitOptions, client_session: ClientSession, wait: bool, 
                 return None
         if options.units == options.capacity:
             yield from supersede(context, name, token)
+        if options.full_lease:
+            yield from full_leases.catch_up(context.backend, client_session, context.timeout)
         if not client_session.held():
             # A paused process learns of its own grant late, and another one may hold the permit by now.
             raise SessionLost(f"the session was lost before the grant of {options.label} was known")

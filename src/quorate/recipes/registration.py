@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any, Final, final
 
@@ -14,6 +15,7 @@ from quorate.client.keys import value_of
 from quorate.engine.slot import Slot
 from quorate.errors import InvalidArgument, LimitExceeded, NotHappened, QuorateError, Rejected, SessionLost
 from quorate.recipes.context import Notifier
+from quorate.recipes.dropped import warn_when_collected
 from quorate.recipes.group_view import decode_member, encode_member, member_key
 from quorate.recipes.names import Name, new_token, query_seconds, take_back, transact
 from quorate.ring import Member
@@ -77,6 +79,7 @@ class MemberRegistration:
         self._uncertain_puts: set[tuple[ClientSession, bytes]] = set()  # the session and the value of each
         self._ends = Slot(True)  # taken by the first event that ends the membership
         self._stop_listening: Slot[Callable[[], None]] = Slot()  # to the session
+        self._warning: weakref.finalize[Any, Any] | None = None
 
     def held(self) -> bool:
         """Return whether this is certainly a member, by the local clock."""
@@ -152,6 +155,8 @@ class MemberRegistration:
     def _listen(self, client_session: ClientSession) -> None:
         """Watch the session of the membership."""
         self.client_session = client_session
+        if self._own_session is None:
+            self._warning = warn_when_collected(self.name.context, self, f"a membership of the group {self.name}")
         self._stop_listening.put(self.name.context.backend.on_session_event(client_session, self._session_changed))
         if self.end is not None:
             self._stop()
@@ -204,6 +209,8 @@ class MemberRegistration:
 
     def _stop(self) -> bool:
         """Stop listening to the session. Return whether this was listening until now."""
+        if self._warning is not None:
+            self._warning.detach()
         stop = self._stop_listening.take()
         if stop is not None:
             stop()

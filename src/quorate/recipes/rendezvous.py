@@ -22,9 +22,10 @@ from typing import Final, final
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
-from quorate.errors import Indeterminate, LimitExceeded, NotHappened, Rejected, SessionLost
+from quorate.errors import Indeterminate, LimitExceeded, NotHappened, QuorateError, Rejected, SessionLost
 from quorate.limits import BARRIER_PARTIES_MAX
 from quorate.recipes.context import RecipeContext
+from quorate.recipes.endless import is_endless, is_temporary, outlast
 from quorate.recipes.names import Name, new_token, query_seconds, take_back, transact, wait_for_events
 from quorate.recipes.options import count_of, lease_of
 from quorate.store import KeyValue, commands
@@ -77,7 +78,12 @@ class Rendezvous:
         Raises NotHappened if they do not arrive in time. After that, and after any other error, this party has left.
         Raises SessionLost if the session was lost meanwhile; the others may have continued with this party.
         """
-        limit = self._context.seconds(timeout)
+        if is_endless(timeout):
+            return (yield from outlast(lambda limit: self._arrive(limit, recovers=True)))
+        return (yield from self._arrive(self._context.seconds(timeout), recovers=False))
+
+    def _arrive(self, limit: float, *, recovers: bool) -> Flow[Party]:
+        take_part = self._take_part_or_recover if recovers else self._take_part
         deadline = time.monotonic() + limit
         client_session = self._context.backend.pooled(self._lease)
         while True:
@@ -92,7 +98,7 @@ class Rendezvous:
             yield from self._finish_departures(state, deadline)
             token = new_token()
             try:
-                place = yield from self._take_part(state, token, client_session, deadline)
+                place = yield from take_part(state, token, client_session, deadline)
             except BaseException:
                 self._withdraw(state, token, client_session)
                 raise
@@ -105,6 +111,8 @@ class Rendezvous:
 
     def leave(self, party: Party, timeout: float | None) -> Flow[None]:
         """Leave, and wait until all have left. Raises NotHappened if they have not in time; this party has left."""
+        if is_endless(timeout):
+            return (yield from outlast(lambda limit: self.leave(party, limit)))
         limit = self._context.seconds(timeout)
         deadline = time.monotonic() + limit
         delete = [commands.do_delete(self._arrival_key(party.round, party.token))]
@@ -118,7 +126,7 @@ class Rendezvous:
         while True:
             state = yield from self._read(deadline)
             if state.round != party.round or not state.is_inside:
-                return
+                return None
             is_late = time.monotonic() >= deadline
             yield from self._wait_until_all_left(state, deadline)
             if is_late:
@@ -215,6 +223,36 @@ class Rendezvous:
             if self._stay:
                 take_back(context, client_session, [], [commands.do_delete(self._arrival_key(state.round, token))])
             return None
+
+    def _take_part_or_recover(
+        self, state: _State, token: bytes, client_session: ClientSession, deadline: float
+    ) -> Flow[int | None]:
+        """Like :meth:`_take_part`, but raise a temporary error only if the round does not count this party.
+
+        A party that was counted must not arrive again: it would wait for parties that have gone on.
+        """
+        try:
+            return (yield from self._take_part(state, token, client_session, deadline))
+        except QuorateError as error:
+            if not is_temporary(error):
+                raise
+            parties = yield from outlast(lambda _: self._leave_or_read_round(state, token))
+            if token not in parties:
+                raise
+            return parties.index(token)
+
+    def _leave_or_read_round(self, state: _State, token: bytes) -> Flow[list[bytes]]:
+        """Leave a round without the session of the arrival. If the round is decided, return its parties."""
+        context, key = self._context, self._state_key
+        _, depart = self._departure(state, token)
+        if (yield from transact(context, [self._is_current(state)], depart, context.timeout)).succeeded:
+            return []
+        latest = yield from self._read(time.monotonic() + context.timeout)
+        if latest.round == state.round + (0 if self._stay else 1):
+            return latest.parties
+        # More rounds have passed. If the history is gone too, the party joins the next round.
+        page = yield from context.backend.events(key, key + b"\0", state.revision, False, context.timeout)
+        return self._parse(page.events[0].value, 0).parties if page.events else []
 
     def _decide(self, state: _State) -> Flow[None]:
         """End the round, if all parties have arrived."""

@@ -24,6 +24,7 @@ from quorate.client.keys import Key
 from quorate.engine.slot import Slot
 from quorate.errors import InvalidArgument, LimitExceeded, QuorateError, Rejected
 from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
+from quorate.recipes.dropped import warn_dropped
 from quorate.recipes.group_view import GroupMember, GroupView
 from quorate.recipes.names import Name
 from quorate.ring import Member, Move, Ring
@@ -186,6 +187,12 @@ class RingFollower:
 
         return remove
 
+    def drop(self) -> None:
+        """Stop following because the ring was garbage-collected. Only callbacks could miss it."""
+        if self._callbacks:
+            warn_dropped(self._context, f"the live ring {self.name} with its callbacks")
+        self.close()
+
     def close(self) -> None:
         """Stop following. The garbage collector calls this, so it may interrupt any other code."""
         self.closed = True
@@ -221,7 +228,7 @@ def _ring_member(member: GroupMember) -> Member | None:
 def _stop_following(reference: weakref.ref[RingFollower]) -> None:
     """Close the follower of a collected ring. The reference is weak, because callbacks may refer to the ring."""
     if (follower := reference()) is not None:
-        follower.close()
+        follower.drop()
 
 
 class LiveRingView:

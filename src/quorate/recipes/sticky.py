@@ -24,6 +24,7 @@ from quorate.errors import QuorateError, Rejected
 from quorate.recipes._grant import Grant, HolderState
 from quorate.recipes.acquisition import Acquisition
 from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
+from quorate.recipes.endless import within
 from quorate.recipes.handle import Block, CancelScope, Handle, TaskHandle, ThreadHandle
 from quorate.recipes.inspection import AsyncInspection, refusal
 from quorate.recipes.options import PermitOptions, permit_options, wait_seconds
@@ -143,8 +144,8 @@ class StickyHolders:
         retained = self.retained
         if retained is not None and self.depth(owner):
             raise Rejected(f"{self.label} is held already by this caller (token {retained.token}); release it first")
-        patience = wait_seconds(self.options.context, timeout, self.options.timeout)
-        return (yield from RetainedGrant(self, notifier, owner).acquire(patience))
+        patience = wait_seconds(timeout, self.options.timeout)
+        return (yield from within(patience, lambda limit: RetainedGrant(self, notifier, owner).acquire(limit)))
 
     def refusal(self) -> Flow[QuorateError]:
         """Return the error for a lock that was not granted in time."""

@@ -51,12 +51,14 @@ from quorate.errors import (
 from quorate.limits import ONCE_NAME_MAX
 from quorate.recipes.consumer_line import Place
 from quorate.recipes.context import RecipeContext
+from quorate.recipes.dropped import warn_dropped
+from quorate.recipes.endless import is_endless, outlast
 from quorate.recipes.names import Name, new_token, query_seconds, take_back, transact, wait_for_events
 from quorate.recipes.options import lease_of
 from quorate.store import commands
 from quorate.store.views import EventKind, WatchEvent
 
-__all__ = ["POLL_SECONDS", "Delivery", "WorkQueue", "values_of"]
+__all__ = ["Delivery", "WorkQueue", "values_of"]
 
 CHUNK_ITEMS: Final = 60
 """Items that are put in one transaction: each has two keys, and a transaction has up to 128 operations."""
@@ -70,7 +72,7 @@ CLAIM_ATTEMPTS: Final = 2
 COUNTS: Final = 4
 """Attempts to count while other consumers acknowledge items."""
 POLL_SECONDS: Final = 30.0
-"""The long-poll timeout of a wait for items, and of one step of an iteration."""
+"""The long-poll timeout of a wait for items."""
 TURN_SECONDS: Final = 0.25
 """How long a consumer leaves a free item to each consumer ahead of it."""
 BEHIND_SECONDS: Final = 10.0
@@ -98,7 +100,7 @@ class Delivery:
         self.end: str | None = None
         self.possible_end: str | None = None  # it was requested, and its outcome is not known
         # The item goes back if the call that took it is interrupted, or if its consumer drops it.
-        self._finalizer: Final = weakref.finalize(self, _release_claim, name, client_session, item, token)
+        self._finalizer: Final = weakref.finalize(self, _drop_claim, name, client_session, item, token)
         self._finalizer.atexit = False
 
     @property
@@ -148,6 +150,12 @@ class Delivery:
     def __repr__(self) -> str:
         state = self.end or ("held" if self.held() else "not certainly held")
         return f"{self.id.decode()} of {self.name}, delivery {self.deliveries}, {state}"
+
+
+def _drop_claim(name: Name, client_session: ClientSession, item: bytes, token: bytes) -> None:
+    _release_claim(name, client_session, item, token)
+    if client_session.held():
+        warn_dropped(name.context, f"an item of the queue {name}")
 
 
 def _release_claim(name: Name, client_session: ClientSession, item: bytes, token: bytes) -> None:
@@ -254,6 +262,8 @@ class WorkQueue:
 
     def take(self, timeout: float | None) -> Flow[Delivery | None]:
         """Return the next item, or None if there is none in time."""
+        if is_endless(timeout):
+            return (yield from outlast(self.take))
         deadline = time.monotonic() + self.context.seconds(timeout)
         consumer = Consumer(self, deadline)
         try:

@@ -65,6 +65,8 @@ class RigBackgroundTask:
 class RigBackgroundLoop:
     """See :class:`quorate.client.background.BackgroundLoop`: its flows are tasks of the rig."""
 
+    ends = False
+
     def __init__(self, client: _FlowProcess) -> None:
         self._client = client
 

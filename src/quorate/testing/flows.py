@@ -138,6 +138,7 @@ class FlowClient:
         self.timeout: Final = timeout
         self.releases: Final = ReleaseQueue(timeout)
         self.departures: Final[dict[bytes, tuple[list[bytes], list[bytes]]]] = {}
+        self.closers: Final[set[Callable[[], Flow[None]]]] = set()
         self.lanes: list[RigSession] = []
         self.timers: list[RigBackgroundTask] = []
         self.listeners: list[tuple[RigSession, Callable[[str], None]]] = []

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from types import TracebackType
 from typing import Final, final
 
+from quorate._switches import check_switch
 from quorate.api.client import Client
 from quorate.api.connect import core_of
 from quorate.api.distributed_lock import HeldLocks
 from quorate.client.keys import Key, name_of
 from quorate.recipes._sync.lock import Lock
+from quorate.recipes.endless import is_endless
 from quorate.recipes.options import lease_of
 
 __all__ = ["DistributedLock"]
@@ -26,16 +29,21 @@ class DistributedLock:
     False
 
     Processes of the same cluster exclude each other, and so do the threads of one process. ``url`` is that of
-    :func:`quorate.connect`, and ``lease`` that of :meth:`quorate.Client.lock`. Raises ConfigError if no cluster is
-    named.
+    :func:`quorate.connect`, and ``lease``, ``timeout`` and ``full_lease`` are those of :meth:`quorate.Client.lock`.
+    Raises ConfigError if no cluster is named.
 
     While the client is CONNECTED or SUSPENDED, a lock stays held until its lease ends. After it was LOST, :meth:`held`
     is false and :meth:`release` raises LockLost. Check the token where a late write would do harm.
     """
 
-    def __init__(self, url: str | None = None, *, lease: float = 10.0, timeout: float | None = None) -> None:
+    def __init__(
+        self, url: str | None = None, *, lease: float = 10.0, timeout: float | None = None, full_lease: bool = False
+    ) -> None:
+        check_switch("full_lease", full_lease)
+        self._full_lease: Final = bool(full_lease)
         self._lease: Final = lease_of(lease)
-        self._client: Final = Client(core_of(url, timeout))
+        self._timeout: Final = math.inf if is_endless(timeout) else None  # of acquisitions; a release stays finite
+        self._client: Final = Client(core_of(url, None if self._timeout else timeout))
         self._held: Final[HeldLocks[Lock]] = HeldLocks()
 
     def acquire(self, key: Key, timeout: float | None = None) -> int:
@@ -46,7 +54,9 @@ class DistributedLock:
         """
         name, owner = name_of(key, self._client._core.prefix), threading.current_thread()
         self._held.check_free(name, owner)
-        lock = self._client.lock(key, lease=self._lease, timeout=timeout)
+        if timeout is None or timeout is True:
+            timeout = self._timeout
+        lock = self._client.lock(key, lease=self._lease, timeout=timeout, full_lease=self._full_lease)
         try:
             lock._acquire_or_raise()
             self._held.add(name, owner, lock)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, final
 
 from quorate.api.core import Core
-from quorate.api.session import SessionProperties
+from quorate.api.session import SessionProperties, _warn_if_alive
 from quorate.client.backend import ClientSession
 from quorate.recipes.context import ThreadRunner
 from quorate.recipes.undo import suppress_node_failed_on_exit
@@ -23,9 +24,11 @@ class Session(SessionProperties):
     also while Python is busy. A context manager, made by :meth:`Client.session`.
     """
 
-    def __init__(self, core: Core, client_session: ClientSession, runner: ThreadRunner) -> None:
+    def __init__(self, core: Core, client_session: ClientSession, runner: ThreadRunner, label: str = "") -> None:
         super().__init__(core, client_session)
         self._runner = runner
+        self._finalizer = weakref.finalize(self, _warn_if_alive, core, client_session, label)
+        self._finalizer.atexit = False
 
     def on_lost(self, callback: Callable[[], Any]) -> Callable[[], None]:
         """Call ``callback`` once when the session is lost, or at once if it is lost already.
@@ -34,6 +37,7 @@ class Session(SessionProperties):
         the session is not a loss. Returns a function that removes the callback.
         """
         self._runner.attach()
+        self._finalizer.detach()  # the client keeps the callback, and so this object
         return self._core.on_lost(self._client_session, lambda: self._runner.notify(callback))
 
     def close(self, *, timeout: float | None = None) -> None:
@@ -41,6 +45,7 @@ class Session(SessionProperties):
 
         A second call does nothing.
         """
+        self._finalizer.detach()
         self._runner.run(self._core.backend.close_session(self._client_session, self._core.seconds(timeout)))
 
     def __enter__(self) -> Session:

@@ -7,9 +7,9 @@ from typing import final
 
 from quorate.api.core import Core
 from quorate.api.watch import POLL_SECONDS, Event, WatchedHistory
-from quorate.client.flow import seconds
 from quorate.client.keys import Key
 from quorate.recipes.context import ThreadRunner, ThreadWatchRunner
+from quorate.recipes.endless import wait_limit, within
 
 __all__ = ["Watch"]
 
@@ -39,10 +39,10 @@ class Watch:
 
     def next(self, timeout: float = 5.0) -> Event | None:
         """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed."""
-        limit = seconds(timeout)
+        limit = wait_limit(timeout)
         self._runner.begun()
         if not self._history.events:
-            self._runner.run(self._history.fetch(limit))
+            self._runner.run(within(limit, self._history.fetch))
         return self._history.take() if self._history.events and not self._runner.closed else None
 
     def __iter__(self) -> Watch:

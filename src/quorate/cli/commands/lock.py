@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import socket
 import sys
@@ -33,6 +34,7 @@ from quorate.client.flow import run, seconds
 from quorate.client.keys import name_of
 from quorate.client.urls import VARIABLE
 from quorate.errors import InvalidArgument, NotHappened, QuorateError, Rejected, SessionLost
+from quorate.recipes.endless import wait_limit
 from quorate.recipes.inspection import Claim, claims
 from quorate.recipes.options import lease_of
 
@@ -41,7 +43,6 @@ __all__ = ["elect", "lock"]
 
 LAST_RUN_PREFIX: Final = b".quorate/run/"
 """The prefix of the keys that record when each lock's COMMAND last started."""
-FOREVER_SECONDS: Final = 999_999_999.0
 LEASE_SECONDS: Final = 10.0
 GRACE_FRACTION: Final = 0.2
 """The default grace, as a fraction of the lease."""
@@ -79,6 +80,7 @@ lock_options = combine(
         "--lease", type=Seconds(), default=LEASE_SECONDS, show_default=True, metavar="SECONDS",
         help="Maximum time that others wait after this host has failed.",
     ),
+    click.option("--full-lease", is_flag=True, help="If this process is killed, let others wait for the whole lease."),
     click.option(
         "--grace", type=Seconds(), metavar="SECONDS",
         help="Time between SIGTERM and SIGKILL, at most half of the lease.  [default: a fifth of the lease]",
@@ -152,7 +154,7 @@ class LockedRun:
         self.command = command
         self.acquire = acquire
         self.url = url
-        self.timeout = 0.0 if nonblock else FOREVER_SECONDS if timeout is None else seconds(timeout)
+        self.timeout = 0.0 if nonblock else math.inf if timeout is None else wait_limit(timeout)
         self.conflict_exit_code = conflict_exit_code
         self.lease = lease
         name_of(os.fsencode(name), b"")  # check the name before connecting
@@ -299,7 +301,12 @@ def _since(claim: Claim) -> str:
 )  # fmt: skip
 @click.option("--force-release", metavar="REASON", help="Release another holder's lock. The holder is told the reason.")
 def lock(
-    name: str, command: tuple[str, ...], force_release: str | None, once_per: float | None, **options: Any
+    name: str,
+    command: tuple[str, ...],
+    force_release: str | None,
+    once_per: float | None,
+    full_lease: bool,
+    **options: Any,
 ) -> None:
     """Run COMMAND while holding the lock NAME. Without a COMMAND, list the holder and the waiters.
 
@@ -315,7 +322,9 @@ def lock(
     """
 
     def acquire(client: Client, notifier: Notifier, timeout: float) -> Held | None:
-        handle = client.lock(os.fsencode(name), lease=options["lease"], timeout=timeout, on_lost=notifier.notify)
+        handle = client.lock(
+            os.fsencode(name), lease=options["lease"], timeout=timeout, on_lost=notifier.notify, full_lease=full_lease
+        )
         return Held(handle.token, lambda: handle.remaining, handle.release) if handle.acquire() else None
 
     if force_release is not None:
@@ -337,7 +346,7 @@ def lock(
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @lock_options
 @click.option("--value", metavar="TEXT", help="Value that others can read.  [default: host name and process]")
-def elect(name: str, command: tuple[str, ...], value: str | None, **options: Any) -> None:
+def elect(name: str, command: tuple[str, ...], value: str | None, full_lease: bool, **options: Any) -> None:
     """Run COMMAND while leading the election NAME. Without a COMMAND, list the leader and the candidates.
 
     Use it for a service that must run on exactly one host: start it on every host, with a supervisor that restarts it.
@@ -346,7 +355,9 @@ def elect(name: str, command: tuple[str, ...], value: str | None, **options: Any
     candidate = os.fsencode(f"{socket.gethostname()}:{os.getpid()}" if value is None else value)
 
     def acquire(client: Client, notifier: Notifier, timeout: float) -> Held | None:
-        election = client.election(os.fsencode(name), lease=options["lease"], on_lost=notifier.notify)
+        election = client.election(
+            os.fsencode(name), lease=options["lease"], on_lost=notifier.notify, full_lease=full_lease
+        )
         try:
             term = election.campaign(candidate, timeout=timeout)
         except NotHappened as error:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from types import TracebackType
 from typing import final
 
-from quorate.client.flow import seconds
 from quorate.mapping.live import WAIT_SECONDS, Live, T, _Updates
 from quorate.recipes.context import ThreadRunner
+from quorate.recipes.endless import wait_limit
 
 __all__ = ["Updates"]
 
@@ -26,7 +26,7 @@ class Updates(_Updates[T]):
 
     def next(self, timeout: float = 5.0) -> T | None:
         """Return the next value, or None if there is none within ``timeout`` seconds or this iterator is closed."""
-        return self._runner.run(self._next(seconds(timeout)))
+        return self._runner.run(self._next(wait_limit(timeout)))
 
     def close(self) -> None:
         """End the iteration. A second call does nothing."""

@@ -2,27 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
+from types import TracebackType
 from typing import Any, final
 
 from quorate.client.keys import Key, Value, value_of
 from quorate.recipes._sync.inspection import Inspection
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.calls import ThreadCaller
+from quorate.recipes.candidacy import Candidacy
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.election import Leader, LeaderObserver, current_leader, proclaim
 from quorate.recipes.handle import HeldPermit, ThreadHandle
 from quorate.recipes.options import permit_options
 from quorate.store.views import PermitKind
 
-__all__ = ["Election", "Observation", "Term"]
+__all__ = ["Candidate", "Election", "Observation", "Term"]
 
 
 @final
 class Term(HeldPermit, ThreadHandle):
     """A term as leader. A context manager that resigns at the end.
 
-    ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms. The term also
-    ends when Python collects this object.
+    ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms. A term from
+    :meth:`Election.campaign` also ends when Python collects this object, unless the election has ``full_lease``.
     """
 
     def __init__(self, holders: PermitHolders, runner: ThreadRunner) -> None:
@@ -50,6 +54,54 @@ class Term(HeldPermit, ThreadHandle):
     def __enter__(self) -> Term:
         self._enter_scope()
         return self
+
+
+@final
+class Candidate:
+    """A standing candidacy. A context manager, made by :meth:`Election.candidate`.
+
+    It campaigns again after every loss, until it or its client is closed. Garbage collection does not end it. Called
+    from one of its own callbacks, its methods return without waiting.
+    """
+
+    def __init__(self, candidacy: Candidacy[Term], runner: ThreadRunner) -> None:
+        self._candidacy = candidacy
+        self._runner = runner
+
+    @property
+    def term(self) -> Term | None:
+        """The :class:`Term` while this process certainly leads, and None otherwise. This sends no request."""
+        return self._candidacy.term
+
+    def wait(self, timeout: float | None = None) -> Term | None:
+        """Wait until this process leads and ``on_elected`` has returned, and return :attr:`term`.
+
+        That is None if this process does not lead after ``timeout`` seconds, or the candidate is closed. The default is
+        the timeout of the election. If the cluster refuses the campaign, this raises the reason, such as Rejected.
+        """
+        return self._runner.run(self._candidacy.wait(timeout))
+
+    def resign(self) -> None:
+        """Call ``on_deposed``, release the leadership, and campaign again behind the others. A standby does nothing."""
+        self._runner.run(self._candidacy.resign())
+
+    def close(self) -> None:
+        """Stop campaigning. A leader calls ``on_deposed``, and releases the leadership when that has returned.
+
+        In an outage, this waits for the release at most for the client's timeout. A second call does nothing.
+        """
+        self._runner.run(self._candidacy.close())
+
+    def __enter__(self) -> Candidate:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<Candidate {self._candidacy!r}>"
 
 
 @final
@@ -106,6 +158,35 @@ class Election(Inspection):
         term = Term(PermitHolders(replace(self._options, value=value_of(value))), self._runner)
         term._acquire_or_raise(timeout)
         return term
+
+    def candidate(
+        self,
+        value: Value = b"",
+        *,
+        on_elected: Callable[[Term], Any] | None = None,
+        on_deposed: Callable[[], Any] | None = None,
+    ) -> Candidate:
+        """Campaign in the background with a ``value`` that others can read, and return the :class:`Candidate` at once.
+
+        - ``on_elected(term)``: starts the leader's work, and returns. If it raises, the candidate logs that, steps
+          down, and campaigns again after a second.
+        - ``on_deposed()``: stops that work, when the term is no longer certain or is about to be released.
+
+        The two alternate and never overlap, so ``on_deposed`` also follows an ``on_elected`` that has raised.
+
+        >>> import quorate
+        >>> with quorate.local() as client:
+        ...     with client.election("scheduler").candidate(b"me", on_deposed=lambda: print("stop")) as candidate:
+        ...         candidate.wait().value
+        b'me'
+        stop
+        """
+        options, runner = replace(self._options, value=value_of(value)), self._runner
+        runner.attach()
+        candidacy = Candidacy(
+            options, runner, ThreadCaller(), lambda holders: Term(holders, runner), on_elected, on_deposed
+        )
+        return Candidate(candidacy, runner)
 
     def leader(self, timeout: float | None = None) -> Leader | None:
         """Return the current :class:`Leader`, or None."""

@@ -1,0 +1,295 @@
+"""A standing candidacy as one flow in the background of its client: campaign, lead, step down, and campaign again. ::
+
+    CAMPAIGNING ──granted──► STARTING ──on_elected returns──► LEADING
+      │    ▲                    │ on_elected raises, or          │ the term is lost,
+      │    │                    ▼ one of these:                  │ resign() or close()
+      │    └──── released ── STEPPING_DOWN ◄─────────────────────┘
+      ▼ close()                 wait for on_elected, call on_deposed, and only then release
+    CLOSED
+
+Only that flow changes the state and starts callbacks, so they alternate and never overlap. Other threads make requests
+and wait for the state. Nothing here takes a lock, because signal handlers may close a candidate.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+import math
+import os
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from enum import Enum
+from typing import Any, Final, Generic, TypeVar, final
+
+from quorate.backends.reply import Reply
+from quorate.client.flow import Flow
+from quorate.engine.shutdown import is_over
+from quorate.errors import QuorateError, RequestTimeout
+from quorate.recipes.acquisition import Acquisition, PermitHolders
+from quorate.recipes.calls import Caller
+from quorate.recipes.context import Notifier
+from quorate.recipes.handle import HeldPermit
+from quorate.recipes.options import PermitOptions, callback_of, wait_seconds
+
+__all__ = ["Candidacy"]
+
+T = TypeVar("T", bound=HeldPermit)
+
+PAUSE_SECONDS: Final = 1.0
+"""The pause after ``on_elected`` has raised, or the cluster has refused a campaign."""
+
+_log = logging.getLogger("quorate.recipes")
+
+
+class State(Enum):
+    """See the diagram above."""
+
+    CAMPAIGNING = "campaigning"
+    STARTING = "starting"
+    LEADING = "leading"
+    STEPPING_DOWN = "stepping down"
+    CLOSED = "closed"
+
+
+@final
+class TermHolders(PermitHolders):
+    """The holder of one term. ``term.resign()`` asks the candidacy, which calls ``on_deposed`` before the release."""
+
+    def __init__(self, options: PermitOptions, candidacy: Candidacy[Any]) -> None:
+        super().__init__(options)
+        self.is_resigning = False
+        self._candidacy = candidacy
+
+    def release(self, acquisition: Acquisition, timeout: float | None) -> Flow[None]:
+        """Step down, and wait for the release."""
+        return self._candidacy.resign(self)
+
+    def drop(self, acquisition: Acquisition, owner: object = None) -> None:
+        """Step down without waiting."""
+        if self is self._candidacy.holders:
+            self.is_resigning = True
+            self._candidacy.wake()
+        else:
+            super().drop(acquisition)
+
+
+@final
+class Candidacy(Generic[T]):
+    """The logic of a candidate, which begins at once. ``make_term`` returns the handle of a term."""
+
+    def __init__(
+        self,
+        options: PermitOptions,
+        notifier: Notifier,
+        caller: Caller,
+        make_term: Callable[[PermitHolders], T],
+        on_elected: Callable[[T], Any] | None,
+        on_deposed: Callable[[], Any] | None,
+    ) -> None:
+        self.holders: TermHolders | None = None  # from the start of a term to its release
+        self._on_elected = callback_of(on_elected, "on_elected") or (lambda term: None)
+        self._on_deposed = callback_of(on_deposed, "on_deposed") or (lambda: None)
+        self._on_lost = options.on_lost
+        self._options = replace(options, on_lost=self._lost)
+        self._background = options.context.backend.background
+        self._notifier = notifier
+        self._caller = caller
+        self._make_term = make_term
+        self._process = os.getpid()
+        self._state = State.CAMPAIGNING
+        self._term: T | None = None
+        self._is_closing = False
+        self._refusal: QuorateError | None = None  # during the pause after a refused campaign
+        self._waits: set[Reply[None]] = set()
+        try:
+            options.context.closers.add(self.close)
+            self._background.start(self._run())
+        except BaseException:
+            self._is_closing = True  # the caller gets no handle with which to close it
+            options.context.closers.discard(self.close)
+            self.wake()
+            raise
+
+    # For any thread
+
+    @property
+    def term(self) -> T | None:
+        """The term, while it is certain."""
+        term = self._term
+        return term if term is not None and term.held else None
+
+    def wait(self, timeout: float | None) -> Flow[T | None]:
+        """Wait until ``on_elected`` has returned, and return the term. Raises why the cluster refuses a campaign."""
+        term: T | None = None
+
+        def is_decided() -> bool:
+            nonlocal term  # it may be lost a moment later, and an endless wait must not return None for that
+            if (refusal := self._refusal) is not None:
+                raise copy.copy(refusal)
+            term = self.term
+            return self._state is State.CLOSED or (self._state is State.LEADING and term is not None)
+
+        limit = wait_seconds(timeout, self._options.timeout)
+        yield from self._until(is_decided, limit if self._may_wait() else 0.0)
+        return term
+
+    def resign(self, holders: TermHolders | None = None) -> Flow[None]:
+        """End the term of these holders, or the current one, and wait for its release."""
+        holders = holders or self.holders
+        if holders is not None:
+            holders.is_resigning = True
+            yield from self._request(lambda: self.holders is not holders)
+
+    def close(self) -> Flow[None]:
+        """End the candidacy, and wait for the release of its term."""
+        self._is_closing = True
+        yield from self._request(lambda: self._state is State.CLOSED)
+
+    def wake(self) -> None:
+        """Let all waiting flows check their conditions."""
+        if self._process == os.getpid():
+            for wait in self._waits.copy():
+                wait.set(None)
+
+    def _request(self, is_done: Callable[[], bool]) -> Flow[None]:
+        self.wake()
+        if self._may_wait():
+            yield from self._until(is_done)
+
+    def _may_wait(self) -> bool:
+        """A callback would wait for itself, and a forked child for a thread of its parent."""
+        return self._process == os.getpid() and not self._caller.is_inside()
+
+    def _until(self, condition: Callable[[], bool], timeout: float = math.inf) -> Flow[None]:
+        deadline = time.monotonic() + timeout
+        while True:
+            left = deadline - time.monotonic()
+            wait: Reply[None] = Reply(left)
+            try:
+                self._waits.add(wait)  # before the check, so that no change is missed
+                if condition() or left <= 0:
+                    return
+                with contextlib.suppress(RequestTimeout):
+                    yield wait
+            finally:
+                self._waits.discard(wait)
+                wait.set(None)  # removes the timer of a canceled task
+
+    def _lost(self, reason: str) -> Any:
+        self.wake()
+        return None if self._on_lost is None else self._on_lost(reason)
+
+    # In the background of the client
+
+    def _become(self, state: State) -> None:
+        self._state = state
+        self.wake()
+
+    def _run(self) -> Flow[None]:
+        reported = ""
+        try:
+            while not (self._is_closing or self._caller.is_closed()):
+                try:
+                    yield from self._serve_one_term()
+                    reported = ""
+                except QuorateError as error:  # noqa: PERF203
+                    if self._background.ends or is_over():
+                        return
+                    if reported != str(error):
+                        reported = str(error)
+                        _log.error("cannot campaign in %s, and will keep trying: %s", self._options.label, error)
+                    self._refusal = error
+                    self.wake()
+                    yield from self._pause()
+                    self._refusal = None
+        finally:
+            self._options.context.closers.discard(self.close)
+            self._become(State.CLOSED)
+
+    def _serve_one_term(self) -> Flow[None]:
+        holders = TermHolders(self._options, self)
+        has_failed = False
+        try:
+            yield from self._campaign(holders)
+            if (acquisition := holders.of(None)) is None:
+                return
+            if not self._is_closing:
+                has_failed = not (yield from self._lead(holders))
+            with contextlib.suppress(QuorateError):  # it was lost, or its release goes on in the background
+                yield from PermitHolders.release(holders, acquisition, None)
+        finally:
+            self.holders = None
+            holders.undo(None, 0)  # whatever an interruption has left
+            self._become(State.CAMPAIGNING)
+        if has_failed:
+            yield from self._pause()
+
+    def _campaign(self, holders: TermHolders) -> Flow[None]:
+        """Wait for the leadership or for close(). The request is a flow of its own, so that it can be canceled."""
+        started: Reply[None] = Reply()
+        ended: Reply[None] = Reply()
+
+        def request() -> Flow[None]:
+            try:
+                started.set(None)
+                yield from holders.acquire(self._notifier, None, math.inf)
+            except QuorateError as error:
+                ended.fail(error)
+            finally:
+                ended.set(None)
+                self.wake()
+
+        task = self._background.start(request())
+        try:
+            yield started  # a greenlet that is killed before its start runs no `finally`
+            yield from self._until(lambda: ended.done or self._is_closing)
+        finally:
+            if not ended.done:
+                task.cancel()
+        yield ended
+
+    def _lead(self, holders: TermHolders) -> Flow[bool]:
+        """Call ``on_elected``, wait for the end of the term, and call ``on_deposed``. Return False after a failure."""
+        label, grant = self._options.label, holders.last_grant
+        assert grant is not None, "a leader has a grant"
+
+        def must_end() -> bool:
+            return self._is_closing or holders.is_resigning or not grant.held()
+
+        self.holders = holders
+        self._term = self._make_term(holders)
+        self._become(State.STARTING)
+        elected = self._caller.start(f"on_elected of {label}", self._on_elected, self._term)
+        elected.then(lambda _: self.wake())
+        deposed: Reply[None] = Reply()
+
+        def depose(_: object) -> None:
+            self._caller.start(f"on_deposed of {label}", self._on_deposed).then(lambda _: deposed.set(None))
+
+        try:
+            yield from self._until(lambda: elected.done or must_end())
+            if elected.done and elected.wait():
+                self._become(State.LEADING)
+                yield from self._until(must_end)
+        finally:  # also if the client ends this flow
+            self._term = None
+            self._become(State.STEPPING_DOWN)
+            if not elected.done:
+                if grant.held():
+                    grant.over = "the candidate is stepping down"  # ends a `while term.held` in on_elected
+                self._caller.cancel()
+            elected.then(depose)
+        yield deposed
+        return elected.wait()
+
+    def _pause(self) -> Flow[None]:
+        passed: Reply[None] = Reply()
+        passed.then(lambda _: self.wake())
+        self._background.at(time.monotonic() + PAUSE_SECONDS, lambda: passed.set(None))
+        yield from self._until(lambda: passed.done or self._is_closing)
+
+    def __repr__(self) -> str:
+        return f"{self._options.shown_name!r}, {self._state.value}"
