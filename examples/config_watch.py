@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import math
 import os
 
 import quorate
@@ -24,6 +25,7 @@ DEFAULT_URL = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
 
 def follow(client: quorate.Client, prefix: str, max_changes: int | None) -> None:
     """Print the keys under a prefix, and then their changes."""
+    client.wait_ready(math.inf)
     settings = client.range(prefix=prefix)
     for setting in settings:
         print(f"{text(setting.key)} = {text(setting.value)}", flush=True)
@@ -51,7 +53,10 @@ def main() -> None:
     parser.add_argument("--count", type=int, help="exit after this many changes (default: run until Ctrl-C)")
     args = parser.parse_args()
     with contextlib.suppress(KeyboardInterrupt), quorate.connect(args.url) as client:
-        follow(client, args.prefix, args.count)
+        while True:
+            # After a long outage, the cluster may no longer have all changes. Then read the settings again.
+            with contextlib.suppress(quorate.Compacted, quorate.NoQuorum, quorate.Indeterminate):
+                return follow(client, args.prefix, args.count)
 
 
 if __name__ == "__main__":

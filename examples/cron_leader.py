@@ -18,6 +18,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import math
 import os
 import queue
 import signal
@@ -29,6 +30,7 @@ from collections import Counter
 from typing import Any
 
 import quorate
+from quorate import op
 
 # The address of the cluster that `quorate up` starts by default.
 DEFAULT_URL = "quorate://127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402"
@@ -46,27 +48,18 @@ def job(number: int) -> None:
 
 def run_replica(name: str, url: str, interval: float) -> None:
     """Campaign for the leadership, and run the job while leading, until SIGTERM."""
-    stopping = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: stopping.set())
-
-    def lead(client: quorate.Client, term: quorate.Term) -> None:
-        emit("elected", token=term.token)
-        number = client.count(prefix=RUN_PREFIX)  # continue where the previous leader stopped
-        while term.held and not stopping.wait(interval):
-            number += 1
-            job(number)
-            client.put(run_key(number), name.encode(), if_fence=(ELECTION, term.token))
-            emit("ran", number=number)
-
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # leaving the block resigns
     with quorate.connect(url) as client:
         election = client.election(ELECTION, lease=LEASE)
-        while not stopping.is_set():
-            # A leader can be deposed, for example after a long pause. It then campaigns again.
-            with (
-                contextlib.suppress(quorate.LockLost, quorate.Rejected),
-                election.campaign(name.encode(), timeout=TIMEOUT) as term,
-            ):
-                lead(client, term)
+        candidate = election.candidate(name.encode(), on_elected=lambda term: emit("elected", token=term.token))
+        while term := candidate.wait(math.inf):
+            with contextlib.suppress(quorate.NotHappened, quorate.Indeterminate):  # deposed, or an outage
+                number = client.count(prefix=RUN_PREFIX) + 1
+                job(number)
+                record = client.transaction().when(op.missing(run_key(number)))
+                if record.then(op.put(run_key(number), name.encode())).commit(if_fence=(ELECTION, term.token)):
+                    emit("ran", number=number)
+            time.sleep(interval)
 
 
 def run_key(number: int) -> str:

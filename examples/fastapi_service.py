@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import math
 import os
 import socket
 from collections import Counter
@@ -88,7 +89,8 @@ class DrainingServer(uvicorn.Server):
     """A server that drains its registration before it stops accepting connections."""
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        await self.config.app.state.registration.drain(DRAIN_SECONDS)
+        with contextlib.suppress(quorate.QuorateError):  # stop in an outage too
+            await self.config.app.state.registration.drain(DRAIN_SECONDS)
         await super().shutdown(sockets)
 
 
@@ -102,6 +104,8 @@ def main() -> None:
         "--url", default=os.environ.get("QUORATE_URL", DEFAULT_URL), help="cluster URL (default: QUORATE_URL)"
     )
     args = parser.parse_args()
+    with quorate.connect(args.url) as client:
+        client.wait_ready(math.inf)  # not in the lifespan, where uvicorn would put off SIGTERM
     # Bind first, because the app needs to know its port.
     with socket.create_server((args.host, args.port)) as listener:
         app = create_app(args.url, args.host, listener.getsockname()[1])

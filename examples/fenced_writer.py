@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import os
 import queue
 import random
@@ -80,7 +81,7 @@ def run_writer(name: str, url: str, lease: float, ledger: Ledger) -> None:
         while True:
             token = 0
             try:
-                with client.lock(LOCK_NAME, lease=lease, timeout=TIMEOUT) as lock:
+                with client.lock(LOCK_NAME, lease=lease, timeout=math.inf) as lock:
                     token = lock.token
                     for _ in range(ROWS_PER_TURN):
                         if not lock.held:
@@ -93,7 +94,7 @@ def run_writer(name: str, url: str, lease: float, ledger: Ledger) -> None:
                             emit("paused", token)
                             os.kill(os.getpid(), signal.SIGSTOP)
                         emit("wrote" if ledger.append(token, name) else "rejected", token)
-            except quorate.LockLost:
+            except (quorate.LockLost, quorate.NoQuorum, quorate.Indeterminate):  # in an outage, the release fails
                 emit("lost", token)
 
 

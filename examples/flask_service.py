@@ -19,6 +19,8 @@ Then try it:
 from __future__ import annotations
 
 import argparse
+import contextlib
+import math
 import os
 import signal
 import threading
@@ -82,14 +84,16 @@ def main() -> None:
         "--url", default=os.environ.get("QUORATE_URL", DEFAULT_URL), help="cluster URL (default: QUORATE_URL)"
     )
     args = parser.parse_args()
-    with quorate.connect(args.url) as client, client.mapping("config/", type=Settings) as settings:
-        app = create_app(client, settings)
+    with quorate.connect(args.url) as client:
+        client.wait_ready(math.inf)
+        app = create_app(client, client.mapping("config/", type=Settings))
         server = make_server(args.host, args.port, app, threaded=True)
         endpoint = app.config["ENDPOINT"] = (args.host, server.server_port)
         with client.services.register(SERVICE, *endpoint, check=HTTPCheck("/health")) as registration:
 
             def stop() -> None:
-                registration.drain(DRAIN_SECONDS)
+                with contextlib.suppress(quorate.QuorateError):  # stop in an outage too
+                    registration.drain(DRAIN_SECONDS)
                 server.shutdown()
 
             # shutdown() waits for serve_forever() to return, so it must run in another thread.

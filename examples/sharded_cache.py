@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import math
 import os
 import socket
 import socketserver
@@ -47,9 +48,12 @@ def run_worker(name: str, url: str) -> None:
     """Serve until killed. A request is the line "EPOCH KEY", and the reply is "hit", "miss" or "moved"."""
     cache: dict[str, str] = {}
 
+    def owns(ring: Ring, key: str) -> bool:
+        return name in ring and ring[key] == name  # after an outage, the ring may be empty
+
     def lookup(epoch: int, key: str) -> str:
         deadline = time.monotonic() + CATCH_UP_SECONDS
-        while live_ring[key] != name:
+        while not owns(live_ring.ring, key):
             if live_ring.epoch >= epoch or time.monotonic() >= deadline:
                 return "moved"
             time.sleep(0.001)
@@ -61,7 +65,7 @@ def run_worker(name: str, url: str) -> None:
     def evict_moved_keys(old: Ring, new: Ring, moves: list[Move]) -> None:
         if any(move.source == name for move in moves):
             for key in list(cache):
-                if new[key] != name:
+                if not owns(new, key):
                     del cache[key]
 
     class Handler(socketserver.StreamRequestHandler):
@@ -70,7 +74,8 @@ def run_worker(name: str, url: str) -> None:
                 epoch, key = line.decode().split()
                 self.wfile.write(f"{lookup(int(epoch), key)}\n".encode())
 
-    with Server(("127.0.0.1", 0), Handler) as server, quorate.connect(url, timeout=TIMEOUT) as client:
+    with Server(("127.0.0.1", 0), Handler) as server, quorate.connect(url) as client:
+        client.wait_ready(math.inf)
         address = f"127.0.0.1:{server.server_address[1]}"
         with client.ring(GROUP) as live_ring, client.group(GROUP).join(name, address.encode(), lease=LEASE):
             live_ring.on_change(evict_moved_keys)
@@ -93,7 +98,7 @@ class CacheClient:
         deadline = time.monotonic() + TIMEOUT
         while time.monotonic() < deadline:
             ring = self.live_ring.ring  # a snapshot, so that the owner and the epoch match
-            owner = ring[key]
+            owner = ring[key] if len(ring) else ""
             reply = self._request(owner, f"{ring.epoch} {key}\n")
             if reply in ("hit", "miss"):
                 return owner, reply == "hit"
@@ -116,7 +121,7 @@ class CacheClient:
             connection.write(line)
             connection.flush()
             return connection.readline().strip()
-        except (OSError, KeyError):
+        except (OSError, KeyError, quorate.NoQuorum, quorate.Indeterminate):
             self._disconnect(worker)
             return ""
 

@@ -14,12 +14,15 @@ The script starts two workers. While orders arrive, it adds a third worker and t
 from __future__ import annotations
 
 import argparse
+import contextlib
+import math
 import os
 import sys
 import threading
 import time
 
 import quorate
+from quorate import op
 from quorate.ring import Jump
 
 # The address of the cluster that `quorate up` starts by default.
@@ -30,6 +33,7 @@ ORDER_PREFIX = "orders/of/"
 ORDERS_PER_CUSTOMER = 3
 LEASE = 2.0  # seconds until an unresponsive worker loses its shards
 TIMEOUT = 60.0
+TEMPORARY_ERRORS = (quorate.NotHappened, quorate.Indeterminate, quorate.SessionLost)  # an outage, or a lost lock
 
 
 class Worker(threading.Thread):
@@ -37,7 +41,8 @@ class Worker(threading.Thread):
 
     def __init__(self, name: str, url: str) -> None:
         super().__init__(name=name)
-        self.client = quorate.connect(url, timeout=TIMEOUT)
+        self.client = quorate.connect(url)
+        self.client.wait_ready(math.inf)
         self.membership = self.client.group("orders").join(name, lease=LEASE)
         self.live_ring = self.client.ring("orders")
         self.locks: dict[str, quorate.Lock] = {}
@@ -47,13 +52,12 @@ class Worker(threading.Thread):
 
     def run(self) -> None:
         while not self.stopping:
-            self.reconcile()
+            with contextlib.suppress(*TEMPORARY_ERRORS):
+                self.reconcile()
             self.ring_changed.wait(0.1)  # retry soon, because the previous owner may still hold a lock
             self.ring_changed.clear()
-        for shard in list(self.locks):
-            self.release(shard)
         self.live_ring.close()
-        self.client.close()
+        self.client.close()  # releases the locks
 
     def reconcile(self) -> None:
         """Release the shards that the ring no longer assigns to this worker, and lock the ones that it does."""
@@ -61,37 +65,30 @@ class Worker(threading.Thread):
         wanted = {shard for shard in SHARDS if len(ring) and ring[shard] == self.name}
         for shard, lock in list(self.locks.items()):
             if shard not in wanted or not lock.held:
-                self.release(shard)
+                self.locks.pop(shard).release()
         for shard in wanted - self.locks.keys():
             lock = self.client.lock(shard, lease=LEASE)
             if lock.acquire(timeout=0):
                 self.locks[shard] = lock
 
-    def release(self, shard: str) -> None:
-        try:
-            self.locks.pop(shard).release()
-        except quorate.LockLost:
-            pass  # another worker may already own the shard; fencing protects its writes
-
     def process(self, customer: str, order: int) -> bool:
-        """Process an order. Return False if this worker does not own the customer."""
+        """Process an order. Return False if this worker does not own the customer, or cannot record the order."""
         shard = SHARD_OF[customer]
         lock = self.locks.get(shard)
         if lock is None or not lock.held:
             return False
+        key = f"{ORDER_PREFIX}{customer}/{order}"
+        record = self.client.transaction().when(op.missing(key)).then(op.put(key, self.name.encode()))
         try:
-            self.client.put(f"{ORDER_PREFIX}{customer}/{order}", self.name.encode(), if_fence=(shard, lock.token))
-        except quorate.Rejected:
-            return False  # the lock was lost between the check and the write
+            record.commit(if_fence=(shard, lock.token))
+        except TEMPORARY_ERRORS:
+            return False  # the condition makes it safe to offer the order again
         return True
 
 
 def dispatch(workers: list[Worker], customer: str, order: int) -> None:
     """Offer an order to the workers until one of them processes it."""
-    deadline = time.monotonic() + TIMEOUT
     while not any(worker.process(customer, order) for worker in workers):
-        if time.monotonic() > deadline:
-            raise SystemExit(f"no worker accepted an order of {customer}")
         time.sleep(0.01)
 
 
