@@ -20,10 +20,10 @@ class Served(contextlib.ExitStack):
         self.addresses = {name: f"127.0.0.1:{self.enter_context(reserve_port()).getsockname()[1]}" for name in "abc"}
         self.url = f"quorate://{','.join(self.addresses.values())}"
 
-    def start(self, names, python=sys.executable):
+    def start(self, names, python=sys.executable, joining=()):
         members = ",".join(f"{name}={address}" for name, address in self.addresses.items())
         for name in names:
-            options = ["--name", name, "--members", members, "--data-dir", name]
+            options = ["--name", name, "--data-dir", name, *(joining or ["--members", members])]
             options += [f"--raft={setting}" for setting in self.settings]
             self.nodes[name] = self.enter_context(Command("serve", *options, cwd=self.folder, python=python))
         for name in names:

@@ -1,5 +1,6 @@
 """Members that return from older copies of their directories, as real processes."""
 
+import contextlib
 import re
 import shutil
 
@@ -10,6 +11,7 @@ from cli.running import PATIENCE
 from node.served import SHORT_LOGS, Served
 from polling import until
 from quorate.errors import StorageError
+from quorate.storage._storage import replay
 
 STEADY = ("election_timeout_min_ms=1500", "election_timeout_max_ms=2000")
 
@@ -54,9 +56,10 @@ def test_member_that_knew_more_stops_and_its_advice_works(tmp_path, elects):
         with quorate.Node(knowing, data_dir=tmp_path / "kept") as node:
             assert first <= node.client().get("lost", timeout=PATIENCE).mod_revision <= last
 
-        cluster.start(knowing)
-        for command in re.findall(r"`quorate (members .+?)`", error):
-            assert cluster.command(*command.split(), f"--timeout={PATIENCE}").exit_code == 0
+        remove, joining, add = (advice.split() for advice in re.findall("`(.+?)`", error)[-3:])
+        assert cluster.command(*remove[1:], f"--timeout={PATIENCE}").exit_code == 0
+        cluster.start(knowing, joining=joining)
+        assert cluster.command(*add[1:], f"--timeout={PATIENCE}").exit_code == 0
         until(lambda: cluster.command("status", "--verify").exit_code == 0)
 
 
@@ -77,6 +80,22 @@ def test_difference_outlives_snapshots_and_restarts_and_needs_a_majority(tmp_pat
             with pytest.raises(StorageError, match="Keep this directory"):
                 node.status()
         cluster.put("again")
+        cluster.stop(restored + absent)
+        with pytest.raises(StorageError, match="Keep this directory"):
+            node.start()
+
+
+def test_idle_node_stores_that_its_last_write_is_committed(tmp_path):
+    """After a kill, only that tells an acknowledged write from one that another leader may replace in silence."""
+    with quorate.Node("a", data_dir=tmp_path / "a") as node:
+        revision = node.client().put("last", b"", timeout=PATIENCE)
+
+        def stored_commit():
+            with contextlib.suppress(StorageError):  # it was read in the middle of a write
+                return replay(str(tmp_path / "a" / "log")).hard_state[2]
+            return 0
+
+        until(lambda: stored_commit() >= revision)
 
 
 @pytest.mark.parametrize("settings", [(), SHORT_LOGS], ids=["log", "snapshot"])

@@ -5,7 +5,7 @@ import copy
 import pytest
 
 from quorate.errors import InvalidArgument
-from quorate.raft import HistoryReport, Raft, RaftLog, RemoveMember
+from quorate.raft import AddVoter, HistoryReport, Raft, RaftLog, RemoveMember
 from raft.harness import Cluster
 
 
@@ -198,6 +198,37 @@ def test_leader_that_returns_with_its_memory_keeps_no_other_entry_in_silence(was
     cluster.run(3_000, step=10)
     assert [report(cluster, id).is_outvoted for id in (1, 2, 3)] == [True, False, False]
     assert cluster[1].commands == [b"shared"]
+
+
+@pytest.mark.parametrize("elects", [False, True])
+def test_follower_notices_that_its_leader_has_committed_other_entries_under_the_same_mark(elects):
+    cluster, frozen = started(), started()[1]
+    allow_divergence(cluster)
+    cluster.cut(3)
+    commit(cluster, 1, b"first", b"second")
+    cluster.crash(2)
+    cluster.heal()
+    cluster.servers[1] = frozen
+    commit(cluster, 1, b"x", b"y", b"z")
+    if elects:
+        restart(cluster, 1)
+        cluster.elect(3)
+    cluster.start(2)
+    cluster.run(1_000, step=10)
+    assert report(cluster, 2).is_outvoted
+    assert cluster[2].commands == [b"shared", b"first", b"second"]
+
+
+def test_restored_founder_is_no_majority_for_the_voters_that_it_has_forgotten():
+    cluster = started(1, learners=(2, 3))
+    old_disk = copy.deepcopy(cluster[1].disk)
+    cluster.change(1, AddVoter(2), AddVoter(3))
+    cluster.settle()
+    allow_divergence(cluster)
+    restart(cluster, 1, old_disk)
+    cluster.elect(1)
+    cluster.run(3_000, step=10)
+    assert [report(cluster, id).is_outvoted for id in (1, 2, 3)] == [True, False, False]
 
 
 def test_history_is_bounded():

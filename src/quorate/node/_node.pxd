@@ -333,6 +333,7 @@ cdef cppclass Disk:
     deque[Ticket] tickets    # accepted by the log, and not durable
     deque[DeferredMessages] deferred
     cbool has_lazy_state     # a commit index alone: it is written along with the next write
+    uint64_t lazy_since
     HardState lazy_state
     uint64_t written_commit
     uint64_t wanted_ticket   # the newest of the core that must be durable before deferred messages leave

@@ -266,7 +266,7 @@ include "peer_hello.pxi"        # the first frames of a connection, and proofs o
 include "peer_input.pxi"        # receiving
 
 include "session_expiry.pxi"    # renewals, and the end of sessions that are too late
-include "notes.pxi"             # two small files beside the log and the snapshots
+include "notes.pxi"             # small files beside the log and the snapshots
 include "snapshot_files.pxi"    # the two threads that write and read snapshots
 include "snapshots.pxi"         # when a snapshot is due, sent or installed
 include "rollbacks.pxi"         # a disk of the cluster went back in time

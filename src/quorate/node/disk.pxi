@@ -2,7 +2,7 @@
 
 The log accepts what fits into its queue. The rest waits here, in order, until the log reports that something is durable. A
 commit index alone is worth remembering, but not worth an fdatasync, which would double the cost of a single put. It is written
-along with the next write.
+along with the next write, or when the node has been idle for a moment.
 
 The core numbers its updates with tickets, and the log numbers what it accepts. A write that is larger than the log accepts at
 once is submitted in parts, and only the last part has the ticket of the core.
@@ -10,6 +10,7 @@ once is submitted in parts, and only the last part has the ticket of the core.
 
 cdef enum:
     SUBMISSION_ENTRIES = 16384  # well below the limit of the log's queue
+    LAZY_STATE_US = 250000      # how long a commit index waits for the next write
     RECORD_OVERHEAD = 64        # more than a record adds to its payload
 
 
@@ -36,6 +37,7 @@ cdef int write_update(Loop *loop, Update *update) except -1 nogil:
         if update.has_hard_state:
             loop.disk.has_lazy_state = True
             loop.disk.lazy_state = update.hard_state
+            loop.disk.lazy_since = loop.core.now_us
         return 0
     if not update.has_hard_state and update.entries.empty():
         return skip_write(loop, update)
@@ -231,7 +233,11 @@ cdef int collect_durable(Loop *loop, Durable *out) except -1 nogil:
 
 
 cdef void flush_commit_index(Loop *loop) noexcept nogil:
-    """When a node stops, try to write the last commit index. It is not needed, but saves work at the next start."""
+    """Try to write the last commit index.
+
+    Raft does not need it. But without it, a node that is killed cannot prove that its last entries were acknowledged, and an
+    offline backup leaves them out.
+    """
     cdef Submission submission
     cdef LogHardState hard
     cdef uint64_t ticket
@@ -246,5 +252,12 @@ cdef void flush_commit_index(Loop *loop) noexcept nogil:
     submission.count = 0
     submission.first_index = 0
     submission.essential = True
-    wal_submit(loop.disk.wal, &submission, &ticket)
-    loop.disk.has_lazy_state = False
+    if wal_submit(loop.disk.wal, &submission, &ticket) == WAL_ACCEPTED:
+        loop.disk.written_commit = hard.commit
+        loop.disk.has_lazy_state = False
+
+
+cdef inline void disk_tick(Loop *loop) noexcept nogil:
+    """Write a commit index that no other write has taken along. Once a turn; heartbeats cause enough turns."""
+    if loop.disk.has_lazy_state and not loop.disk.full and loop.core.now_us - loop.disk.lazy_since >= LAZY_STATE_US:
+        flush_commit_index(loop)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, final
 
 from quorate.errors import StorageError
-from quorate.node.membership import MemberStatus
+from quorate.node.membership import Membership
 
 __all__ = ["HistoryLog", "history_alarms", "outvoted_error", "past_rollbacks"]
 
@@ -86,11 +86,14 @@ def _describe_missing(history: Mapping[str, int]) -> str:
     )
 
 
-def outvoted_error(member: MemberStatus | None, directory: str | None, first: int, last: int) -> StorageError:
+def outvoted_error(membership: Membership, id: int, directory: str | None, first: int, last: int) -> StorageError:
     """Return the error of a node whose entries from ``first`` to ``last`` are not those of the majority."""
-    name, address = ("NAME", "ADDRESS") if member is None else (member.name, member.address)
+    own = membership.find(id)
+    name, address = ("NAME", "ADDRESS") if own is None else (own.name, own.address)
+    others = ",".join(member.address for member in membership.members if member is not own) or "ADDRESSES"
     advice = (
-        f"To rejoin, start the node with an empty data directory, and run `quorate members remove {name}` and "
+        f"To rejoin, run `quorate members remove {name}`, start the node with a new, empty data directory and with "
+        f"`--join {others} --listen {address}` in place of --members, and run "
         f"`quorate members add {name} {address} --promote`"
     )
     if directory is not None:

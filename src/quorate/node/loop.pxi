@@ -286,6 +286,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     step_own_events(loop)
     snapshots_tick(loop)
     rollbacks_tick(loop)
+    disk_tick(loop)
     if clock_microseconds() >= loop.raft.deadline:
         if count == EVENTS_PER_TURN:
             return 0  # first process everything that waits; the next turn begins at once

@@ -165,7 +165,7 @@ cdef class NodeRun:
         self.raft = Raft(
             id, voters=voters, seed=seed, now=clock_microseconds(), config=config, hard_state=storage.restart.hard_state,
             log=recovered, applied=self.replica.store.applied_index, incarnation=identity.incarnation,
-            places=endpoints, history=read_note(storage, HISTORY_NOTE), acknowledged=read_acknowledged(storage),
+            places=endpoints, history=read_note(storage, HISTORY_NOTE), acknowledged=read_pair(storage, ACKNOWLEDGED_NOTE),
         )
         loop.core = self.raft.core
         loop.disk.wal = self.log.wal
@@ -209,6 +209,7 @@ cdef class NodeRun:
         memcpy(loop.members.new_origin, <const char *>(<bytes>new_origin), 16)
         load_origin(loop, storage.restart.hard_state[2])
         follow_configuration(loop)
+        check_not_outvoted(loop, storage)
         # Last, because the caller closes these if anything above fails.
         loop.disk.fd, loop.disk.write_fd = notify
         for i, listener in enumerate(listeners):

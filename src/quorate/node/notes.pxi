@@ -1,8 +1,11 @@
-"""Two small files in the data directory, with which a node notices after a restart that a disk went back in time.
+"""Small files in the data directory, with which a node still knows after a restart that a disk went back in time.
 
-HISTORY has the history of the newest snapshot (raft/history.pxi). ACKNOWLEDGED has the last entry that this node has lost. They
-are files of their own, so that earlier releases can still read the log and the snapshots. A node works without them, and then
-only notices less. So a note that is damaged, or is left from another incarnation, counts as missing.
+    HISTORY        the history of the newest snapshot (raft/history.pxi)
+    ACKNOWLEDGED   the last entry that this node has lost
+    OUTVOTED       the entries of this node that the majority lacks; the node does not start again
+
+They are files of their own, so that earlier releases can still read the log and the snapshots. A node works without them, and
+then only notices less. So a note that is damaged, or is left from another incarnation, counts as missing.
 """
 
 cdef enum:
@@ -11,10 +14,11 @@ cdef enum:
 
 cdef const char *HISTORY_NOTE = b"/HISTORY"
 cdef const char *ACKNOWLEDGED_NOTE = b"/ACKNOWLEDGED"
+cdef const char *OUTVOTED_NOTE = b"/OUTVOTED"
 
 
 cdef int write_note(Snapshots *snapshots, const char *name, const vector[uint8_t] *content) except -1 nogil:
-    """Replace a note, durably. Return 0 or a positive errno. Only for the snapshot threads, because it waits."""
+    """Replace a note, durably. Return 0 or a positive errno. This waits for the disk."""
     cdef string path = snapshots.data_directory
     cdef string unfinished
     cdef vector[uint8_t] note

@@ -1,5 +1,5 @@
 # distutils: language = c++
-# distutils: sources = csrc/buffer.c
+# distutils: sources = csrc/buffer.c csrc/crc32c.c
 """The Raft protocol as a pure state machine: one module, made of the files below. Read them in this order.
 
 ``structs.hpp`` has the state and draws the roles. Nothing here depends on files, sockets, clocks or the store.

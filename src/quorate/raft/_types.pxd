@@ -74,6 +74,7 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         uint64_t comparison
         uint64_t receiver_incarnation
         uint64_t dissenter
+        uint64_t prev_checksum
         uint64_t reject_index
         uint64_t hint_index
         uint64_t hint_term
@@ -274,7 +275,6 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         vector[Span] incoming
         uint64_t mark
         uint64_t conflict_index
-        uint64_t received_index
         bool is_outvoted
         ordered_map[uint64_t, uint64_t] dissenters
         uint64_t acknowledged_index

@@ -54,6 +54,8 @@ cdef int send_append(Core *core, NativeUpdate *update, uint64_t id, Progress *pe
         request.entries.push_back(EntryRef(log_at(&core.log, prev)[0]))
     if peer.mode == PROBE:
         peer.paused = True
+        if core.history.is_compared and request.index > core.log.snapshot_index:
+            request.prev_checksum = entry_checksum(log_at(&core.log, request.index))
     elif not request.entries.empty():
         peer.next_index = last + 1
         inflight.last_index = last
@@ -254,7 +256,7 @@ cdef int reject_append(Core *core, NativeUpdate *update, const NativeMessage *me
     cdef NativeMessage *response = send(core, update, APPEND_ENTRIES_RESPONSE, message.sender, True)
     response.success = False
     response.reject_index = message.index
-    response.hint_index = log_conflict_by_term(&core.log, min(message.index, trusted_index(core)), message.log_term)
+    response.hint_index = log_conflict_by_term(&core.log, min(message.index, core.log.last_index), message.log_term)
     log_term(&core.log, response.hint_index, &hint_term)
     response.hint_term = hint_term
     response.index = core.log.last_index
@@ -294,7 +296,7 @@ cdef int on_append_entries(Core *core, NativeUpdate *update, const NativeMessage
     else:
         # Rule 2, Log Matching (§5.3): if the previous entry has the leader's term, all earlier entries agree too. Without
         # this check, new entries could follow entries of a deposed leader, and committing them would commit those too.
-        agrees = log_matches(&core.log, prev, message.log_term) and prev <= trusted_index(core)
+        agrees = log_matches(&core.log, prev, message.log_term)
         if QUORATE_MUTATION(core, APPEND_WITHOUT_PREV_CHECK) and prev <= core.log.last_index:
             agrees = True
     if not agrees:
@@ -314,7 +316,6 @@ cdef int on_append_entries(Core *core, NativeUpdate *update, const NativeMessage
             # committed entry.
             truncate_conflict(core, index)
         append_entry(core, ref)  # rule 4
-    core.history.received_index = max(core.history.received_index, last)
     if message.commit > core.commit_index:
         # Rule 5: commit at most up to the last entry of this message. Later ones were not compared with the leader's log.
         # They may come from a deposed leader, and this node would apply other commands than the rest of the cluster.

@@ -18,12 +18,15 @@ the first answer may be a late one. It then replicates as to a new member, and t
     follower    check_acknowledged
     leader      check_rollback
 
-**A former leader compares the bytes of its uncommitted entries.** A machine may be restored with its memory. A leader then
-continues under its old mark, and writes other entries at indexes that it has used before. So a node accepts nothing on top of
-uncommitted entries that it may have written itself, until the leader has sent them again.
+**Where a leader's entries meet those of a follower, their bytes are compared.** A machine may be restored with its memory. A
+leader then continues under its old mark, and writes other entries at indexes that it has used before. So a probe has a
+checksum of its previous entry, and entries that the follower already has must be equal.
 
-    follower    trusted_index, compare_entries
+    follower    compare_entries
 """
+
+cdef extern from "crc32c.h" nogil:
+    uint32_t crc32c(uint32_t crc, const void *bytes, size_t length)
 
 cdef enum:
     DISSENT_TIMEOUTS = 30  # election timeouts for which a dissenter gets no vote; afterwards it may have been repaired
@@ -37,6 +40,11 @@ cdef int entry_from_bytes(const uint8_t *bytes, size_t length, EntryRef *result)
             raise MemoryError(f"out of memory for an entry of {length} bytes")
     result.length = <uint32_t>length
     return 0
+
+
+cdef uint64_t entry_checksum(const entry *source) noexcept nogil:
+    """Return a checksum of the payload. It is never 0, which means that a message has none."""
+    return 1 + (<uint64_t>crc32c(0, entry_bytes(source), source.length) if source.length else 0)
 
 
 cdef int add_dissenter(Core *core, uint64_t id) except -1 nogil:
@@ -97,35 +105,54 @@ cdef int compare_histories(Core *core, const NativeMessage *heartbeat) except -1
     return 0
 
 
-cdef int compare_entries(Core *core, const NativeMessage *message) except -1 nogil:
-    """Compare the entries of an AppendEntries that the log already has by index and term. Usually there are none."""
-    cdef uint64_t index, last = min(message.index + message.entries.size(), core.log.last_index)
+cdef uint64_t first_unequal_entry(Log *log, const NativeMessage *message) noexcept nogil:
+    """Return the first index of an AppendEntries at which the log has the same term but other bytes, or 0."""
+    cdef uint64_t index = message.index
     cdef const entry *own
     cdef const entry *sent
-    for index in range(max(message.index, core.log.snapshot_index) + 1, last + 1):
-        own = log_at(&core.log, index)
+    if (
+        message.prev_checksum and index > log.snapshot_index and log_matches(log, index, message.log_term)
+        and entry_checksum(log_at(log, index)) != message.prev_checksum
+    ):
+        return index
+    for index in range(max(index, log.snapshot_index) + 1, min(index + message.entries.size(), log.last_index) + 1):
+        own = log_at(log, index)
         sent = <const entry *>&message.entries[index - message.index - 1]
         if own.term != sent.term:
             return 0
         if own.length != sent.length or (own.length and memcmp(entry_bytes(own), entry_bytes(sent), own.length) != 0):
-            core.history.conflict_index = index
-            return add_dissenter(core, message.sender)
+            return index
     return 0
 
 
-cdef inline uint64_t trusted_index(Core *core) noexcept nogil:
-    """Return the last entry for which the same index and term prove that the leader has the same entry."""
-    return max(core.history.received_index, core.commit_index) if core.history.mark else core.log.last_index
+cdef int compare_entries(Core *core, const NativeMessage *message) except -1 nogil:
+    core.history.conflict_index = first_unequal_entry(&core.log, message)
+    return add_dissenter(core, message.sender) if core.history.conflict_index else 0
+
+
+cdef bint accepts_verdict(Core *core, const NativeMessage *heartbeat) noexcept nogil:
+    """Whether the leader's majority is one for this node too.
+
+    If the members have changed since the histories parted, the leader may be the one that has forgotten it. A founder that
+    returns from its time as the only voter is a majority in its own eyes, and must not stop those that joined later.
+    """
+    cdef const vector[uint64_t] *voters = &configuration_of(core).incoming
+    cdef const entry *supporters = <const entry *>&heartbeat.entries[0]
+    cdef size_t i, count = 0
+    for i in range(supporters.length // 8):
+        count += contains(voters, load_le64(entry_bytes(supporters) + 8 * i))
+    return core.configuration_index < core.history.conflict_index or 2 * count > voters.size()
 
 
 cdef int admit_leader(Core *core, NativeUpdate *update, const NativeMessage *message) except -1 nogil:
     """Return 1 if this node may follow the sender, which leads the current term. Otherwise tell the sender why not."""
     cdef History *history = &core.history
     cdef NativeMessage *response
+    cdef bint has_payload = message.type == HEARTBEAT and not message.entries.empty()
     if message.mark == 0:  # this leader compares nothing
         history.mark = history.conflict_index = 0
         history.leaders.clear()
-    elif message.mark != history.mark and message.type == HEARTBEAT and not message.entries.empty():
+    elif message.mark != history.mark and has_payload and message.comparison != HISTORY_OUTVOTED:
         compare_histories(core, message)
     elif message.mark == history.mark and message.type == APPEND_ENTRIES and history.conflict_index == 0:
         compare_entries(core, message)
@@ -138,8 +165,8 @@ cdef int admit_leader(Core *core, NativeUpdate *update, const NativeMessage *mes
     response = send(core, update, HEARTBEAT_RESPONSE, message.sender, False)
     response.mark = message.mark
     response.comparison = HISTORY_DIFFERS if message.mark == history.mark else HISTORY_UNKNOWN
-    if message.mark == history.mark and message.type == HEARTBEAT and message.comparison == HISTORY_OUTVOTED:
-        history.is_outvoted = True
+    if message.mark == history.mark and has_payload and message.comparison == HISTORY_OUTVOTED:
+        history.is_outvoted = history.is_outvoted or accepts_verdict(core, message)
     return 0
 
 
@@ -168,7 +195,6 @@ cdef bint check_acknowledged(Core *core, const NativeMessage *heartbeat, NativeM
             history.rollbacks += 1
             history.rolled_back = core.id
     if heartbeat.index <= core.commit_index or log_matches(&core.log, heartbeat.index, heartbeat.log_term):
-        history.received_index = max(history.received_index, heartbeat.index)  # before a restart
         return True
     if heartbeat.log_term or heartbeat.index > core.log.last_index:  # the leader may no longer know the term
         response.reject_index = heartbeat.index
@@ -181,6 +207,19 @@ cdef uint64_t known_term(Core *core, uint64_t index) noexcept nogil:
     """Return the term of an entry from the log or else from the history, or 0 if neither reaches back so far."""
     cdef uint64_t term = 0
     return term if log_term(&core.log, index, &term) else history_term(&core.history.own, index)
+
+
+cdef int encode_supporters(Core *core, uint64_t round, vector[uint8_t] *out) except -1 nogil:
+    """Store in ``out`` the ids of this leader and of the members that have answered ``round``."""
+    cdef ordered_map[uint64_t, Progress].iterator member = core.progress.begin()
+    out.resize(8)
+    store_le64(out.data(), core.id)
+    while member != core.progress.end():
+        if dereference(member).second.acked_round >= round:
+            out.resize(out.size() + 8)
+            store_le64(out.data() + out.size() - 8, dereference(member).first)
+        postincrement(member)
+    return 0
 
 
 cdef int send_heartbeat(Core *core, NativeUpdate *update, uint64_t id, Progress *peer, bint with_history) except -1 nogil:
@@ -205,8 +244,10 @@ cdef int send_heartbeat(Core *core, NativeUpdate *update, uint64_t id, Progress 
     # leader may have been cut off since, while the disks of its followers went back.
     if 0 < peer.dissent_round <= core.confirmed_round and core.commit_index >= core.term_start_index:
         heartbeat.comparison = HISTORY_OUTVOTED
-    if with_history:
+        encode_supporters(core, peer.dissent_round, &encoded)
+    elif with_history:
         history_encode(&core.history.own, OPEN_END, &encoded)
+    if not encoded.empty():
         heartbeat.entries.resize(1)
         entry_from_bytes(encoded.data(), encoded.size(), &heartbeat.entries[0])
     return 0

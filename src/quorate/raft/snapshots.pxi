@@ -168,7 +168,6 @@ cdef int on_snapshot_persisted(Core *core, NativeUpdate *update, const NativeEve
             # conflict come from a deposed leader; behind the snapshot they would look like its valid continuation.
             log_reset(&core.log, event.index, event.term, configuration_index, configuration)
             core.history.own.swap(core.history.incoming)
-            core.history.received_index = event.index
         core.submitted_index = max(min(core.submitted_index, core.log.last_index), event.index)
         core.persisted_index = max(min(core.persisted_index, core.log.last_index), event.index)
         core.commit_index = event.index

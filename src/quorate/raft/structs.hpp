@@ -102,6 +102,7 @@ struct Message {
     };
     union {
         uint64_t digest = 0;                                        /* InstallSnapshot */
+        uint64_t prev_checksum;                                     /* AppendEntries that probes: of the entry at `index` */
         uint64_t receiver_incarnation;                              /* Heartbeat with a hint */
     };
     uint64_t configuration_index = 0;                               /* RequestVote: of the candidate's configuration */
@@ -110,7 +111,7 @@ struct Message {
         uint64_t dissenter;                                         /* Heartbeat: a member whose history differs */
     };
     Configuration configuration;                                    /* InstallSnapshot */
-    std::vector<EntryRef> entries;                                  /* AppendEntries, ForwardProposal; Heartbeat: the history */
+    std::vector<EntryRef> entries;                                  /* AppendEntries, ForwardProposal; Heartbeat: history or supporters */
     EntryRef data;                                                  /* InstallSnapshot: the chunk, filled in by the caller */
 };
 
@@ -306,7 +307,6 @@ struct History {
     std::vector<Span> incoming;     /* of the snapshot that is being received */
     uint64_t mark = 0;              /* of the own leadership, or of the one with which this node compared itself last */
     uint64_t conflict_index = 0;    /* from here on `own` contradicts `leaders`; 0: it does not */
-    uint64_t received_index = 0;    /* up to here, this process has the entries from a leader, or has compared them */
     bool is_outvoted = false;       /* a majority has another history: the caller must stop this node */
     std::map<uint64_t, uint64_t> dissenters; /* members with another history, and until when they get no vote */
     uint64_t acknowledged_index = 0, acknowledged_term = 0; /* the last entry of this node before its disk went back */
