@@ -97,12 +97,14 @@ def test_failed_on_elected_is_logged_and_tried_again(
     assert "on_elected of the election 'e' raised" in caplog.text
 
 
-def test_refused_campaign_is_reported_and_repeated(threads: quorate.Client, caplog: pytest.LogCaptureFixture) -> None:
-    with threads.lock("e"):
-        candidate = threads.election("e").candidate()
-        with pytest.raises(quorate.Rejected, match="in use as a lock"):
+def test_refused_campaign_is_reported_and_repeated(caplog: pytest.LogCaptureFixture) -> None:
+    with quorate.local() as client, client.session():
+        client.set_limits(sessions=1)
+        candidate = client.election("e").candidate()
+        with pytest.raises(quorate.LimitExceeded, match="SESSIONS"):
             candidate.wait(math.inf)
-    until(lambda: candidate.term)
+        client.set_limits(sessions=100)
+        until(lambda: candidate.term)
     assert caplog.text.count("cannot campaign") == 1
 
 

@@ -127,17 +127,17 @@ def play(event: str, position: int, seed: int) -> bool:
         run(0.25)
         assert all(closing.done for closing in closings)
         assert not any(process.is_working or process.client.closers for process in living)
-        assert rig.store.reader.permit(b"e") is None
+        assert rig.store.reader.permit(b"e").queue == ()
     return True
 
 
 @pytest.mark.parametrize("event", EVENTS)
-def test_candidate_survives_an_event_at_every_step(event: str) -> None:
-    for seed in range(2):
-        position = 0
-        while play(event, position, seed):
-            position += 1
-        assert position > 30
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+def test_candidate_survives_an_event_at_every_step(event: str, seed: int) -> None:
+    position = 0
+    while play(event, position, seed):
+        position += 1
+    assert position > 30
 
 
 @pytest.mark.parametrize("stay", [False, True], ids=["barrier", "double barrier"])

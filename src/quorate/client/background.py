@@ -204,6 +204,9 @@ class BackgroundLoop:
             if running:
                 loop.run_until_complete(asyncio.wait(running, timeout=LEAVE_SECONDS))
         finally:
+            # Timers refer to the client, whose finalizer refers to this loop, so it would never be collected.
+            self._timers.clear()
+            self._fresh.clear()
             self._runner.close()
             loop.close()
 
