@@ -166,6 +166,17 @@ def test_harmless_changes_stop_nothing(original, tmp_path):
     run_cases(original, tmp_path, cases, check)
 
 
+def test_obsolete_files_may_be_deleted(tmp_path):
+    path = tmp_path / "a"
+    with Cluster(1, tmp_path, faults=True, config=COMPACTING, segment_bytes=1 << 15) as cluster:
+        node = cluster.leader()
+        cluster.faults["a"].fail("unlink")  # so that the node leaves them
+        until(lambda: write(node, 1) or node.status()["snapshot"]["made"] > 5)
+        for file in (min(path.glob("snapshots/*.snap")), path / "log" / f"{1:016}.log", path / "log" / f"{2:016}.log"):
+            file.unlink(missing_ok=True)
+        assert_no_alarm(node, path)
+
+
 def test_older_copy_is_noticed_although_writes_continue_behind_it(tmp_path):
     with sole(tmp_path) as node:
         write(node, 1, size=1)

@@ -45,6 +45,7 @@ class _Member:
     def ask(self, kind: Kind, body: bytes) -> bytes | None:
         """Return the answer to a request, or set the result that explains why there is none."""
         assert self.node is not None
+        answer: bytes | None
         try:
             self.applied, answer = self.node.ask(kind, body, self.timeout).wait()
         except AccessDenied:
