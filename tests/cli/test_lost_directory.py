@@ -117,6 +117,7 @@ def test_shared_node_survives_the_deletion_of_its_locks_and_socket(tmp_path):
         assert client.get("key", timeout=PATIENCE).value == b"value"
 
 
+@pytest.mark.slow
 def test_console_names_the_lost_file(tmp_path):
     async def alarms(url):
         async with quorate.aio.connect(url) as client:

@@ -79,6 +79,7 @@ def test_one_changed_byte_is_found(tmp_path):
         assert verify(cluster.leader(), tmp_path, timeout=1) == (3, "different", without_majority)
 
 
+@pytest.mark.slow
 def test_members_that_are_behind_or_ahead_are_not_compared(tmp_path):
     with Cluster(3, tmp_path) as cluster, Cluster(1) as other:
         leader = cluster.leader()

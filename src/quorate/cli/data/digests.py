@@ -45,7 +45,6 @@ class _Member:
     def ask(self, kind: Kind, body: bytes) -> bytes | None:
         """Return the answer to a request, or set the result that explains why there is none."""
         assert self.node is not None
-        answer: bytes | None
         try:
             self.applied, answer = self.node.ask(kind, body, self.timeout).wait()
         except AccessDenied:
@@ -57,7 +56,7 @@ class _Member:
         except QuorateError as error:
             self.result, self.error = "no_answer", member_error(str(error))
         else:
-            return answer
+            return bytes(answer or b"")
         return None
 
     def poll(self, index: int) -> None:
