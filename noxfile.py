@@ -154,6 +154,7 @@ def upgrades(session: nox.Session) -> None:
     with installed_release(session, LAST_RELEASE) as old_python:
         mixed = [script, old_python, active_python()]
         run_scripts(session, mixed, [*mixed, "--postgres"], ["tests/nightly/arrivals", old_python, "--kills=3"])
+        run_tests(session, "tests/node/test_earlier_release.py", "-m", "slow", QUORATE_8FF98B20_PYTHON=old_python)
 
 
 @stage
@@ -203,7 +204,7 @@ def slow(session: nox.Session) -> None:
     with contextlib.ExitStack() as stack:
         pythons = {
             f"QUORATE_{release.upper()}_PYTHON": stack.enter_context(installed_release(session, release))
-            for release in ("0f045d3", "fb1f381", "735118fa", "825cc110", "60881cc4")
+            for release in ("0f045d3", "fb1f381", "735118fa", "825cc110", "60881cc4", "8ff98b20")
         }
         if session.posargs:
             run_tests(session, "-m", "slow", *session.posargs, **pythons)
