@@ -155,3 +155,14 @@ def test_ended_run_leaves_no_process(tmp_path: Path, number: int) -> None:
         process.wait()
     if number == signal.SIGINT:
         assert [path.name for path in tmp_path.iterdir()] == ["h.jsonl"]
+
+
+@pytest.mark.slow
+def test_node_from_an_older_copy_is_reported_and_catches_up(tmp_path: Path) -> None:
+    code, report = run(
+        tmp_path, "--minutes", "0.15", "--seed", "1", "--faults", "rollback", "--workloads", "registers,locks",
+        "--history", "h.jsonl", "--picture", "p.svg",
+    )  # fmt: skip
+    assert code == 0, report["problems"]
+    assert report["converged"]
+    assert '"what": "rollbacks"' in (tmp_path / "h.jsonl").read_text(encoding="utf-8")

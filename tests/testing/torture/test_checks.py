@@ -300,3 +300,24 @@ def test_an_interrupted_run_is_judged_without_its_end() -> None:
     assert report
     assert not report.whole
     assert report.converged is None
+
+
+@pytest.mark.parametrize(
+    ("fault", "what", "asked", "passes"),
+    [
+        ("rollback", "rollbacks", 1.5, True),
+        ("rollback", "missing", 1.5, True),
+        ("rollback", "differs", 1.5, False),
+        ("rollback", "rollbacks", 2.5, False),
+        ("kill", "rollbacks", 1.5, False),
+        ("kill", "missing", 1.5, False),
+    ],
+)
+def test_only_a_rollback_excuses_an_alarm(fault: str, what: str, asked: float, passes: bool) -> None:
+    events = [
+        {"t": 0.0, "event": "begin"},
+        {"t": 1.0, "event": "fault", "number": 0, "kind": fault, "node": "a"},
+        {"t": 2.0, "event": "healed", "number": 0, "kind": fault},
+        {"t": 3.0, "event": "alarm", "node": "a", "what": what, "count": 1, "asked": asked},
+    ]
+    assert [problem.rule for problem in judge(events).problems] == ([] if passes else ["no false alarm"])

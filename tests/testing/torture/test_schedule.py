@@ -46,3 +46,12 @@ def test_a_list_of_faults_may_have_groups() -> None:
 
 def test_every_kind_is_implemented() -> None:
     assert all(callable(getattr(FaultInjector, kind)) for kind in FAULTS)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_rollbacks_overlap_nothing_and_leave_the_other_faults_of_a_seed_as_they_are(seed: int) -> None:
+    others = draw_schedule(seed, 300.0, ("kill", "pause", "torn"), 3)
+    faults = draw_schedule(seed, 300.0, ("kill", "pause", "torn", "rollback"), 3)
+    assert faults[: len(others)] == others != faults
+    for rollback, other in itertools.product(faults[len(others) :], others):
+        assert not other.at <= rollback.at <= other.at + other.seconds

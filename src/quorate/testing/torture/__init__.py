@@ -11,6 +11,7 @@ end. Read the files in this order:
 - :mod:`~quorate.testing.torture.cluster` and :mod:`~quorate.testing.torture.proxy`: the nodes, and the network between
   them
 - :mod:`~quorate.testing.torture.workloads`: what the clients do, and how their operations are checked
+- :mod:`~quorate.testing.torture.alarms`: what the nodes report about their histories
 - :mod:`~quorate.testing.torture.record`: the file with all that happened
 - :mod:`~quorate.testing.torture.checks` and :mod:`~quorate.testing.torture.timeline`: the report and the picture, which
   need only that file

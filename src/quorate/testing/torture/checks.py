@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import bisect
 import itertools
+import math
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
@@ -73,6 +74,7 @@ def judge(events: Sequence[dict[str, Any]]) -> Report:
     for name in head.get("workloads", []):
         _check_workload(report, name, [operation for operation in history if operation.workload == name])
     _check_cluster(report, events)
+    _check_alarms(report, events)
     _measure_faults(report, events, history)
     return report
 
@@ -125,6 +127,18 @@ def _check_cluster(report: Report, events: Sequence[dict[str, Any]]) -> None:
                 report.problems.append(Problem("convergence", f"in {event['of']}: {event['digests']}"))
     report.terms = max(leaders, default=0)
     report.skipped |= report.head.get("missing", {})
+
+
+def _check_alarms(report: Report, events: Sequence[dict[str, Any]]) -> None:
+    """Nodes may report lost entries during a rollback. No fault lets their histories differ."""
+    healed_at = {event["number"]: event["t"] for event in events if event["event"] == "healed"}
+    excused_until = -math.inf
+    for event in events:
+        if event["event"] == "fault" and event["kind"] == "rollback":
+            excused_until = healed_at.get(event["number"], math.inf)
+        elif event["event"] == "alarm" and (event["what"] == "differs" or event["asked"] > excused_until):
+            detail = f"{event['node']} reported history.{event['what']} = {event['count']} after {event['t']:.1f} s"
+            report.problems.append(Problem("no false alarm", detail))
 
 
 def _measure_faults(report: Report, events: Sequence[dict[str, Any]], history: list[RecordedOperation]) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import os
 import shutil
 import string
 import time
@@ -50,6 +51,10 @@ class ClusterNode:
         self.proxy_address: Final = network.open(name, id, self.own_address)
         self.child: Final = Child(f"node {name}", "quorate.testing.torture.node_process")
         self.has_small_disk = False
+        self.ballast: Final = home / "ballast"
+        """The file that fills a small disk."""
+        self.may_fail = False
+        """Whether a fault of its disk has given the current process a reason to stop."""
 
     @property
     def running(self) -> bool:
@@ -61,6 +66,16 @@ class ClusterNode:
         with contextlib.suppress(OSError):
             self.child.stop(kill=True)
         self.port.close()
+
+    def copy_data(self, target: Path) -> None:
+        """Copy the directory of the running node as of one moment, like a snapshot of a virtual machine's disk."""
+        assert self.child.process is not None, "the node runs"
+        self.child.pause()
+        try:
+            os.waitpid(self.child.process.pid, os.WUNTRACED)  # until all its threads have stopped
+            shutil.copytree(self.data, target)
+        finally:
+            self.child.resume()
 
     def log_tail(self) -> str:
         """Return the end of the node's output."""
@@ -110,6 +125,7 @@ class Cluster:
         others = [member for member in self.nodes.values() if member is not node]
         log = (node.home / "log").open("ab")
         self._logs.append(log)
+        node.may_fail = node.ballast.exists()
         node.child.start(
             {
                 "name": node.name,
@@ -175,10 +191,10 @@ class Cluster:
                 newest_term, leader = status["term"], status["leader"]
         return self.nodes.get(leader) if leader is not None else None
 
-    def wait_ready(self, seconds: float) -> None:
-        """Wait until every member runs, knows a leader and has caught up. Raises NoQuorum otherwise."""
+    def wait_ready(self, seconds: float, nodes: list[ClusterNode] | None = None) -> None:
+        """Wait until these members, or all, run, know a leader and have caught up. Raises NoQuorum otherwise."""
         deadline = time.monotonic() + seconds
-        for node in list(self.nodes.values()):
+        for node in nodes or list(self.nodes.values()):
             while True:
                 left = deadline - time.monotonic()
                 try:

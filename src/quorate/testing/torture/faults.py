@@ -10,6 +10,7 @@ import contextlib
 import errno
 import functools
 import random
+import shutil
 import time
 from collections.abc import Callable
 from typing import Any, Final
@@ -18,6 +19,7 @@ from quorate.errors import NodeFailed, QuorateError, StorageError
 from quorate.testing.child_process import Child, ChildFailed
 from quorate.testing.postgres import PostgresPair, PostgresServer
 from quorate.testing.torture import damage, host
+from quorate.testing.torture.alarms import Alarms
 from quorate.testing.torture.cluster import Cluster, ClusterNode
 from quorate.testing.torture.proxy import CLIENT
 from quorate.testing.torture.record import Record
@@ -86,11 +88,19 @@ class FaultInjector:
     ``client`` changes the members. The methods of the kinds have the names in :data:`schedule.FAULTS`.
     """
 
-    def __init__(self, cluster: Cluster, client: Any, record: Record, workers: Workers | None = None) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        client: Any,
+        record: Record,
+        workers: Workers | None = None,
+        alarms: Alarms | None = None,
+    ) -> None:
         self.cluster = cluster
         self.client = client
         self.record = record
         self.workers = workers
+        self.alarms = alarms or Alarms(record)
         self._ends: dict[int, tuple[PlannedFault, End]] = {}
         self._children = contextlib.ExitStack()
 
@@ -98,6 +108,7 @@ class FaultInjector:
 
     def begin(self, planned: PlannedFault) -> None:
         """Begin a fault and record it."""
+        self.check_nodes()
         if planned.kind in ALONE:
             self._wait_ready()
         victim = self._choose_victim(planned)
@@ -142,6 +153,20 @@ class FaultInjector:
         """End the processes that faults have started."""
         self._children.close()
 
+    def check_nodes(self) -> None:
+        """Record the alarms of the running nodes, and those that have stopped without a reason."""
+        for node in self.cluster.running:
+            with contextlib.suppress(QuorateError):
+                self._check_node(node)
+
+    def _check_node(self, node: ClusterNode) -> None:
+        try:
+            self.alarms.observe(node, lambda: self.cluster.status(node))
+        except ChildFailed as failure:
+            if not node.may_fail:
+                self._record_error("a node has stopped", failure, node)
+            raise
+
     def _record_error(self, kind: str, error: BaseException | str, node: ClusterNode | None = None) -> None:
         self.record.add_error(kind, error, node=node.name if node else None, log=node.log_tail() if node else "")
 
@@ -166,7 +191,7 @@ class FaultInjector:
             return
         if node.running:
             try:
-                self.cluster.status(node)
+                self._check_node(node)
             except NodeFailed:
                 node.child.stop(kill=True)
         try:
@@ -345,6 +370,7 @@ class FaultInjector:
 
     def _spoil_disk(self, victim: ClusterNode, command: str, **fields: Any) -> End:
         """Make operations of the storage slow or fail in one node."""
+        victim.may_fail = victim.may_fail or command == "fail"
         victim.child.ask({"command": command, **fields}, REQUEST_SECONDS)
         process = victim.child.process
 
@@ -369,11 +395,11 @@ class FaultInjector:
         node = next((node for node in self.cluster.running if node.has_small_disk), None)
         if node is None:
             return self._spoil_disk(victim, "fail", operation="allocate", error=errno.ENOSPC)
-        ballast = node.home / "ballast"
-        self.record.add("note", node=node.name, text=f"filled {damage.fill_disk(ballast)} bytes")
+        node.may_fail = True
+        self.record.add("note", node=node.name, text=f"filled {damage.fill_disk(node.ballast)} bytes")
 
         def end() -> None:
-            ballast.unlink(missing_ok=True)
+            node.ballast.unlink(missing_ok=True)
             self._restore(node)
 
         return end
@@ -419,6 +445,31 @@ class FaultInjector:
             self.record.add("note", node=victim.name, text=f"replaced by {replacement.name}")
 
         return end
+
+    def rollback(self, planned: PlannedFault, victim: ClusterNode) -> End:
+        """Copy the directory of a node, let the node acknowledge more, and start it again from the copy.
+
+        Raft survives that only if a majority keeps every committed entry and every vote. So before the node returns,
+        all the others apply a write that they have committed without it. That puts them past all that it has promised.
+        """
+        copy = self.cluster.directory / f"copy-{planned.number}"
+        victim.copy_data(copy)
+        time.sleep(planned.details["age_seconds"])
+        self._write_everywhere()
+        self.check_nodes()
+        victim.child.stop(kill=True)
+        self._write_everywhere()
+        shutil.rmtree(victim.data)
+        shutil.move(copy, victim.data)
+        self.cluster.ensure_running(victim)
+        self._write_everywhere()
+        self.check_nodes()
+        return _nothing
+
+    def _write_everywhere(self) -> None:
+        """Commit a write, and wait until all running nodes have applied it."""
+        self.client.put("torture/rollback", b"", timeout=READY_SECONDS)
+        self.cluster.wait_ready(READY_SECONDS, self.cluster.running)
 
     # Clocks and members
 

@@ -10,6 +10,7 @@ Each line has the seconds since the start (``t``) and the kind of ``event``:
 ``skipped``, ``instead``         a fault was left out, or was caused in another way
 ``refused``                      a node refused to start on a damaged log, as it must
 ``office``                       a node has another role or term, or does not answer (``silent``)
+``alarm``                        a node reports that a history differs, or lacks acknowledged entries
 ``phase``, ``whole``             the run enters its next phase; all nodes have recovered
 ``digests``                      a checksum of each node's data at the end
 ``odd``                          something that must not happen

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import heapq
 import importlib.util
+import itertools
 import shutil
 import tempfile
 import threading
@@ -22,6 +23,7 @@ from typing import Any, Final
 from quorate.errors import ConfigError, QuorateError
 from quorate.testing.postgres import PostgresPair, PostgresServer
 from quorate.testing.torture import host
+from quorate.testing.torture.alarms import Alarms
 from quorate.testing.torture.cluster import Cluster, ClusterNode
 from quorate.testing.torture.convergence import stored_digests
 from quorate.testing.torture.faults import FaultInjector
@@ -118,6 +120,7 @@ class Run(Load):
         self.options = options
         self.cluster = cluster
         self.schedule = draw_schedule(options.seed, options.seconds, kinds, options.nodes)
+        self.alarms = Alarms(record)
         self.run_ends = threading.Event()
         self.watchers: dict[str, threading.Thread] = {}
         """By the name of the node."""
@@ -139,7 +142,7 @@ class Run(Load):
         self.watch_nodes()
         users = {name: self.make_users(WORKLOADS[name], settings, clients) for name in names}
         workloads = {name: WORKLOADS[name](settings) for name in names}
-        injector = FaultInjector(self.cluster, operator, self.record, workers)
+        injector = FaultInjector(self.cluster, operator, self.record, workers, self.alarms)
         stack.callback(injector.close)
 
         self.begin_phase("load")
@@ -156,10 +159,14 @@ class Run(Load):
         self.begin_phase("reading back the data")
         for name, workload in workloads.items():
             self.finish(workload, users[name][0])
+        for user in itertools.chain(*users.values()):
+            if user.client._core.backend.rollbacks:
+                self.record.add_error(user.name, "its client reported that the cluster went back in time")
         # Close the clients while the cluster still runs, so that it ends their sessions.
         operator.close()
         clients.close()
         if has_recovered:
+            injector.check_nodes()
             self.compare_nodes()
         self.begin_phase("done")
 
@@ -230,14 +237,14 @@ class Run(Load):
                 self.watchers[name] = start_thread(f"watch {name}", self.watch, node)
 
     def watch(self, node: ClusterNode) -> None:
-        """Record each change of a node's role or term. Asks the node directly, not through the proxy."""
+        """Record a node's alarms, and each change of its role or term. Asks it directly, not through the proxy."""
         from quorate.api.connect import connect
 
         last: tuple[str, int | None] | None = None
         with connect(f"quorate://{node.own_address}?follow=no&near=no", timeout=0.5) as client:
             while not self.run_ends.is_set():
                 try:
-                    status = client.status()
+                    status = self.alarms.observe(node, client.status)
                     current = (status["role"], status["term"])
                 except QuorateError:
                     current = ("silent", None)

@@ -39,6 +39,7 @@ FAULTS: Final[dict[str, str]] = {
     "full_disk": "one node's disk is full for a while",
     "torn": "part of the unsynced last write of a killed node is lost",
     "flip": "a bit flips in the log of a stopped node, which must refuse to start and is replaced",
+    "rollback": "a node returns from an older copy of its directory, and must catch up",
     "clock": "a node's wall clock jumps by hours, forward and back",
     "membership": "a member is added, and another one removed",
 }
@@ -49,13 +50,13 @@ GROUPS: Final[dict[str, tuple[str, ...]]] = {
         "kill", "power", "restart", "rolling", "pause", "gil", "holder", "transfer", "worker", "database", "promotion",
     ),
     "network": ("partition", "isolate", "one_way", "bridge", "ring", "delay", "loss"),
-    "disks": ("slow_sync", "failing_sync", "full_disk", "torn", "flip"),
+    "disks": ("slow_sync", "failing_sync", "full_disk", "torn", "flip", "rollback"),
     "clocks": ("clock",),
     "members": ("membership", "flip"),
 }  # fmt: skip
 """Names for several kinds. ``all`` and ``none`` are two more."""
 
-ALONE: Final = frozenset({"power", "rolling", "flip", "membership", "torn"})
+ALONE: Final = frozenset({"power", "rolling", "flip", "membership", "torn", "rollback"})
 """Kinds that need a healthy cluster, so no other fault overlaps them."""
 
 BESIDE: Final = {"worker": (1.0, 5.0), "database": (6.0, 30.0), "promotion": (6.0, 20.0)}
@@ -116,7 +117,8 @@ def draw_schedule(seed: int, seconds: float, kinds: Sequence[str], nodes: int) -
     """
     rng = random.Random(f"{seed}/schedule/{nodes}")
     beside = [fault for kind in BESIDE if kind in kinds for fault in _draw_beside(seed, seconds, kind)]
-    kinds = [kind for kind in kinds if kind not in BESIDE]
+    has_rollbacks = "rollback" in kinds
+    kinds = [kind for kind in kinds if kind not in BESIDE and kind != "rollback"]
     faults: list[PlannedFault] = []
     deck: list[str] = []
     at = rng.uniform(*REST_SECONDS)
@@ -139,8 +141,27 @@ def draw_schedule(seed: int, seconds: float, kinds: Sequence[str], nodes: int) -
         at = end + rng.uniform(*REST_SECONDS)
     # Even a very short run has one fault.
     faults = [fault for fault in faults if fault.at + fault.seconds <= seconds or fault.number == 0]
+    if has_rollbacks:
+        beside += _draw_rollbacks(seed, seconds, faults, len(kinds))
     next_number = faults[-1].number + 1 if faults else 0
     return (*faults, *(replace(fault, number=number) for number, fault in enumerate(beside, next_number)))
+
+
+def _draw_rollbacks(seed: int, seconds: float, others: list[PlannedFault], kinds: int) -> list[PlannedFault]:
+    """Draw rollbacks into the rests between the other faults, as often as each of their ``kinds``.
+
+    They are not in the deck, so that a seed has the same other faults as in the releases without rollbacks.
+    """
+    rng = random.Random(f"{seed}/rollbacks")
+    rests, end = [], 0.0
+    for fault in others:
+        if fault.at - end > REST_SECONDS[0] / 2:
+            rests.append((end + fault.at) / 2)
+        end = max(end, fault.at + fault.seconds)
+    while (end := end + rng.uniform(*REST_SECONDS)) < seconds:
+        rests.append(end)
+    step = max(kinds, 1)
+    return [_draw_fault(rng, 0, at, "rollback") for at in rests[rng.randrange(step) :: step]]
 
 
 def _draw_beside(seed: int, seconds: float, kind: str) -> list[PlannedFault]:
@@ -196,6 +217,9 @@ def _draw_fault(rng: random.Random, number: int, at: float, kind: str) -> Planne
         victim, seconds = "follower" if choice < 0.5 else "leader", 0.1 + length
     elif kind == "flip":
         victim, seconds = "any", 0.2
+    elif kind == "rollback":
+        details |= {"age_seconds": round(0.05 + 2.0 * length * length, 3)}
+        victim, seconds = "leader" if choice < 0.3 else "follower", 0.0
     elif kind == "full_disk":
         seconds = 3.0 + 5.0 * length  # long enough for the log to need another segment
     elif kind == "clock":
