@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from client.fake import DONE, NO_LEADER, PROPOSE, RENEW, Answer, FakeNode, Request, cluster_of_fakes
+from client.fake import DONE, NO_LEADER, PROPOSE, READ, RENEW, Answer, FakeNode, Request, cluster_of_fakes
 from node.clusters import until
 from quorate.client._client import NativeClient
 from quorate.errors import NodeFailed, NoQuorum, SessionLost
@@ -43,6 +43,8 @@ class SharedStore:
             (count,) = struct.unpack_from("<H", ask.body)
             self.renewals.append(list(struct.unpack_from(f"<{count}Q", ask.body, 2)))
             return (DONE, 0, bytes(count))
+        if ask.kind == READ:
+            return (DONE, self.index, b"")
         assert ask.kind == PROPOSE
         if self.before():
             node.cut()

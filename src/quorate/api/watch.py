@@ -16,6 +16,7 @@ from quorate._old_names import keep_thread_classes
 from quorate.api.core import Core
 from quorate.client.flow import Flow, Pause, seconds
 from quorate.client.keys import Key, key_of, prefix_end
+from quorate.client.rollback import HistoryMark
 from quorate.errors import Compacted, Indeterminate, InvalidArgument, NoQuorum, NotLeader, Overloaded
 from quorate.recipes.context import TaskRunner, TaskWatchRunner
 from quorate.store.views import EventKind, WatchEvent
@@ -60,6 +61,7 @@ class WatchedHistory:
         self.returned = revision or 0  # all changes up to this revision have been returned
         self._fetched = revision  # all changes up to this revision have been fetched
         self._backend = core.backend
+        self._mark = HistoryMark(core.backend)
         self._prefix_length = len(core.prefix)
         self._start = name
         self._end = prefix_end(name) if prefix else name + b"\x00"
@@ -69,6 +71,7 @@ class WatchedHistory:
         """Watch from now on, unless a revision was given."""
         if self._fetched is None:
             self._fetched = self.returned = yield from self._backend.barrier(timeout)
+            self._mark = HistoryMark(self._backend)
             if self._backend.capabilities.watch == "latest":
                 # The service keeps no history, so the client has to listen from now on.
                 page = yield from self._backend.events(self._start, self._end, self._fetched, False, 0.0)
@@ -83,6 +86,7 @@ class WatchedHistory:
             left = deadline - time.monotonic()
             if left < 0:
                 return
+            self._check_history()
             try:
                 page = yield from self._backend.events(self._start, self._end, self._fetched, False, left)
             except (NotLeader, NoQuorum, Overloaded, Indeterminate):
@@ -95,10 +99,18 @@ class WatchedHistory:
                     "from the revision of that read",
                     first_available=page.first_available,
                 )
+            self._check_history()
             self._fetched = page.complete
             self.events.extend(page.events)
             if not self.events:
                 self.returned = self._fetched
+
+    def _check_history(self) -> None:
+        if self._mark.is_lost:
+            raise Compacted(
+                f"the cluster went back in time after this watch had reached revision {self._fetched}; read the keys "
+                "again, and watch from the revision of that read"
+            )
 
     def take(self) -> Event:
         """Return the next event that was fetched."""

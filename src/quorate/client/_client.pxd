@@ -100,7 +100,7 @@ cdef cppclass NodeConnection(Stream):
     cbool has_answered       # at least one request
     cbool probed             # a probe was sent, and nothing was received since
     uint64_t lagging_until   # the node did not answer a local read in time: until then, others get local reads
-    cbool revision_checked   # since it was opened, ClientLoop.revision was verified, or is being verified
+    uint32_t verify_round    # the first round of verification after it was opened; 0: the client had seen no revision
 
 # Returns the slot of the open connection to a node, or -1.
 cdef int connection_to(ClientLoop *loop, uint64_t node) noexcept nogil
@@ -163,7 +163,11 @@ cdef void inflight_stop(ClientLoop *loop) noexcept nogil
 
 # revision.pxi: does the cluster still have the history that the client has seen?
 
-# Sends a barrier to the leader.
+cdef struct Rollback:
+    uint64_t seen   # the client's newest revision
+    uint64_t found  # the lower revision that a barrier then returned
+
+# Sends a barrier to the leader, if one is needed.
 cdef int verify_revision(ClientLoop *loop, uint64_t now) except -1 nogil
 
 # session_driver.pxi: the way of client sessions to the leader
@@ -258,12 +262,13 @@ cdef cppclass ClientLoop:
     vector[uint32_t] free_inflight
     deque[uint64_t] waiting[2]         # by route: ids of requests that wait for a connection; some may be over
     uint64_t expiry_at                 # no request expires earlier
-    # The newest revision in any reply. Local reads never return an older state. A cluster that was restored from a backup
-    # begins below it, and a client that waits for later revisions would wait forever. So the client verifies the revision
-    # with a barrier on the leader whenever a restore is possible.
+    # The newest revision in any reply. Local reads never return an older state, unless the cluster has gone back.
     uint64_t revision
-    cbool revision_unverified
-    uint32_t verify_round
+    cbool revision_unverified          # a barrier has to be sent
+    uint32_t verify_round              # how many were sent
+    uint32_t verified_round            # the last one that client sessions need not wait for any more
+    int verify_connection              # the slot of the last one
+    uint64_t rollbacks                 # atomic: how often the cluster was found to have gone back
     cbool leader_suspect               # the leader was lost or refused a request, and nothing has confirmed one since
     cbool was_connected                # as the last event said
 
@@ -284,6 +289,7 @@ cdef cppclass ClientLoop:
     pthread_mutex_t lock
     pthread_cond_t changed             # the leader, the state or the topology changed, or the thread ended
     PublishedState published
+    Rollback unlogged                  # the last rollback, until a Python thread logs it; else zeros. `seen` is also atomic
 
 # Initializes what the loop owns. The caller sets the rest.
 cdef int loop_init(ClientLoop *loop) except -1

@@ -25,6 +25,7 @@ from quorate.store._csrc cimport command, command_admit
 
 from quorate import limits
 from quorate._forks import after_fork
+from quorate.client.rollback import log_rollback
 from quorate.engine._engine import PLAIN, REFUSED
 from quorate.engine.addresses import parse_address
 from quorate.engine.shutdown import at_end

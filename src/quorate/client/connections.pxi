@@ -177,6 +177,11 @@ cdef int update_leadership(ClientLoop *loop, uint64_t leader, uint64_t term, uin
     return 1
 
 
+cdef void forget_terms(ClientLoop *loop) noexcept nogil:
+    """Believe the next report of the leader and the members, whatever its term. A rollback lowers terms too."""
+    loop.term = loop.members_term = loop.members_applied = 0
+
+
 cdef int members_decode(ClientLoop *loop, const uint8_t *at, const uint8_t *end, uint16_t count) except -1 nogil:
     """Replace the list of members. Returns 0, and changes nothing, if the bytes are not exactly such a list."""
     cdef vector[KnownMember] members
@@ -236,6 +241,10 @@ cdef int process_topology(ClientLoop *loop, uint32_t slot, const frame *message,
     leader = load_le64(at + 25)
     term = load_le64(at + 33)
     applied = load_le64(at + 41)
+    if term < loop.term and message.kind == KIND_WELCOME:
+        # The leader itself denies the newer term, or no node is left that could report a leader of it.
+        if load_le64(at + 17) == loop.leader or (loop.leader == 0 and count_open(loop) == 0):
+            forget_terms(loop)
     if term > loop.members_term or (term == loop.members_term and applied >= loop.members_applied):
         if not members_decode(loop, at + TOPOLOGY_HEAD, at + message.length, load_le16(at + 49)):
             return ERROR_DAMAGED
@@ -276,6 +285,7 @@ cdef int process_welcome(ClientLoop *loop, uint32_t slot, const frame *message, 
         # The same node at another address: one connection is enough.
         return connection_close(loop, slot, ERROR_NONE, 0, now)
     connection.state = CONNECTION_OPEN
+    connection.verify_round = loop.verify_round + 1 if loop.revision else 0
     connection.deadline = 0
     connection.received_at = connection.used_at = now
     endpoint.last_error.kind = ERROR_NONE

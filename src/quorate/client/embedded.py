@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
+import time
 from typing import Any, Final, final
 
-from quorate.client.backend import Rows
-from quorate.client.flow import Flow
-from quorate.client.native import NativeBackend
+from quorate.client.backend import Events, Rows
+from quorate.client.flow import Flow, Pause
+from quorate.client.native import RETRY_SECONDS, NativeBackend
+from quorate.client.rollback import HistoryMark, log_rollback
 from quorate.engine._engine import PendingReply
 from quorate.engine.messages import Kind
-from quorate.errors import RequestTimeout
+from quorate.errors import Indeterminate, NoQuorum, NotLeader, Overloaded, Rejected, RequestTimeout
 from quorate.node.node import NativeNode
 from quorate.store import KeyValue, Reader
 from quorate.store.views import Acquisition, Permit, SessionView
 
 __all__ = ["EmbeddedBackend"]
+
+VERIFY_SECONDS: Final = 5.0
+"""The timeout of one attempt to verify the revision after a restart of the node."""
 
 
 @final
@@ -28,15 +34,58 @@ class EmbeddedBackend(NativeBackend):
         self._reader: Reader | None = None  # that of the last read; a restarted node has another one
         self._heard: Any = None  # the run of the node whose events reach the callbacks
         self._asked: dict[object, PendingReply] = {}  # long polls, above all
+        self._unverified = 0  # the revision before the node's restart, until a barrier was compared with it
+        self._rollbacks = 0
 
     def _engine(self) -> Any:
         run = self.node._running()
         if not run.alive:
             run.barrier(0.0).wait()  # raises: the node has stopped, or belongs to the parent process
         if run is not self._heard:
-            self._heard, self._dispatcher = run, None
-            self._listen(run)
+            self._follow_restart(run)
         return run
+
+    # Restarts of the node, which end all sessions. It may return with an older copy of its directory.
+
+    def _follow_restart(self, run: Any) -> None:
+        with self._turn.taken():
+            if run is self._heard:
+                return
+            if self._heard is not None:
+                self._unverified = max(self._unverified, self._heard.reader.revision)
+            self._heard, self._dispatcher = run, None
+        self._listen(run)
+        if self._unverified:
+            with contextlib.suppress(Rejected):  # the client is closed
+                self._background.start(self._verify_revision())
+
+    def _verify_revision(self) -> Flow[None]:
+        while self._unverified:
+            try:
+                yield from self.barrier(VERIFY_SECONDS)
+            except (NotLeader, NoQuorum, Overloaded, Indeterminate):  # noqa: PERF203
+                yield Pause(RETRY_SECONDS)
+
+    def barrier(self, timeout: float) -> Flow[int]:
+        """See :class:`~quorate.client.backend.Backend`. The first one after a restart reveals a rollback."""
+        self._check_open()
+        self._engine()
+        seen = self._unverified
+        revision = yield from super().barrier(timeout)
+        if seen:
+            with self._turn.taken():
+                if seen != self._unverified:
+                    return revision  # another barrier was faster
+                self._rollbacks += revision < seen
+                self._unverified = 0
+            if revision < seen:
+                log_rollback(seen, revision)
+        return revision
+
+    @property
+    def rollbacks(self) -> int:
+        """See :class:`NativeBackend`."""
+        return self._rollbacks
 
     # Reading
 
@@ -114,6 +163,18 @@ class EmbeddedBackend(NativeBackend):
     def acquisition(self, session: int, acquisition: int, timeout: float) -> Flow[Acquisition | None]:
         """See :class:`~quorate.client.backend.Backend`."""
         return (yield from self._fresh_reader(False, timeout)).acquisition(session, acquisition)
+
+    def events(self, start: bytes, end: bytes, after: int, permits: bool, timeout: float) -> Flow[Events]:
+        """See :class:`~quorate.client.backend.Backend`."""
+        self._check_open()
+        mark, deadline = HistoryMark(self), time.monotonic() + timeout
+        self._engine()
+        if self._unverified or mark.is_lost:
+            revision = yield from self.barrier(timeout)
+            if mark.is_lost:
+                return Events([], after, True, revision)
+            timeout = deadline - time.monotonic()
+        return (yield from super().events(start, end, after, permits, timeout))
 
     # The cluster
 

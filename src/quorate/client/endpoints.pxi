@@ -135,7 +135,7 @@ cdef int endpoint_connect(ClientLoop *loop, uint32_t number, uint64_t now) excep
     connection.in_flight = connection.in_flight_short = 0
     connection.received_at = connection.used_at = now
     connection.waiting_since = 0
-    connection.probed = connection.has_answered = connection.revision_checked = False
+    connection.probed = connection.has_answered = False
     connection.lagging_until = 0
     connection.out.clear()
     endpoint.connection = <int> slot

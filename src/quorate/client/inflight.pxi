@@ -211,6 +211,7 @@ cdef int inflight_send_waiting(ClientLoop *loop, uint64_t now) except -1 nogil:
     cdef InflightRequest *inflight
     cdef NodeConnection *connection
     cdef int slot
+    verify_revision(loop, now)  # first, so that callers know of a rollback when they get their answers
     for route in range(ROUTES):
         if loop.waiting[route].empty():
             continue
@@ -270,7 +271,7 @@ cdef int finish(ClientLoop *loop, uint32_t number, uint8_t outcome, uint64_t ind
     inflight.request = NULL
     loop.free_inflight.push_back(number)
     if request == NULL and inflight.kind == REQUEST_READ and outcome != OUTCOME_DONE:
-        loop.revision_unverified = True
+        verification_failed(loop, inflight.verify_round, outcome)
     if request != NULL:
         loop.stats.replies += 1
         request_answer(request, outcome, index, loop.term, loop.leader, result)
@@ -348,7 +349,9 @@ cdef int inflight_reply(ClientLoop *loop, uint32_t slot, const frame *reply, uin
     detach(loop, inflight)
     if inflight.request == NULL and inflight.kind == REQUEST_READ:
         if outcome == OUTCOME_DONE:
-            revision_verified(loop, inflight.verify_round, inflight.min_revision, index)
+            if revision_verified(loop, inflight.verify_round, inflight.min_revision, index):
+                forget_terms(loop)
+                update_leadership(loop, leader, term, connection.node, now)
         else:
             loop.paused_until[ROUTE_LEADER] = max(loop.paused_until[ROUTE_LEADER], now + ROUTE_PAUSE_US)
         return finish(loop, number, outcome, index, NULL)

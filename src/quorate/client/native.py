@@ -125,12 +125,19 @@ class NativeBackend(BaseBackend):
         self._client_sessions: weakref.WeakValueDictionary[int, ClientSession] = weakref.WeakValueDictionary()
         # Sessions with callbacks for their events, by the same ids.
         self._watched: dict[int, tuple[ClientSession, list[Callable[[str], None]]]] = {}
+        # The value of `rollbacks` when each session of open_session() was opened.
+        self._opened_after: weakref.WeakKeyDictionary[ClientSession, int] = weakref.WeakKeyDictionary()
         self._reported_state: State | None = None
         self._value_limit = 0  # bytes, as the cluster reported last
         self._dispatcher: EventDispatcher | None = None
 
     def _engine(self) -> Any:
         """Return the native node or client. Raises if there is none that can be used."""
+        raise NotImplementedError
+
+    @property
+    def rollbacks(self) -> int:
+        """How often this client has found that the cluster went back in time."""
         raise NotImplementedError
 
     def _check_open(self) -> None:
@@ -393,6 +400,7 @@ class NativeBackend(BaseBackend):
                 client_session.close(timeout)
             raise
         self._client_sessions[client_session.id] = client_session
+        self._opened_after[client_session] = self.rollbacks
         opened: ClientSession = client_session
         return opened
 
@@ -420,19 +428,22 @@ class NativeBackend(BaseBackend):
         """See :class:`~quorate.client.backend.Backend`."""
         self._client_sessions.pop(client_session.id, None)
         self._watched.pop(client_session.id, None)
+        rollbacks = self._opened_after.pop(client_session, 0)
         is_lost = client_session.state == "lost"
         with contextlib.suppress(SessionLost):  # it has ended, as the caller wants
             yield client_session.close(timeout)
         if is_lost and client_session.session:
-            # The local clock or a time limit has ended the session. Without this request, the cluster could keep the
-            # session and its keys for up to its ttl.
-            end = commands.session_end(client_session.session, SessionEnd.GOODBYE)
             with contextlib.suppress(QuorateError):
-                yield from self._request(
-                    lambda engine, seconds: engine.propose(end, seconds),
-                    min(timeout, GOODBYE_SECONDS),
-                    idempotent=True,
-                )
+                yield from self._end_lost_session(client_session.session, rollbacks, min(timeout, GOODBYE_SECONDS))
+
+    def _end_lost_session(self, session: int, rollbacks: int, timeout: float) -> Flow[None]:
+        """End a session that the local clock or a time limit has ended. The cluster could keep it for up to its ttl."""
+        deadline = time.monotonic() + timeout
+        yield from self.barrier(timeout)  # reveals a rollback, after which the id may belong to another client
+        if self.rollbacks == rollbacks:
+            end = commands.session_end(session, SessionEnd.GOODBYE)
+            left = deadline - time.monotonic()
+            yield from self._request(lambda engine, seconds: engine.propose(end, seconds), left, idempotent=True)
 
     # Callbacks
 

@@ -151,6 +151,19 @@ cdef class NativeClient:
                 outcome=NotHappened("nothing was sent"))
         return 0
 
+    cdef int report_rollback(self) except -1:
+        """Log a rollback once, in the first Python thread that comes by. The native thread must not run Python code."""
+        cdef Rollback rollback
+        if not atomic_load64(&self.loop.unlogged.seen):
+            return 0
+        pthread_mutex_lock(&self.loop.lock)
+        rollback = self.loop.unlogged
+        atomic_store64(&self.loop.unlogged.seen, 0)
+        pthread_mutex_unlock(&self.loop.lock)
+        if rollback.seen:
+            log_rollback(rollback.seen, rollback.found)
+        return 0
+
     # Start and end
 
     def start(self):
@@ -176,6 +189,7 @@ cdef class NativeClient:
                 _running.discard(self)
             finally:
                 self.closing_thread = None
+        self.report_rollback()
 
     def __enter__(self):
         return self
@@ -321,6 +335,7 @@ cdef class NativeClient:
         cdef buffer *copy = NULL
         cdef PendingReply pending
         self.check_process()
+        self.report_rollback()
         if not 0 <= timeout < 1e9:
             raise InvalidArgument(f"invalid timeout {timeout!r}: expected a finite number of seconds, at least 0")
         if kind < REQUEST_PROPOSE or kind > REQUEST_TRANSFER:
@@ -343,6 +358,7 @@ cdef class NativeClient:
         """
         cdef ClientLoop *loop = self.loop
         self.check_process()
+        self.report_rollback()
         if self.secret is not None and self.secret.name is not None:
             # Nodes let only the same user continue the session.
             label = (self.secret.name.encode() + b"@" + label)[:limits.LABEL_BYTES_MAX]
@@ -365,7 +381,9 @@ cdef class NativeClient:
         term)``; ``("session", id, state)``; ``("overflow",)`` if events were dropped because this method was not called for long.
         """
         self.check_process()
-        return event_queue_wait(self.loop.events, timeout, self.name_of)
+        events = event_queue_wait(self.loop.events, timeout, self.name_of)
+        self.report_rollback()
+        return events
 
     # State
 
@@ -415,6 +433,13 @@ cdef class NativeClient:
         connected = self.loop.published.connected
         pthread_mutex_unlock(&self.loop.lock)
         return connected
+
+    @property
+    def rollbacks(self) -> int:
+        """How often the client has found that the cluster went back in time."""
+        if not self.forked:
+            self.report_rollback()
+        return atomic_load64(&self.loop.rollbacks)
 
     def wait_connected(self, double timeout):
         """Wait until a node is connected that knows a leader.

@@ -47,6 +47,11 @@ class RemoteBackend(NativeBackend):
         secret = self.native.secret
         return super().client_name if secret is None or secret.name is None else secret.name
 
+    @property
+    def rollbacks(self) -> int:
+        """See :class:`NativeBackend`."""
+        return 0 if self._native is None else self._native.rollbacks
+
     def _engine(self) -> Any:
         return self._native or self._reconnect()
 

@@ -35,7 +35,7 @@ cdef int client_session_send(void *context, Request *request) except -1 nogil:
 
 cdef int client_sessions_turn(ClientLoop *loop, uint64_t now) except -1 nogil:
     cdef int slot = leader_connection(loop, now)
-    if slot < 0:
+    if slot < 0 or not is_verified(loop, slot):
         if loop.client_sessions_connection >= 0:
             loop.client_sessions_connection = -1
             client_sessions_connected(loop.client_sessions, False, now)

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias, final
 
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import range_of
+from quorate.client.rollback import HistoryMark
 from quorate.engine.shutdown import is_over
 from quorate.errors import Indeterminate, NoQuorum, NotLeader, Overloaded, QuorateError, Rejected
 from quorate.mapping.spawner import Spawner
@@ -89,6 +90,7 @@ class PrefixFollower:
         self._subscriber = subscriber
         self._process = os.getpid()
         self._revision = 0
+        self._mark = HistoryMark(context.backend)
         self._known: dict[bytes, int] = {}  # the revision of each key that the subscriber has
         self._stop_job: Callable[[], None] | None = None
 
@@ -111,12 +113,15 @@ class PrefixFollower:
             self._stop_job()
 
     def _read(self, timeout: float | None = None) -> Flow[None]:
+        mark = HistoryMark(self._context.backend)
         rows, revision = yield from read_prefix(self._context, self._prefix, timeout)
         if self.closed:  # an answer can overtake the end of the job
             return
         changes = {key: KeyChange(None, revision) for key in self._known if key not in rows}
-        changes.update((key, row) for key, row in rows.items() if self._known.get(key) != row.revision)
+        known = {} if self._mark.is_lost else self._known  # after a rollback, equal revisions may have other values
+        changes.update((key, row) for key, row in rows.items() if known.get(key) != row.revision)
         self._report(changes, revision)
+        self._mark = mark
 
     def _report(self, changes: Changes, revision: int) -> None:
         self._subscriber.apply(changes, revision)
@@ -151,13 +156,13 @@ class PrefixFollower:
             is_current = False
 
     def _poll(self) -> Flow[None]:
-        """Report changes until the follower is closed, or the cluster has compacted the history that it needs."""
+        """Report changes until the follower is closed, or the cluster no longer has the history that it needs."""
         start, end = range_of("", "", self._prefix, self._context.prefix)
         after = self._revision
         changes: dict[bytes, KeyChange] = {}
         report_at = 0.0
         idle_check_at = time.monotonic() + LONG_POLL_SECONDS
-        while not self.closed:
+        while not self.closed and not self._mark.is_lost:
             now = time.monotonic()
             if changes and now >= report_at:
                 self._report(changes, after)

@@ -9,6 +9,7 @@ from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key, Value, value_of
 from quorate.client.outcomes import KINDS, checked
+from quorate.client.rollback import HistoryMark
 from quorate.errors import Indeterminate, LockLost, NoQuorum, NotLeader, Overloaded, Rejected, SessionLost
 from quorate.recipes.acquisition import PermitHolders
 from quorate.recipes.context import RecipeContext, TaskRunner
@@ -69,11 +70,14 @@ class LeaderObserver:
         self.after: int | None = None  # all changes up to this revision are known
         self.is_stale = True  # something changed since the leader was read
         self.last: Leader | None = None
+        self._mark = HistoryMark(context.backend)
 
     def next(self) -> Flow[Leader]:
         """Wait for a leader that differs from the last one, even if connections fail."""
         backend, timeout = self.context.backend, self.context.timeout
         while True:
+            if self._mark.is_lost:
+                self._mark, self.after, self.is_stale = HistoryMark(backend), None, True
             try:
                 if self.after is None:
                     self.after = yield from backend.barrier(timeout)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, final
 
 from quorate.client.flow import Flow
+from quorate.client.rollback import HistoryMark
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.names import Name, wait_for_events
 from quorate.store import KeyValue
@@ -93,6 +94,7 @@ class GroupView:
         self.last_change = 0  # the revision of the last change, or of the last full read
         self.updated_at = 0.0  # when this view was last known to be current, in seconds of time.monotonic()
         self._context = context
+        self._mark = HistoryMark(context.backend)
         self._start, self._end = name.span(PREFIX)
 
     def read(self, timeout: float) -> Flow[list[Change]]:
@@ -100,6 +102,7 @@ class GroupView:
         rows: list[KeyValue] = []
         start = self._start
         revisions = []
+        mark = HistoryMark(self._context.backend)
         while True:
             page = yield from self._context.backend.range(start, self._end, 0, False, timeout)
             rows += page.rows
@@ -111,7 +114,7 @@ class GroupView:
         for row in rows:
             member = self._member(row.key, row.value, row.create_revision, row.mod_revision, row.session)
             self.members[member.name] = member
-        self.revision = revisions[0]
+        self.revision, self._mark = revisions[0], mark
         while self.revision < revisions[-1]:  # the pages have several revisions; the history brings them to one
             yield from self.next_changes(timeout)
         self.last_change = self.revision
@@ -123,6 +126,8 @@ class GroupView:
 
         If the history since the last call is not kept any more, only its result is returned, not each step.
         """
+        if self._mark.is_lost:
+            return (yield from self.read(self._context.timeout))
         page = yield from wait_for_events(self._context, self._start, self._end, self.revision, seconds)
         if page is None:
             return []

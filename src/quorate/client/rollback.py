@@ -1,0 +1,44 @@
+"""What a client does in Python when its cluster has gone back in time, as after the restore of a virtual machine.
+
+`revision.pxi` finds that out for a remote client, and `embedded.py` for a client of a node in this process.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import final
+
+__all__ = ["HistoryMark", "log_rollback"]
+
+_log = logging.getLogger("quorate.client")
+
+
+def log_rollback(seen: int, found: int) -> None:
+    """Log that a linearizable read has found a lower revision than the client had seen before."""
+    _log.error(
+        "the cluster went back in time: this client has seen revision %d, but the cluster was then at %d. Acknowledged "
+        "writes are lost, tokens will repeat, and this client has given up its sessions and locks. Check whether nodes "
+        "were started from older copies of their disks, or without their data",
+        seen,
+        found,
+    )
+
+
+@final
+class HistoryMark:
+    """Tells whether the cluster has gone back since this object was created.
+
+    Code that keeps a revision between requests needs it, because the new history soon reaches that revision too. Only
+    the backends of nodes count their ``rollbacks``.
+    """
+
+    __slots__ = ("_backend", "_rollbacks")
+
+    def __init__(self, backend: object) -> None:
+        self._backend = backend
+        self._rollbacks: int = getattr(backend, "rollbacks", 0)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the revisions of that time may name other changes now."""
+        return getattr(self._backend, "rollbacks", 0) > self._rollbacks
