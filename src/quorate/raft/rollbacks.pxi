@@ -139,7 +139,7 @@ cdef bint accepts_verdict(Core *core, const NativeMessage *heartbeat) noexcept n
     cdef const vector[uint64_t] *voters = &configuration_of(core).incoming
     cdef const entry *supporters = <const entry *>&heartbeat.entries[0]
     cdef size_t i, count = 0
-    for i in range(supporters.length // 8):
+    for i in range(<size_t>supporters.length // 8):
         count += contains(voters, load_le64(entry_bytes(supporters) + 8 * i))
     return core.configuration_index < core.history.conflict_index or 2 * count > voters.size()
 

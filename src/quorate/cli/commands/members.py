@@ -109,7 +109,7 @@ def remove(name: str, url: str | None, timeout: float, as_json: bool) -> None:
     """Remove a member. Then stop its process and delete its data directory."""
     with connect(url) as client:
         client.remove_member(name, timeout=timeout)
-    report_done(as_json, f"{name} was removed; stop its process, and remove its data directory")
+    report_done(as_json, f"{name} was removed; stop its process, and do not start it with its data directory again")
 
 
 @members.command()

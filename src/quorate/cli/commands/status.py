@@ -49,7 +49,9 @@ RESULT_WORDS: Final = {
 VERDICT_WORDS: Final = {
     "same": "all members have the same state at entry {index}",
     "different": "the members differ at entry {index}; keep a copy of each directory, then remove the members that "
-    "differ and add them again with empty directories",
+    "differ and add them again with empty directories and --join",
+    "no_majority": "the members differ at entry {index}, and no majority agrees; keep all directories, and start the "
+    "missing members, or keep the data of one member with `quorate recover`",
     "incomplete": "not all members could be compared at entry {index}",
 }
 
@@ -265,7 +267,10 @@ def _show(members: list[dict[str, Any]]) -> None:
 def _show_comparison(comparison: dict[str, Any]) -> None:
     for member in comparison["members"]:
         click.echo(visible(f"{member['name']}: {RESULT_WORDS[member['result']].format_map(member)}"))
-    click.echo(VERDICT_WORDS[comparison["verdict"]].format_map(comparison))
+    verdict = comparison["verdict"]
+    if verdict == "different" and all(member["result"] != "same" for member in comparison["members"]):
+        verdict = "no_majority"
+    click.echo(VERDICT_WORDS[verdict].format_map(comparison))
 
 
 def _age(seconds: float) -> str:
