@@ -115,7 +115,7 @@ def test_watch_returns_thousands_of_changes(client: Any) -> None:
         (lambda c: c.watch("k", revision=-1), "revision"),
         (lambda c: c.watch("k", revision=1.5), "revision"),
         (lambda c: c.watch("k", timeout=-1), "timeout"),
-        (lambda c: c.watch("k").next(float("inf")), "timeout"),
+        (lambda c: c.watch("k").next(float("nan")), "timeout"),
     ],
 )
 def test_invalid_arguments_are_refused(client: Any, wrong: Any, message: str) -> None:

@@ -48,7 +48,7 @@ def test_services_outlast_outages_and_stop_on_sigterm(tmp_path: Path) -> None:
             runs, rows = client.count(prefix="cron/run/"), log.read_text().count('"wrote"')
             until(lambda: client.count(prefix="cron/run/") > runs and log.read_text().count('"wrote"') > rows)
             until(lambda: f"config/greeting = {value}" in log.read_text())
-            until(lambda: len(client.services.find("greeter")) == 2 and client.group("sharded-cache").members())
+            until(lambda: len(client.services.discover("greeter")) == 2 and client.group("sharded-cache").members())
             until(lambda: any(holder.token > revision for holder in client.lock("orders/shard/0").holders()))
             assert [process.args for process in processes if process.poll() is not None] == []
 

@@ -6,6 +6,8 @@ import asyncio
 import gc
 import math
 import queue
+import subprocess
+import sys
 import threading
 from typing import Any
 
@@ -144,3 +146,30 @@ def test_running_coroutine_is_canceled_before_on_deposed(one_node: Any) -> None:
         return events
 
     assert asyncio.run(main()) == ["canceled", b"me"]
+
+
+PROGRAM = """
+import math, os, signal, sys
+import quorate
+
+with quorate.connect(sys.argv[1], timeout=30) as client:
+    election = client.election(f"program {os.getpid()}")
+    leader = election.candidate(on_deposed=lambda: print("deposed", flush=True))
+    term = leader.wait()
+    election.candidate().close()
+    if not (child := os.fork()):
+        leader.close()
+        os._exit(leader.wait(math.inf) is not None)
+    assert os.waitpid(child, 0)[1] == 0 and election.leader().token == term.token
+    standby = election.candidate()
+    signal.signal(signal.SIGALRM, lambda *_: sys.exit() if "gevent" in sys.modules else standby.close())
+    signal.setitimer(signal.ITIMER_REAL, 0.1)
+    assert standby.wait(math.inf) is None
+"""
+
+
+@pytest.mark.parametrize("patch", ["", "import gevent.monkey; gevent.monkey.patch_all()"], ids=["threads", "gevent"])
+def test_candidate_ignores_a_forked_child_and_ends_by_a_signal(one_node: Any, patch: str) -> None:
+    command = [sys.executable, "-c", patch + PROGRAM, url_of(one_node)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stdout) == (0, "deposed\n"), done.stderr
