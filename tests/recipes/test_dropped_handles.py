@@ -31,19 +31,23 @@ def test_dropped_handle_warns_once(threads: quorate.Client, kind: str, caplog: p
 
 def test_handles_that_have_ended_do_not_warn(one_node: Any, caplog: pytest.LogCaptureFixture) -> None:
     with one_node.client() as client:
-        client.election("quiet").campaign().resign()
-        client.session(label="quiet").close()
-        handles = [client.election("quiet").campaign(), client.session(label="quiet"), client.group("quiet").join("a")]
+        client.election("undropped").campaign().resign()
+        client.session(label="undropped").close()
+        handles = [
+            client.election("undropped").campaign(),
+            client.session(label="undropped"),
+            client.group("undropped").join("a"),
+        ]
     del client, handles
     gc.collect()
-    assert "quiet" not in caplog.text
+    assert "undropped" not in caplog.text
 
 
 def test_dropped_client_warns_of_its_membership_and_keeps_its_lock(
     one_node: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert one_node.client().lock("of a dropped client").acquire()
-    one_node.client().group("forgotten").join("a")
-    until(lambda: gc.collect() >= 0 and "'forgotten' was released because its client" in caplog.text)
+    one_node.client().group("of-nobody").join("a")
+    until(lambda: gc.collect() >= 0 and "'of-nobody' was released because its client" in caplog.text)
     with one_node.client() as other:
         assert other.lock("of a dropped client").force_release("the test ends") == 1

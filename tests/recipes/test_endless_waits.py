@@ -66,7 +66,7 @@ def end_waits(client: quorate.Client) -> None:
     client.put_many({"key": b"1", "settings/rate": b"1"})
 
 
-@pytest.mark.parametrize("face", FACES)
+@pytest.mark.parametrize("face", ["threads", pytest.param("asyncio", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("begins", ["before", pytest.param("during", marks=pytest.mark.slow)])
 def test_waits_outlast_an_outage_that_ends_their_sessions(face: str, begins: str) -> None:
     with (

@@ -62,17 +62,17 @@ def test_full_lease_outlives_a_member_process(ending: str) -> None:
 
 def test_only_close_ends_what_was_dropped(one_node: Any) -> None:
     client = quorate.connect(url_of(one_node))
-    client.election("kept", full_lease=True).campaign()
-    client.put("kept", b"", session=client.session(full_lease=True))
+    client.election("full-kept", full_lease=True).campaign()
+    client.put("full-kept", b"", session=client.session(full_lease=True))
     sessions = weakref.ref(getattr(client._core.backend, "_sessions", client._core.backend))
     del client
     gc.collect()
     with one_node.client() as other:
         with pytest.raises(quorate.NotHappened):
-            other.election("kept").campaign(timeout=0.2)
-        assert other.get("kept")
+            other.election("full-kept").campaign(timeout=0.2)
+        assert other.get("full-kept")
         sessions().close()
-        until(lambda: not other.election("kept").leader() and not other.get("kept"), 5)
+        until(lambda: not other.election("full-kept").leader() and not other.get("full-kept"), 5)
     until(lambda: gc.collect() >= 0 and sessions() is None)
 
 
