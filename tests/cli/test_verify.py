@@ -77,6 +77,8 @@ def test_one_changed_byte_is_found(tmp_path):
         cluster.nodes["a"].stop()
         without_majority = {"a": "no_answer", "b": "different", "c": "different"}
         assert verify(cluster.leader(), tmp_path, timeout=1) == (3, "different", without_majority)
+        shown = invoke("status", "--verify", "--timeout=2", f"--url=quorate://{node.address}", cwd=tmp_path)
+        assert "keep all directories" in shown.output
 
 
 @pytest.mark.slow

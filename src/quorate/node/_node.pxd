@@ -755,7 +755,7 @@ cdef cppclass Loop:
     SessionExpiry expiry          # session_expiry.pxi
     Processes processes           # processes.pxi
     Members members               # member*.pxi, store_version.pxi
-    Snapshots *snapshots          # snapshot*.pxi
+    Snapshots *snapshots          # snapshot*.pxi, rollbacks.pxi
     Peers peers                   # peer*.pxi
     Clients clients               # client*.pxi
     Shared shared                 # status.pxi
