@@ -11,7 +11,8 @@ import pytest
 
 import quorate.app as q
 from cli.running import PATIENCE
-from quorate import ConfigError, Indeterminate
+from quorate import ConfigError, Indeterminate, Unreachable
+from quorate.app import sync
 from quorate.cli.processes.signals import handling
 
 app = q.App("threads")
@@ -81,3 +82,14 @@ def test_call_passes_on_the_timeout_that_a_signal_handler_raises(url):
 
     with handling([signal.SIGUSR1], time_out), app.connect_sync(url) as running, pytest.raises(TimeoutError):
         running.call(signal_the_caller())
+
+
+def test_wait_for_a_thread_that_connects_is_bounded(url, monkeypatch):
+    def connect():  # as a log handler may, this waits for another thread that uses the connection
+        errors.append(in_daemon_thread(running.open).exception(PATIENCE))
+        return app.connect(url)
+
+    monkeypatch.setattr(sync, "OTHER_THREAD_SECONDS", 0.01)
+    errors, running = [], sync.SyncRunning(connect)
+    with running:
+        assert isinstance(errors[0], Unreachable)

@@ -12,6 +12,7 @@ import threading
 import types
 from bisect import bisect_right
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from uuid import UUID
 
@@ -391,3 +392,15 @@ def test_forked_child_changes_the_ring_while_a_thread_of_its_parent_does() -> No
     may_continue.set()
     changer.join()
     assert ring.get_nodes() == {"slow"}
+
+
+def test_weight_function_that_waits_for_another_change_is_no_deadlock(monkeypatch: pytest.MonkeyPatch) -> None:
+    def weigh(**conf: Any) -> int:
+        with ThreadPoolExecutor(1) as thread, pytest.raises(QuorateError, match="another thread"):
+            thread.submit(ring.remove_node, "a").result()
+        return 1
+
+    monkeypatch.setattr("quorate.compat.uhashring.ring._CHANGE_SECONDS", 0)
+    ring = HashRing(weight_fn=weigh)
+    ring.add_node("a")
+    assert ring.get_node("key") == "a"

@@ -143,12 +143,13 @@ class Sharing:
             try:
                 self._take(fcntl.LOCK_EX)
                 with self._turn:
-                    if self.wanted:
-                        self._run()
-                        _log.info("process %d runs the shared node %s", os.getpid(), self._node.name)
-                    else:
+                    if not self.wanted:
                         self._give_back()
-                    return
+                        return
+                    self._run()
+                # Log without the lock, for which a handler of the program may be waiting.
+                _log.info("process %d runs the shared node %s", os.getpid(), self._node.name)
+                return
             except QuorateError as error:  # noqa: PERF203
                 self._give_back()
                 _log.warning("cannot take over the shared node %s: %s", self._node.name, error)

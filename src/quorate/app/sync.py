@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import dataclasses
 import os
 import threading
@@ -18,7 +19,7 @@ from quorate.app.core.django_tests import refuse_real_url
 from quorate.app.running import Running
 from quorate.backends.reply import Reply
 from quorate.client.thread_loops import new_event_loop, run_forever
-from quorate.errors import ConfigError, ConnectionLost
+from quorate.errors import ConfigError, ConnectionLost, Unreachable
 
 __all__ = ["SyncRunning"]
 
@@ -26,6 +27,8 @@ T = TypeVar("T")
 
 UNWIND_SECONDS: Final = 5.0
 """How long closing waits for cancelled code, which may ignore its cancellation."""
+OTHER_THREAD_SECONDS: Final = 60.0
+"""How long to wait for another thread that is connecting. It may be stuck in a log handler that waits for this one."""
 NOT_CONNECTED: Final = "the app is not connected: call components inside `with app.connect_sync(...) as running`"
 
 _inherited: Final[list[_Connection]] = []
@@ -90,8 +93,15 @@ class SyncRunning:
         if connection is not None:
             connection.close()
 
-    def _lock(self) -> threading.Lock:
-        return self._locks.setdefault(os.getpid(), threading.Lock())
+    @contextlib.contextmanager
+    def _lock(self) -> Iterator[None]:
+        lock = self._locks.setdefault(os.getpid(), threading.Lock())
+        if not lock.acquire(timeout=OTHER_THREAD_SECONDS):
+            raise Unreachable(f"this process is still connecting after {OTHER_THREAD_SECONDS:g} s: try again later")
+        try:
+            yield
+        finally:
+            lock.release()
 
     def _current(self) -> _Connection:
         connection = self._connection
@@ -118,7 +128,7 @@ class _Connection:
         self.running = running
         self._loop = new_event_loop()
         self._thread = threading.Thread(target=run_forever, args=[self._loop], name="quorate.app", daemon=True)
-        self._submitting = threading.Lock()
+        self._submitting = threading.RLock()  # a signal handler or a finalizer may make a call meanwhile
         """Prevents submitting a call to a stopped loop, which would block the calling thread forever."""
         self._is_stopping = False
         self._thread.start()

@@ -8,17 +8,20 @@ differ, and of two nodes that share a point the one added last has it.
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, KeysView
+from contextlib import AbstractContextManager
 from typing import Any
 
 from quorate.engine.slot import Turn
-from quorate.errors import InvalidArgument
+from quorate.errors import InvalidArgument, Rejected
 
 from .runtime import Configuration, Continuum, KetamaRing, MetaRing, Runtime
 
 __all__ = ["HashRing"]
 
+_CHANGE_SECONDS = 60.0
 _DEFAULT_CONFIGURATION: Configuration = {"weight": 1}
 
 
@@ -103,9 +106,22 @@ class HashRing:
             merged[name] = conf
         return merged, changed
 
+    def _take_turn(self) -> AbstractContextManager[None]:
+        """Wait for the change of another thread, but not forever: its ``weight_fn`` may be waiting for this thread."""
+        deadline = time.monotonic() + _CHANGE_SECONDS
+
+        def check_deadline() -> None:
+            if time.monotonic() > deadline:
+                raise Rejected(
+                    f"another thread has been changing this ring for {_CHANGE_SECONDS:g} s: check what its weight_fn "
+                    "or hash_fn waits for"
+                )
+
+        return self._changing.taken(check_deadline)
+
     def __setitem__(self, nodename: Hashable, conf: Any = _DEFAULT_CONFIGURATION) -> None:
         """Add the node, or change its configuration (a dict, or an int that is its weight)."""
-        with self._changing.taken():
+        with self._take_turn():
             configured, changed = self._configured({nodename: conf})
             self.runtime._publish(configured, [nodename] if changed else ())
 
@@ -113,14 +129,14 @@ class HashRing:
 
     def __delitem__(self, nodename: Hashable) -> None:
         """Remove the node; ``KeyError`` if it is not there."""
-        with self._changing.taken():
+        with self._take_turn():
             self.runtime._remove_node(nodename)
 
     remove_node = __delitem__
 
     def regenerate(self) -> None:
         """Build the ring again from the nodes' configurations, and call ``weight_fn`` again for each."""
-        with self._changing.taken():
+        with self._take_turn():
             configured, _ = self._configured(dict(self.runtime._nodes))
             self.runtime._publish(configured, configured)
 
