@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from quorate.postgres.database import Database
 
-__all__ = ["copy_rights_sql", "warn_of_readers", "without_public_rights"]
+__all__ = ["copy_rights_sql", "owned_like", "warn_of_readers", "without_public_rights"]
 
 # `grantee` is a column of aclexplode(), where 0 stands for PUBLIC.
 _GRANTEE: Final = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END"
@@ -82,6 +82,34 @@ BEGIN
 END;
 """
 
+# The creator has to inherit the rights of the new owner, or else it would lock itself out. Sequences and indexes follow
+# their table.
+_OWNED_LIKE: Final = """
+DECLARE
+    _heir regrole := (SELECT relowner FROM pg_class WHERE oid = to_regclass('{schema}.{model}'));
+    _old_routines oid[] := ARRAY(SELECT oid FROM pg_proc WHERE pronamespace = to_regnamespace('{schema}'));
+    _old_tables oid[] := ARRAY(SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace('{schema}'));
+    _object text;
+BEGIN
+    {statements}
+    IF pg_has_role(_heir, 'USAGE') AND {condition} THEN
+        BEGIN
+            FOR _object IN
+                SELECT 'ROUTINE ' || oid::regprocedure FROM pg_proc WHERE pronamespace = to_regnamespace('{schema}')
+                    AND oid <> ALL (_old_routines) AND starts_with(proname, 'quorate_')
+                UNION ALL
+                SELECT 'TABLE ' || oid::regclass FROM pg_class WHERE relnamespace = to_regnamespace('{schema}')
+                    AND oid <> ALL (_old_tables) AND starts_with(relname, 'quorate_') AND relkind = 'r'
+            LOOP
+                EXECUTE format('ALTER %s OWNER TO %s', _object, _heir);
+            END LOOP;
+        EXCEPTION WHEN insufficient_privilege THEN
+            NULL;
+        END;
+    END IF;
+END;
+"""
+
 # Lists the roles that can read the tables, except their owner and this worker's role. A worker that does not own the
 # tables may get its rights through a group, so its groups are then left out too.
 _OTHER_READERS: Final = f"""
@@ -109,6 +137,16 @@ def without_public_rights(statements: str, tables: Sequence[str]) -> str:
 def copy_rights_sql(model: str, table: str) -> str:
     """Return a block of PL/pgSQL that gives a new table the owner and the rights of ``model``, except public ones."""
     return _COPY_RIGHTS.replace("{model}", model).replace("{table}", table)
+
+
+def owned_like(model: str, statements: str, *, only_members: bool = False) -> str:
+    """Return a block of PL/pgSQL that runs ``statements``, and gives what they create the owner of the table ``model``.
+
+    The creator may be a temporary member of that role, whose own objects are dropped with it. Nothing changes if
+    ``model`` does not exist, or if the creator is not a member. A superuser counts as one, unless ``only_members``.
+    """
+    condition = "current_setting('is_superuser') = 'off'" if only_members else "true"
+    return _OWNED_LIKE.replace("{model}", model).replace("{condition}", condition).replace("{statements}", statements)
 
 
 async def warn_of_readers(database: Database, tables: Sequence[str]) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.postgres.rights import copy_rights_sql, without_public_rights
+from quorate.postgres.rights import copy_rights_sql, owned_like, without_public_rights
 from quorate.postgres.sql import exclusively, has_table
 
 __all__ = [
@@ -101,7 +101,7 @@ _EXISTS: Final = f"""{has_table(TABLE)} AND EXISTS (
 
 CREATE: Final = exclusively(
     f"""IF NOT {has_table(TABLE)} THEN {_TABLE}{copy_rights_sql("quorate_kv_rows", TABLE)} END IF;
-    {without_public_rights(_PROCEDURE, [TABLE])}""",
+    {owned_like(TABLE, without_public_rights(_PROCEDURE, [TABLE]))}""",
     unless=_EXISTS,
 )
 INSPECT: Final = f"""

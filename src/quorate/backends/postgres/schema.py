@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.postgres.rights import without_public_rights
+from quorate.postgres.rights import owned_like, without_public_rights
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
 __all__ = ["HISTORY_BYTES", "ROUTINES_VERSION", "TABLES", "create_statement"]
@@ -564,11 +564,12 @@ DECLARE
 def create_statement(max_lease: float) -> str:
     """Return one statement that creates what is missing and replaces the routines, which an upgrade or rename needs."""
     routines = f"{_ERAS}{_READS}{_WRITES}{_SESSIONS}"
+    everything = without_public_rights(_TABLES + routines, TABLES)
     body = f"""
         IF NOT {has_table("quorate_kv_head")} THEN
-            {CREATE_SCHEMA}{without_public_rights(_TABLES + routines, TABLES)}{_FIRST_ROWS}
+            {CREATE_SCHEMA}{owned_like("quorate_heads", everything, only_members=True)}{_FIRST_ROWS}
         ELSIF EXISTS (SELECT FROM {{schema}}.quorate_kv_head WHERE version = 1) THEN
-            {without_public_rights(routines, TABLES)}{_UPGRADE_STORED_PLACE}
+            {owned_like("quorate_kv_head", without_public_rights(routines, TABLES))}{_UPGRADE_STORED_PLACE}
         END IF;
     """
     for placeholder, text in (

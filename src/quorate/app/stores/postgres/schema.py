@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from quorate.app.stores.postgres import schema_indexes as indexes
-from quorate.postgres.rights import without_public_rights
+from quorate.postgres.rights import owned_like, without_public_rights
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
 __all__ = ["CREATE", "REWRITE", "TABLES", "UPGRADE", "UPGRADES", "VERSION", "WRITER_DAYS"]
@@ -443,9 +443,10 @@ INSERT INTO {{schema}}.quorate_upgrades VALUES (2);
 {indexes.TABLES}{indexes.ROUTINES}{_COPY_OWNER_AND_GRANTS.replace("{tables}", "['quorate_indexed', 'quorate_seals']")}
 """
 
+_EVERYTHING: Final = without_public_rights(_TABLES + _CHECK + _READS + _WRITES + _UPGRADE_1 + _UPGRADE_2, TABLES)
 
 CREATE: Final = exclusively(
-    CREATE_SCHEMA + without_public_rights(_TABLES + _CHECK + _READS + _WRITES + _UPGRADE_1 + _UPGRADE_2, TABLES),
+    CREATE_SCHEMA + owned_like("quorate_kv_head", _EVERYTHING, only_members=True),
     unless=has_table("quorate_version"),
 )
 """One statement that creates everything, unless it exists."""
