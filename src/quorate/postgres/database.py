@@ -10,6 +10,7 @@ import os
 import time
 from typing import Any, Final, final
 
+from quorate._untraced import starts_no_trace
 from quorate.errors import (
     AccessDenied,
     ConfigError,
@@ -81,6 +82,7 @@ class Database:
         """Return a statement as the server gets it."""
         return query.replace("{schema}", f'"{self.url.schema}"')
 
+    @starts_no_trace
     async def fetch(
         self,
         query: str,
@@ -174,6 +176,8 @@ class Database:
                 kind = None  # an error in the NOTIFY queue may occur after the commit
             if code == "08P01" and "authentication failed" in reason:  # PgBouncer has one code for all its errors
                 kind = AccessDenied
+            if code == "28P01":
+                reason += "; if the password has changed, restart this process with the new URL"
             if code == "42501" and "quorate_" in reason:
                 rights = ["EXECUTE ON ALL ROUTINES"]
                 if "function" not in reason and "procedure" not in reason:

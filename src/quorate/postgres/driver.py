@@ -1,69 +1,83 @@
-"""Imports asyncpg, which is optional, or says how to get it. Patches it where it has no option that we need."""
+"""Imports asyncpg, which is optional, and opens Quorate's own connections with it.
+
+The program may use asyncpg too, so nothing in it is patched. Where it has no option that we need, we use its argument
+``loop``, through which it opens all sockets of one connection.
+"""
+
+from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import ssl
-import sys
-from types import SimpleNamespace
-from typing import Any
+from collections.abc import Callable, Coroutine
+from typing import Any, final
 
 from quorate.engine.fork_delay import delay_forks
 from quorate.engine.handshakes import ForkSafeTls
+from quorate.postgres.driver_internals import abandon_tls_request, cancel_tasks_of
 
 try:
     import asyncpg
 except ImportError as error:
     raise ImportError("PostgreSQL needs the package asyncpg: pip install asyncpg") from error
 
-__all__ = ["asyncpg"]
+__all__ = ["asyncpg", "connect"]
 
 
-def _patch_tls_upgrade() -> None:
-    """Keep asyncpg from logging "Future exception was never retrieved".
-
-    If connecting is canceled just as the socket opens, asyncpg fails a future that nothing awaits yet. asyncpg also
-    opens connections of its own to cancel statements, so its callers cannot avoid that. This patch only suppresses the
-    log line.
-    """
-    upgrade: Any = getattr(asyncpg.connect_utils, "TLSUpgradeProto", None)
-    if upgrade is None:
-        return
-    report_loss = upgrade.connection_lost
-
-    def connection_lost(self: Any, error: Exception | None) -> None:
-        report_loss(self, error)
-        with contextlib.suppress(AttributeError, asyncio.CancelledError, asyncio.InvalidStateError):
-            self.on_data.exception()  # marks it as retrieved
-
-    upgrade.connection_lost = connection_lost
+async def connect(dsn: str, timeout: float) -> tuple[Any, asyncio.Transport]:
+    """Return a new connection of asyncpg, and its transport."""
+    with contextlib.ExitStack() as fork_delay:
+        # Before it opens a socket, asyncpg creates a TLS context, even for a server without TLS.
+        fork_delay.enter_context(delay_forks())
+        loop = _ConnectionLoop(before_socket=fork_delay.close)
+        connection = await asyncpg.connect(dsn, timeout=timeout, statement_cache_size=0, loop=loop)
+    loop.cancel_tasks = cancel_tasks_of(connection)
+    return connection, loop.newest_transport
 
 
-def _patch_tls_contexts() -> None:
-    """Delay forks while asyncpg creates a TLS context or shakes hands. It creates one even for a server without TLS."""
-    parse = getattr(asyncpg.connect_utils, "_parse_connect_arguments", None)
-    if parse is None:
-        return
+@final
+class _ConnectionLoop:
+    """The running event loop, as one connection sees it. That opens a further socket to cancel a statement."""
 
-    @delay_forks()
-    def parse_arguments(*arguments: Any, **options: Any) -> Any:
-        parsed = parse(*arguments, **options)
-        context = getattr(parsed[1], "ssl", None)
-        if isinstance(context, ssl.SSLContext) and context is not options.get("ssl"):  # that one is the program's own
+    newest_transport: asyncio.Transport
+
+    def __init__(self, before_socket: Callable[[], None]) -> None:
+        self._loop: Any = asyncio.get_running_loop()
+        self._before_socket = before_socket
+        self.cancel_tasks: set[asyncio.Task[Any]] = set()
+        self.time, self.call_later = self._loop.time, self._loop.call_later  # each statement needs these
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loop, name)
+
+    def create_task(self, coroutine: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
+        task: asyncio.Task[Any] = self._loop.create_task(coroutine, **options)
+        # asyncpg would keep the task, because it looks for it with current_task(), which knows only the real loop.
+        task.add_done_callback(self.cancel_tasks.discard)
+        return task
+
+    async def create_unix_connection(self, *arguments: Any, **options: Any) -> tuple[asyncio.Transport, Any]:
+        self._before_socket()
+        self.newest_transport, protocol = await self._loop.create_unix_connection(*arguments, **options)
+        return self.newest_transport, protocol
+
+    async def create_connection(
+        self, new_protocol: Callable[[], Any], *address: Any, **options: Any
+    ) -> tuple[asyncio.Transport, Any]:
+        self._before_socket()
+        if context := options.get("ssl"):
             context.sslobject_class = ForkSafeTls
-        return parsed
+        protocol = new_protocol()
+        try:
+            self.newest_transport, _ = await self._loop.create_connection(lambda: protocol, *address, **options)
+        except BaseException:
+            abandon_tls_request(protocol)
+            raise
+        return self.newest_transport, protocol
 
-    asyncpg.connect_utils._parse_connect_arguments = parse_arguments
-
-
-def _patch_password_hashing() -> None:
-    """Delay forks while OpenSSL hashes the password without the GIL."""
-    protocol: Any = sys.modules.get("asyncpg.protocol.protocol")
-    if getattr(protocol, "hashlib", None) is hashlib:
-        protocol.hashlib = SimpleNamespace(**vars(hashlib))
-        protocol.hashlib.pbkdf2_hmac = delay_forks()(hashlib.pbkdf2_hmac)
-
-
-_patch_tls_upgrade()
-_patch_tls_contexts()
-_patch_password_hashing()
+    async def start_tls(
+        self, transport: asyncio.Transport, protocol: Any, context: ssl.SSLContext, **options: Any
+    ) -> Any:
+        context.sslobject_class = ForkSafeTls
+        self.newest_transport = await self._loop.start_tls(transport, protocol, context, **options)
+        return self.newest_transport

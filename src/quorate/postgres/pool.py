@@ -24,8 +24,9 @@ from collections import deque
 from collections.abc import Coroutine
 from typing import Any, Final, NamedTuple, final
 
+from quorate._untraced import starts_no_trace
 from quorate.client.waiting import wait_for
-from quorate.postgres.driver import asyncpg
+from quorate.postgres.driver import asyncpg, connect
 from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Pool", "PooledConnection"]
@@ -72,8 +73,9 @@ _log = logging.getLogger("quorate.postgres")
 class PooledConnection:
     """A connection of asyncpg with its statements."""
 
-    def __init__(self, driver: Any) -> None:
+    def __init__(self, driver: Any, transport: asyncio.Transport) -> None:
         self.driver: Final = driver
+        self.transport: Final = transport
         self.statements: Final[dict[str, Any]] = {}
         self.used_at = time.monotonic()
         self.is_urgent = False
@@ -90,9 +92,10 @@ class PooledConnection:
 
     def fileno(self) -> int:
         """Return the descriptor of the socket, or -1 if it is closed."""
-        stream = None if self.driver.is_closed() else self.driver._transport.get_extra_info("socket")
+        stream = None if self.driver.is_closed() else self.transport.get_extra_info("socket")
         return -1 if stream is None else int(stream.fileno())
 
+    @starts_no_trace
     async def is_answering(self) -> bool:
         """Return whether the server answers soon. asyncpg first completes the cancellation of an earlier statement."""
         try:
@@ -101,6 +104,7 @@ class PooledConnection:
             return False
         return True
 
+    @starts_no_trace
     async def is_direct(self, timeout: float, condition: str = "true") -> bool:
         """Return whether the connection leads to the server without a pooler, and an SQL condition holds there."""
         # A pooler invents the id of the process.
@@ -400,17 +404,18 @@ class Pool:
                 attempt.add_done_callback(_close_if_connected)
         raise max(errors.values(), key=_rank_error)
 
+    @starts_no_trace
     async def _connect_to(self, dsn: str) -> PooledConnection:
-        driver = await asyncpg.connect(dsn, timeout=self._url.connect_timeout, statement_cache_size=0)
-        if hasattr(driver._transport, "max_size"):  # uvloop has a buffer of its own
-            driver._transport.max_size = RECEIVE_BYTES
+        driver, transport = await connect(dsn, self._url.connect_timeout)
+        if hasattr(transport, "max_size"):  # uvloop has a buffer of its own
+            transport.max_size = RECEIVE_BYTES
         # asyncpg has no option for keepalives, so set them on the socket.
-        stream = driver._transport.get_extra_info("socket")
+        stream = transport.get_extra_info("socket")
         if stream is not None and stream.family != socket.AF_UNIX:
             for option in self._url.socket_options:
                 with contextlib.suppress(OSError):  # the connection is already lost
                     stream.setsockopt(*option)
-        return PooledConnection(driver)
+        return PooledConnection(driver, transport)
 
 
 def _start(work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

@@ -17,6 +17,7 @@ from contextvars import ContextVar
 from typing import Any, Final, final
 
 from quorate.app.core.durations import FOREVER_SECONDS
+from quorate.postgres.driver_internals import transport_of
 
 __all__ = ["Breaker", "watch"]
 
@@ -93,7 +94,7 @@ def watch(connection: Any) -> Any:
     """Return a driver's connection, and attach its socket to the current :class:`Breaker` if there is one."""
     if (breaker := _current.get()) is not None:
         breaker.has_borrowed = True
-        transport = getattr(connection, "_transport", None)  # asyncpg has no public way to its socket
+        transport = transport_of(connection)
         if transport is not None and not transport.is_closing():
             breaker.attach(transport.get_extra_info("socket").fileno())
         elif hasattr(connection, "fileno") and not connection.closed:

@@ -243,7 +243,7 @@ def _bind_of(session: Any) -> Any:
     session = getattr(session, "sync_session", session)
     with contextlib.suppress(UnboundExecutionError):
         return session.get_bind()
-    binds = session.binds if hasattr(session, "binds") else session._Session__binds  # private before SQLAlchemy 2.1
+    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})  # private before SQLAlchemy 2.1
     if (bind := _only_bind(binds)) is None:
         raise InvalidArgument(
             "it is not clear which engine of the session has Quorate's tables: create the session with bind=engine, or "

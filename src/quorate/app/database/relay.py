@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar, final
 
 import msgspec
 
+from quorate._untraced import starts_no_trace
 from quorate.app.core.records.messages import StoredMessage, pair_name
 from quorate.app.core.records.slots import Declaration
 from quorate.app.database import tables
@@ -132,6 +133,7 @@ class Databases:
         for name in self._threads:
             await asyncio.wait([asyncio.wrap_future(self._end_thread(name))], timeout=STOP_SECONDS)
 
+    @starts_no_trace
     async def run(self, name: str, script: Script[T], context: Any = None) -> T:
         """Run a script in the database ``name``, with a time limit.
 

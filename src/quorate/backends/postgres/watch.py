@@ -17,6 +17,7 @@ import logging
 from collections.abc import Sequence
 from typing import Any, Final, final
 
+from quorate._untraced import starts_no_trace
 from quorate.backends.history import Change
 from quorate.backends.postgres.channel import StatementChannel
 from quorate.backends.postgres.thread import LoopThread, wait_until_set
@@ -210,6 +211,7 @@ class Watcher:
             self._wake.set()
             await wait_until_set(self._listen_again, seconds)
 
+    @starts_no_trace
     async def _listen_once(self) -> bool:
         """Listen until the connection is closed or the server changes. Return False if listening is of no use."""
         head, pool = await self._channel.attached(), self._channel.database.pool
