@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterator
 from typing import Any, Final, TypeVar, final
 
 from quorate.app import App
+from quorate.app.core.django_internals import is_in_test_case
 from quorate.app.core.durations import Duration
 from quorate.errors import ConfigError
 from quorate.testing.apps import SETTLE_SECONDS, AppRig, run_app
@@ -70,7 +71,7 @@ def _refuse_django_test_case(app: App) -> None:
     """Raise ConfigError if the app uses the database of a running Django ``TestCase``, which never commits."""
     if aliases := [alias for alias, database in app.databases.items() if database.own_pool]:
         for connection in importlib.import_module("django.db").connections.all(initialized_only=True):
-            if connection.alias in aliases and any(block._from_testcase for block in connection.atomic_blocks):
+            if connection.alias in aliases and is_in_test_case(connection):
                 raise ConfigError(
                     f"a worker cannot see what this test writes to the database {connection.alias}, because it never "
                     "commits: use TransactionTestCase, or django_db(transaction=True) with pytest"

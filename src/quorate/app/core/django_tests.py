@@ -14,6 +14,7 @@ import traceback
 from typing import Final
 
 from quorate._switches import check_switch
+from quorate.app.core.django_internals import is_django_test
 from quorate.client.urls import COMMAND_URL_VARIABLE, VARIABLE, parse_url
 from quorate.errors import ConfigError
 
@@ -34,12 +35,6 @@ _real_urls: Final[dict[str, str]] = {}
 
 Comparing with ``is`` then tells ``app.connect(url())`` in a view from a test that spells out the same URL.
 """
-
-
-def is_django_test() -> bool:
-    """Return whether Django's test runner or pytest-django has set this process up."""
-    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # Django has no public API for this
-    return hasattr(test_state, "saved_data")
 
 
 def add_real_url(url: str) -> str:

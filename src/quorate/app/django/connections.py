@@ -17,6 +17,7 @@ from django.db import close_old_connections, connections, reset_queries
 from quorate import Node
 from quorate.api.sharing import socket_path
 from quorate.app import App, CallInfo, Database
+from quorate.app.core.django_internals import may_have_thread
 from quorate.app.core.django_tests import add_real_url, environment_url, register_environment_url
 from quorate.app.database.drivers import Dialect, pool_of
 from quorate.app.model.extensions import Finish, Observer
@@ -91,7 +92,7 @@ class _BrokenConnectionCloser(Observer):
         return self._finish
 
     def _finish(self, error: BaseException | None) -> None:
-        if error is None or not SyncToAsync.single_thread_executor._threads:  # most apps never start that thread
+        if error is None or not may_have_thread(SyncToAsync.single_thread_executor):  # most apps never start it
             return
         if self._check is None or self._check.running() or self._check.done():
             with contextlib.suppress(RuntimeError):  # the interpreter is exiting

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Literal, TypeVar, final, overload
 
 from quorate._switches import check_switch
+from quorate.app.core.asyncio_internals import was_gather_canceled
 from quorate.app.model.context import current
 from quorate.app.workflows.replay.cancellation import shield_from_anyio
 from quorate.app.workflows.replay.loop import RunTask, is_cancellation
@@ -161,7 +162,7 @@ async def _map_with_gather(
     gathering: Any = None  # with eager tasks, work() runs before this is assigned
 
     def is_gather_canceled() -> bool:
-        return gathering is not None and bool(gathering._cancel_requested)  # Python 3.10 lacks Task.cancelling()
+        return gathering is not None and was_gather_canceled(gathering)  # Python 3.10 lacks Task.cancelling()
 
     async def work() -> None:
         for index, item in pending:

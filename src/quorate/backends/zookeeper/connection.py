@@ -36,7 +36,15 @@ from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.zookeeper.probes import Address, Probes
 from quorate.backends.zookeeper.wire import AddTreeWatch, Handler, RemoveWatches, decode_event
 from quorate.client.flow import Flow
-from quorate.errors import AccessDenied, ConnectionLost, Indeterminate, LimitExceeded, NoQuorum, SessionLost
+from quorate.errors import (
+    AccessDenied,
+    ConfigError,
+    ConnectionLost,
+    Indeterminate,
+    LimitExceeded,
+    NoQuorum,
+    SessionLost,
+)
 
 __all__ = ["RENEWAL_SHARE", "SessionConnection", "too_short"]
 
@@ -60,6 +68,12 @@ SASL_REQUIRED: Final = (
 T = TypeVar("T")
 
 _log = logging.getLogger("quorate.backends")
+
+_CLIENT_NAMES: Final = ("_call", "_child_watchers", "_connection", "_data_watchers", "_session_id")
+_CONNECTION_NAMES: Final = (
+    "_authenticate_with_sasl", "_connect_attempt", "_expand_client_hosts", "_invoke", "_read_response",
+    "_read_watch_event", "_socket", "_write_sock",
+)  # fmt: skip
 
 
 class Watcher(Protocol):
@@ -103,6 +117,13 @@ def too_short(wanted: float, minimum: float) -> LimitExceeded:
     )
 
 
+def _check_private_names(client: Any) -> None:
+    """Raise ConfigError if kazoo lacks a private name that this module uses. No other module uses any."""
+    missing = [name for name in _CLIENT_NAMES if not hasattr(client, name)]
+    if missing := missing or [name for name in _CONNECTION_NAMES if not hasattr(client._connection, name)]:
+        raise ConfigError(f"ZooKeeper needs {missing[0]}, which this kazoo lacks: pip install 'kazoo>=2.11,<2.12'")
+
+
 @final
 class SessionConnection:
     """A kazoo client and its session. It connects to other servers as long as the session lives.
@@ -111,6 +132,7 @@ class SessionConnection:
     """
 
     def __init__(self, client: Any, ttl: float, report: Callable[[str], None], shown: str) -> None:
+        _check_private_names(client)
         self.opened: Final[Reply[None]] = Reply()
         self.ended: Final[Reply[None]] = Reply()  # set when the client stops using this session
         self.watchers: Final[set[Watcher]] = set()

@@ -63,7 +63,9 @@ def read_exit_code(process: BaseProcess) -> int | None:
         try:
             os.kill(process.pid, 0)
         except ProcessLookupError:
-            vars(process)["_popen"].returncode = LOST_EXIT_CODE  # so that multiprocessing forgets the process too
+            if popen := getattr(process, "_popen", None):  # there is no public way to make multiprocessing forget it
+                popen.returncode = LOST_EXIT_CODE
+            return LOST_EXIT_CODE
         except PermissionError:  # the process is alive, but a task has changed its user id
             pass
     return process.exitcode

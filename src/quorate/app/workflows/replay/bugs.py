@@ -11,6 +11,10 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.app.core.asyncio_internals import (
+    exception_of,
+    has_unretrieved_exception,
+)
 from quorate.app.values.exceptions import members_of
 from quorate.app.values.tracebacks import format_traceback
 from quorate.app.workflows.journal.records import shorten, to_stored_error
@@ -84,10 +88,10 @@ def report_unawaited(program: Program, id: str, loop: RunLoop, *, is_silent: boo
     The run does not become stuck, because its code may still await the failed task and catch the exception. With
     ``is_silent``, nothing is logged.
     """
-    failed = [task for task in loop.failed if task._log_traceback]
+    failed = [task for task in loop.failed if has_unretrieved_exception(task)]
     loop.failed.clear()
     for task in failed:
-        error = task._exception
+        error = exception_of(task)
         is_bug = (
             error is not None
             and not is_cancellation(error)

@@ -17,6 +17,12 @@ from typing import Any, Final, final
 
 from quorate import errors
 from quorate.app.core._core import Step
+from quorate.app.core.asyncio_internals import (
+    awaited_by,
+    callbacks_of,
+    has_pending_cancel,
+    wrap_errors_of,
+)
 from quorate.app.workflows.replay.loop import RunLoop, RunTask, is_cancellation
 
 __all__ = [
@@ -64,13 +70,13 @@ class Cancellation:
 
         This method is in ``RunLoop.watchers``, so the loop calls it whenever it schedules a task to resume.
         """
-        if task not in self._tasks_not_resumed or not arguments or arguments[0] is not task._fut_waiter:  # type: ignore[attr-defined]
+        if task not in self._tasks_not_resumed or not arguments or arguments[0] is not awaited_by(task):
             return arguments
         self._tasks_not_resumed.remove(task)
         if not self._tasks_not_resumed:
             self._loop.watchers.remove(self._replace_cancel)
         awaited = arguments[0]
-        if not (task._must_cancel or awaited.cancelled() or is_cancellation(awaited.exception())):  # type: ignore[attr-defined]
+        if not (has_pending_cancel(task) or awaited.cancelled() or is_cancellation(awaited.exception())):
             return arguments  # the task was awaiting another task, which has caught the cancel
         failed_future = self._loop.create_future()
         failed_future.set_exception(Canceled(self._message))
@@ -151,7 +157,7 @@ def cancel_at_next_await(
     def repeat() -> None:
         if count_cancels(task) < count:
             return
-        waiters = [other for other in loop.tasks if other._fut_waiter is task] if task.done() else [task]  # type: ignore[attr-defined]
+        waiters = [other for other in loop.tasks if awaited_by(other) is task] if task.done() else [task]
         for waiter in waiters:
             if count_cancels(waiter) and not (is_exempt(waiter) or is_cancel_pending(waiter)):
                 if sys.version_info >= (3, 11):
@@ -183,7 +189,7 @@ def shield_from_anyio() -> contextlib.AbstractContextManager[object]:
 
 def is_cancel_pending(task: asyncio.Task[Any] | None) -> bool:
     """Return whether a running task has been canceled, so that its next await will raise CancelledError."""
-    return task is not None and bool(task._must_cancel)  # type: ignore[attr-defined]
+    return task is not None and bool(has_pending_cancel(task))
 
 
 @final
@@ -203,10 +209,10 @@ def _prepare_task_groups(loop: RunLoop) -> None:
     the done callbacks of each task, and on each coroutine's stack, where ``async with`` keeps ``__aexit__``.
     """
     for task in loop.tasks:
-        methods = [callback for callback, _ in task._callbacks or ()]
+        methods = [callback for callback, _ in callbacks_of(task) or ()]
         for method in (*methods, *gc.get_referents(*_coroutines_of(task))):
             if type(method) is MethodType and isinstance(group := method.__self__, asyncio.TaskGroup):  # type: ignore[attr-defined, unused-ignore]
-                group._errors = _GroupErrors(group._errors)  # type: ignore[attr-defined, unused-ignore]
+                wrap_errors_of(group, _GroupErrors)
 
 
 def _coroutines_of(task: asyncio.Task[Any]) -> Iterator[Any]:
@@ -224,7 +230,7 @@ def cancel_awaits(loop: RunLoop, steps: Iterable[asyncio.Future[Any]], text: str
     futures = dict.fromkeys(steps)
     for task in loop.tasks:
         modules = [None, *(coroutine.cr_frame.f_globals.get("__name__") for coroutine in _coroutines_of(task))]
-        future = task._fut_waiter  # type: ignore[attr-defined]
+        future = awaited_by(task)
         if modules[-1] in _WAITING_MODULES and type(future) is asyncio.Future and not future.done():
             futures[future] = None
     for future in futures:

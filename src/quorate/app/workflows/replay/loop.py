@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeAlias, final
 
 from quorate.app.core._core import BaseRunLoop, Step
+from quorate.app.core.asyncio_internals import awaited_by
 from quorate.app.values.exceptions import members_of
 from quorate.app.workflows.replay.timeouts import patch_asyncio_timeout
 from quorate.errors import Canceled
@@ -85,7 +86,7 @@ class RunTask(asyncio.Task[Any]):
     @property
     def awaited(self) -> asyncio.Future[Any] | None:
         """The future that the task is waiting for."""
-        return self._fut_waiter  # type: ignore[attr-defined, no-any-return]
+        return awaited_by(self)  # type: ignore[no-any-return]
 
     def cancel(self, msg: Any = None) -> bool:
         """See ``asyncio.Task``."""

@@ -11,6 +11,9 @@ import asyncio
 import math
 from typing import Any, Final, final
 
+from quorate.app.core.asyncio_internals import (
+    arguments_of,
+)
 from quorate.app.workflows.replay.loop import RunLoop, RunTask
 from quorate.app.workflows.replay.steps import Step
 
@@ -67,8 +70,9 @@ class Timers:
         """Add a timer to the replay's ``waits``. ``task`` is the asyncio task that has created the timer."""
         self._handles[step.key], self._waits[step.key] = handle, step
         if isinstance(task, RunTask):
-            if handle._args and isinstance(handle._args[0], asyncio.Future):  # as in asyncio.sleep()
-                task.wait, step.future = step, handle._args[0]
+            arguments = arguments_of(handle)
+            if arguments and isinstance(arguments[0], asyncio.Future):  # as in asyncio.sleep()
+                task.wait, step.future = step, arguments[0]
             if step.until is not None:
                 handle.task = task
                 task.timers += 1

@@ -11,10 +11,11 @@ from typing import Any
 
 import click
 from django.conf import settings
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from quorate._inherited import reset_process
 from quorate.app.core.django_tests import inherited_url, refuse_real_url
+from quorate.app.django.base_command import ProcessAwareCommand
 from quorate.app.django.connections import embedded_node, url
 from quorate.app.django.project import find_aliases
 from quorate.cli import main
@@ -24,7 +25,7 @@ from quorate.errors import ConfigError, QuorateError
 __all__ = ["Command"]
 
 
-class QuorateCommand(BaseCommand):  # type: ignore[misc]
+class QuorateCommand(ProcessAwareCommand):
     """The management command ``quorate``."""
 
     help = "Run any command of `quorate` with the URL of this project, such as: quorate app status django"
@@ -36,7 +37,7 @@ class QuorateCommand(BaseCommand):  # type: ignore[misc]
 
     def handle(self, *words: str, **options: Any) -> None:
         """Run the command."""
-        if self._called_from_command_line:
+        if self.owns_process:
             reset_process()
         try:
             with contextlib.ExitStack() as stack:
@@ -47,7 +48,7 @@ class QuorateCommand(BaseCommand):  # type: ignore[misc]
         except QuorateError as error:
             raise CommandError(str(error), returncode=2 if isinstance(error, ConfigError) else 1) from error
         except SystemExit as exit:  # click always ends with this
-            if exit.code and self._called_from_command_line:
+            if exit.code and self.owns_process:
                 raise
             if exit.code:
                 raise CommandError("the command has failed: see its error above", returncode=exit.code) from None

@@ -15,11 +15,12 @@ from dataclasses import replace
 from typing import Any, Final
 
 import click
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import CommandError
 
 from quorate._inherited import reset_process
 from quorate.app import App
 from quorate.app.core.django_tests import inherited_url, is_django_test, refuse_real_url
+from quorate.app.django.base_command import ProcessAwareCommand
 from quorate.app.django.connections import OPTION_VARIABLE, embedded_node, url
 from quorate.app.django.pools import THREADS, fit_to_pools, grow_pools
 from quorate.app.django.project import find_aliases, find_backends, find_configured_app
@@ -53,7 +54,7 @@ _OWN_HELP: Final = {
 }
 
 
-class Command(BaseCommand):  # type: ignore[misc]
+class Command(ProcessAwareCommand):
     """The management command ``quorate_worker``."""
 
     help = "Run Django's tasks, and the app in the setting QUORATE_APP, until SIGTERM or Ctrl-C."
@@ -73,7 +74,7 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def handle(self, *arguments: Any, **given: Any) -> None:
         """Run the worker, or a supervisor of several."""
-        if self._called_from_command_line:
+        if self.owns_process:
             reset_process()
         try:
             with contextlib.ExitStack() as stack:
@@ -84,7 +85,7 @@ class Command(BaseCommand):  # type: ignore[misc]
     def _run(self, given: dict[str, Any], stack: contextlib.ExitStack) -> None:
         # This needs the original sys.argv, so it runs before the passwords are masked.
         program = self._find_program(given)
-        if self._called_from_command_line:
+        if self.owns_process:
             hide_passwords_in_argv()
         options = parse_options(given)
         reload, with_console = options.pop("reload"), options.pop("with_console")
@@ -113,10 +114,10 @@ class Command(BaseCommand):  # type: ignore[misc]
             if exit_code := supervise(settings, options["workers"], reload=reload):
                 raise CommandError("a worker cannot start: see its error above", returncode=exit_code)
             return
-        if self._called_from_command_line:
+        if self.owns_process:
             gc.set_threshold(*GC_THRESHOLDS)
         grow_pools([plan.threads or THREADS for plan in apps.values()])
-        run_apps(apps, settings.http, forces_exit=self._called_from_command_line)
+        run_apps(apps, settings.http, forces_exit=self.owns_process)
 
     def _find_program(self, given: dict[str, Any]) -> tuple[str, ...]:
         """Return the command that runs one worker of this project. The settings module is in the environment."""
@@ -124,7 +125,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         if given.get("pythonpath"):
             words.append(f"--pythonpath={given['pythonpath']}")
         count = len(sys.argv) - 1
-        if self._called_from_command_line and count and sys.orig_argv[-count:] == sys.argv[1:]:
+        if self.owns_process and count and sys.orig_argv[-count:] == sys.argv[1:]:
             return sys.executable, *sys.orig_argv[1:-count], *words  # manage.py may prepare the environment
         code = f"import sys; sys.path = {sys.path!r}; import django.core.management as m; m.execute_from_command_line()"
         return find_python(), "-c", code, *words
