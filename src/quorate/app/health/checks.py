@@ -129,7 +129,7 @@ class ReachabilityProbe:
                     tunneled = neighbor.name
                     await self._peers.connect(neighbor.name, neighbor.route)  # later probes reuse this connection
             except Unreachable as error:
-                self._note_failure(own_name, neighbor, error)
+                await self._note_failure(own_name, neighbor, error)
             else:
                 self._suspect, self._has_logged = None, False
                 self._problems.set_unreachable(None)
@@ -137,9 +137,12 @@ class ReachabilityProbe:
             await self._publish_note(own.session, TunnelNote(tunneled, tunnel.obstacle or tunnel.persistent_error))
         return PROBE_SECONDS
 
-    def _note_failure(self, own_name: str, neighbor: Worker, error: Unreachable) -> None:
+    async def _note_failure(self, own_name: str, neighbor: Worker, error: Unreachable) -> None:
         if self._suspect != neighbor:  # one failure may be a worker that is just leaving
             self._suspect, self._suspected_at = neighbor, time.monotonic()
+            return
+        if not await self._watcher.is_in_contact():  # then the tunnel is down too, and the neighbor may have left
+            self._suspect = None
             return
         self._problems.set_unreachable(neighbor.name, str(error))
         has_outlived_lease = time.monotonic() > self._suspected_at + self._watcher.replacement_seconds

@@ -10,6 +10,7 @@ import logging
 import math
 from typing import Final, final
 
+from quorate.app.core.repeats import Repeats
 from quorate.app.placement.formats import FormatGuard, markers_up_to
 from quorate.app.placement.table import NEWEST_FORMAT, RELEASES
 from quorate.app.placement.watcher import TableWatcher
@@ -35,6 +36,7 @@ class Finalizer:
         self._guard = guard
         self._table = table = watcher.table
         self._binding = binding
+        self._repeats = Repeats()
         self._seen_worker_changes = -1
         self._format_in_store = 0
         self._last_format = table.finalized_format if table.declarations else NEWEST_FORMAT
@@ -57,7 +59,8 @@ class Finalizer:
                 await self._binding.mark(markers_up_to(format))
                 self._format_in_store = format
         except QuorateError as error:
-            _log.warning("cannot finish finalizing the app %s, and will try again: %s", app, error)
+            if self._repeats.may_log():
+                _log.warning("cannot finish finalizing the app %s, and will try again: %s", app, error)
             return RETRY_SECONDS
         if format > self._last_format:
             release = RELEASES[format - 1]

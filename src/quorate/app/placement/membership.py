@@ -388,7 +388,8 @@ class Membership:
                 try:
                     self._session = await self._join()
                 except QuorateError as error:  # noqa: PERF203
-                    _log.warning("the worker %s cannot join: %s", self.worker.name, error)
+                    if self._repeats.may_log(f"join: {type(error).__name__}"):
+                        _log.warning("the worker %s cannot join: %s", self.worker.name, error)
                     await asyncio.sleep(REPORT_SECONDS if isinstance(error, ConfigError) else RETRY_SECONDS)
             _log.info("the worker %s has joined again", self.worker.name)
 

@@ -9,6 +9,7 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
+from quorate.app.core.repeats import Repeats
 from quorate.app.placement.table import LIVE, WORKERS, Table, Worker, decode_worker
 from quorate.app.stores.binding import postgres_of
 from quorate.backends.service import KeyRow
@@ -36,6 +37,7 @@ class TableWatcher:
         self.outdated_by = ""
         """Why the table cannot be read again, as after a restore of the cluster. Empty while the table is current."""
         self._client = client
+        self._repeats = Repeats()
         self._waiting: dict[asyncio.Future[None], None] = {}
         self._listeners: list[Callable[[], None]] = []
         self._task: asyncio.Task[None] | None = None
@@ -50,6 +52,14 @@ class TableWatcher:
         """The end of the pause after PostgreSQL's latest failover, as a time of ``time.monotonic()``."""
         service = postgres_of(self._client)
         return 0.0 if service is None else service.withheld_until
+
+    async def is_in_contact(self) -> bool:
+        """Return whether the cluster or database answers this process."""
+        try:
+            await self._client.get(LIVE)
+        except QuorateError:
+            return False
+        return True
 
     async def start(self) -> None:
         """Read the whole placement table, and then watch it for changes."""
@@ -128,7 +138,8 @@ class TableWatcher:
                 # This process was cut off for so long that the history has been compacted.
                 await self._read_again()
             except QuorateError as error:
-                _log.warning("cannot watch the app's table: %s", error)
+                if self._repeats.may_log("watch"):
+                    _log.warning("cannot watch the app's table: %s", error)
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _read_again(self) -> None:
@@ -137,7 +148,8 @@ class TableWatcher:
                 return await self._read()
             except QuorateError as error:
                 self.outdated_by = str(error)
-                _log.warning("cannot read the app's table: %s", error)
+                if self._repeats.may_log("read"):
+                    _log.warning("cannot read the app's table: %s", error)
             await asyncio.sleep(RETRY_SECONDS)
 
     def _wake(self) -> None:
