@@ -8,6 +8,7 @@ import shlex
 import subprocess
 import sys
 import threading
+import time
 import urllib.request
 from pathlib import Path
 from urllib.parse import urljoin, urlsplit
@@ -17,6 +18,7 @@ import pytest
 from app.support.django_project import TWO_SETTINGS, new_project
 from backends.setups import installed
 from polling import until
+from postgres.haproxy import haproxy
 from postgres.hosts import HUB, NETWORKS, SAME_HOST, SAME_PORT, Hub, HubPgBouncer, HubPostgres, inside
 from postgres.setups import role_of
 
@@ -37,6 +39,9 @@ class Host:
         if setup == "pgbouncer":
             url = stack.enter_context(HubPgBouncer(self.postgres, pool_size=20)).route(url)
         self.url = url.replace("127.0.0.1", HUB)
+        if setup == "haproxy":
+            server = f"127.0.0.1:{self.postgres.port}"
+            self.url = url.replace(server, stack.enter_context(haproxy(server, HUB)))
 
     def start(self, *arguments, machine=None, **options):
         environment = os.environ | {"QUORATE_URL": self.url, "PYTHONPATH": str(TESTS)}
@@ -48,10 +53,12 @@ class Host:
         self.machines[process] = machine
         return process
 
-    def start_workers(self, count):
+    def start_workers(self, count, *options):
         logs = [self.folder / f"{len(self.machines) + number}.log" for number in range(count)]
         files = [self.stack.enter_context(log.open("wb")) for log in logs]
-        workers = [self.start("quorate", "app", "run", "postgres.hosted_app:app", stderr=file) for file in files]
+        workers = [
+            self.start("quorate", "app", "run", "postgres.hosted_app:app", *options, stderr=file) for file in files
+        ]
         until(lambda: all(b"worker started" in log.read_bytes() for log in logs), PATIENCE)
         return workers
 
@@ -182,6 +189,43 @@ def test_frozen_worker_is_waited_for_and_a_vanished_one_is_not(host):
     until(lambda: host.count_signs() < 3)
     request("finish hold vanish")
     assert len(host.attempts("vanish")) == 2
+
+
+@pytest.mark.parametrize("setup", ["haproxy"])
+def test_worker_that_vanishes_behind_a_proxy_is_not_waited_for(host):
+    host.start_workers(2, "--listen=none", "--frozen-seconds=3600")
+    request = host.start_web()
+    host.hub.unplug(host.machines[host.begin(request, "hold", "vanish")])
+    until(lambda: len(host.attempts("vanish")) == 2, PATIENCE)
+    assert (host.folder / "0.log").read_bytes().count(b"is behind a proxy") == 1
+
+
+@pytest.mark.parametrize("setup", ["dropped"])
+def test_idle_timeout_of_the_server_repeats_no_frozen_task(host):
+    if int(host.postgres.sql("SHOW server_version_num")) >= 140000:
+        host.postgres.sql(f"ALTER ROLE {role_of(host.url)} SET idle_session_timeout = '10s'")
+    host.start_workers(2, "--listen=none")
+    request = host.start_web()
+    host.begin(request, "freeze", "40")
+    until(lambda: "a proxy in front of the database" in host.command("status --json"))
+    request("finish freeze 40")
+    assert len(host.attempts("40")) == 1
+
+
+@pytest.mark.parametrize("setup", ["dropped"])
+def test_changed_password_is_logged_rarely_and_blames_no_port(host):
+    host.start_workers(2, "--listen=none")
+    host.wait_until_healthy()
+    role, log, started_at = role_of(host.url), host.folder / "0.log", time.monotonic()
+    host.postgres.sql(
+        f"ALTER ROLE {role} PASSWORD 'changed'",
+        f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{role}'",
+    )
+    until(lambda: log.read_bytes().count(b"cannot join") >= 3, PATIENCE)
+    text = log.read_text(encoding="utf-8")
+    assert text.count("WARNING") < time.monotonic() - started_at
+    assert "restart this process with the new URL" in text
+    assert "ports" not in text
 
 
 @pytest.mark.parametrize("setup", [*NETWORKS, "pgbouncer"])

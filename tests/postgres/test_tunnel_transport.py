@@ -36,10 +36,12 @@ from quorate.app.core._core import Deadlines
 from quorate.app.core.records.processes import WorkerProcess
 from quorate.app.core.records.routes import NO_ADDRESS, join_route, split_route
 from quorate.app.core.records.wire import Call, Reply
+from quorate.app.stores.postgres import schema as store_schema
 from quorate.app.transport import peers, routes
 from quorate.app.transport.machines import describe_machine
 from quorate.app.transport.stamps import Stamper
 from quorate.app.tunnel import line, service, signs, stream, table, tunnel
+from quorate.backends.postgres.schema import create_statement
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.postgres.database import Database
 from quorate.postgres.pool import PooledConnection
@@ -511,6 +513,54 @@ async def test_new_table_has_the_rights_of_the_present_ones(port, postgres, crea
     assert postgres.sql(*may_read).split() == ["t", "f"]
 
 
+@pytest.mark.parametrize("first", ["service", "store"])
+@with_port
+async def test_temporary_member_of_the_owner_can_be_dropped(port, postgres, first):
+    url = postgres.limited_url()
+    owner, member = role_of(url), f"temporary_{role_of(url)}"
+    postgres.sql(f"CREATE ROLE {member} LOGIN PASSWORD '{postgres.password}' IN ROLE {owner}")
+    statements = {"service": create_statement(60), "store": store_schema.CREATE}
+    with contextlib.closing(Database(parse_url(url))) as database:
+        await database.fetch(statements[first])
+    with contextlib.closing(Database(parse_url(url.replace(f"//{owner}:", f"//{member}:")))) as database:
+        for statement in (*statements.values(), table.CREATE):
+            await database.fetch(statement)
+    postgres.sql(f"DROP ROLE {member}")
+    worker = TunnelPort(port.stack, False)
+    worker.url = url
+    await worker.start()
+    assert await is_echoed(await worker.caller().connect("worker", worker.address), b"1")
+
+
+@with_port
+async def test_sign_survives_idle_timeouts_and_an_assumed_role(port, postgres, url):
+    owner, member = role_of(url), f"assuming_{role_of(url)}"
+    postgres.sql(f"CREATE ROLE {member} LOGIN NOINHERIT PASSWORD '{postgres.password}' IN ROLE {owner}")
+    connection = await port.login(url.replace(f"//{owner}:", f"//{member}:"))
+    timeouts = "FROM pg_settings WHERE name LIKE 'idle%session_timeout'"
+    await connection.execute(f"SET ROLE {owner}; SELECT set_config(name, '1h', false) {timeouts}")
+    await connection.execute(signs.life_sign_sql("frozen"))
+    assert await connection.fetchval(f"SELECT max(setting) {timeouts}") == "0"
+    assert await port.watch_signs("frozen") == ["alive"]
+
+
+@pytest.mark.parametrize(
+    ("dialed", "at_server", "is_proxy"),
+    [
+        pytest.param(("10.0.0.9", 5432), ("10.0.0.1", 40000, "10.0.0.9", 5432), False, id="direct"),
+        pytest.param(("192.0.2.9", 5432), ("192.0.2.1", 1234, "10.1.0.9", 5432), False, id="NAT at both ends"),
+        pytest.param(("10.0.0.9", 5000), ("10.0.0.1", 40000, "172.17.0.2", 5432), False, id="published port"),
+        pytest.param(("127.0.0.1", 5000), ("10.0.0.1", 1234, "10.0.0.9", 5432), False, id="sidecar"),
+        pytest.param(("10.0.0.5", 5000), ("10.0.0.6", 1234, "10.0.0.9", 5432), True, id="other port"),
+        pytest.param(("10.0.0.5", 5432), ("10.0.0.5", 1234, "10.0.0.9", 5432), True, id="same port"),
+        pytest.param(("10.0.0.9", 5432), ("127.0.0.1", 1234, "127.0.0.1", 5432), True, id="beside the server"),
+        pytest.param(("10.0.0.9", 5432), (), True, id="to a Unix socket"),
+    ],
+)
+def test_proxy_is_told_from_nat(dialed, at_server, is_proxy):
+    assert signs.has_remote_proxy(signs.Ends("10.0.0.1", 40000, *dialed), signs.Ends(*at_server)) is is_proxy
+
+
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @with_port
 async def test_fork_that_outlives_its_worker_gives_no_sign_of_life(port):
@@ -521,7 +571,7 @@ async def test_fork_that_outlives_its_worker_gives_no_sign_of_life(port):
     for connection in [
         kept for kept in forks._parent_only_sockets if isinstance(kept, PooledConnection) and kept.fileno() > 0
     ]:
-        connection.driver._transport.abort()  # as the kernel does: without a goodbye to the server
+        connection.transport.abort()  # as the kernel does: without a goodbye to the server
     await until(lambda: seen[-1], "silent")
 
 
@@ -536,11 +586,11 @@ async def test_process_that_freezes_before_a_large_answer_keeps_its_sign(port, p
     schema, count = role_of(url), "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE '% f0'"
     postgres.sql(f"INSERT INTO {schema}.quorate_tunnel (receiver, packets) VALUES ('f0', repeat('x', 4000000)::bytea)")
     own._connection.used_at = time.monotonic() + PATIENCE  # so the pool does not test it first
-    own._connection.driver._transport.pause_reading()
+    own._connection.transport.pause_reading()
     exchanging = asyncio.ensure_future(own.exchange({}, ()))
     await asyncio.sleep(2 * table.UNANSWERED_MS / 1000)
     assert postgres.sql(count) == "1"
-    own._connection.driver._transport.resume_reading()
+    own._connection.transport.resume_reading()
     assert len(await exchanging) == 1
     await own.exchange({}, ())
     assert await own._connection.driver.fetchval("SHOW tcp_user_timeout") == str(table.UNANSWERED_MS)

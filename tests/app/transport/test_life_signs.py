@@ -20,6 +20,7 @@ import quorate
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import until
 from app.support.paths import APPS
+from postgres.haproxy import haproxy
 from quorate._system import keep_port
 from quorate.app.core.records.processes import WorkerProcess
 from quorate.app.placement.certificates import new_certificate
@@ -151,6 +152,27 @@ async def test_proxy_that_accepts_and_closes_is_no_sign():
     proxy = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0)
     async with proxy, watching(row_at(proxy.sockets[0])) as signs:
         assert signs == ["silent"]
+
+
+@in_event_loop
+async def test_proxy_that_retries_a_killed_process_is_no_sign():
+    with listening() as (process, row), haproxy(row.address) as address:
+        freeze(process)
+        async with watching(replace(row, address=address, machine="")) as signs:
+            process.kill()
+            await until(lambda: signs, ["alive", "silent"])
+
+
+@pytest.mark.slow
+@in_event_loop
+async def test_idle_timeout_of_a_proxy_ends_no_sign(monkeypatch):
+    monkeypatch.setattr(life_signs, "PROXY_TICKS", 2)
+    tries = record_connects(monkeypatch)
+    with listening() as (process, row), haproxy(row.address, idle="3s") as address:
+        freeze(process)
+        async with watching(replace(row, address=address, machine="")) as signs:
+            await until(lambda: len(tries) > life_signs.FALSE_SIGNS_MAX + 1)
+            assert signs == ["alive"]
 
 
 @in_event_loop

@@ -20,6 +20,7 @@ from typing import Final, Protocol, final
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core.records.processes import LifeSign, WorkerProcess
+from quorate.app.core.records.routes import NO_ADDRESS
 from quorate.app.placement.patience import Evidence, JoinableTime, Verdict, decide
 from quorate.app.placement.table import HOSTING_FORMAT, PROCESSES, WORKERS
 from quorate.app.placement.watcher import TableWatcher
@@ -111,9 +112,11 @@ class Absences:
             return ""
         process, verdict = absence.process, self._decide(absence)
         if verdict == "frozen":
+            place = "the database" if process.address == NO_ADDRESS else f"{process.address} or the database"
             return (
                 f"the worker {process.worker} is frozen or cut off, but still shows signs of life, so its tasks and "
-                f"steps are not repeated for up to {process.frozen_seconds:g} s"
+                f"steps are not repeated for up to {process.frozen_seconds:g} s; if it has died, a proxy in front of "
+                f"{place} keeps a connection open"
             )
         if verdict == "rejoining":
             return f"the worker {process.worker} has lost its session, and may still come back with its tasks and steps"

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import socket
 import ssl
 from collections.abc import Callable
@@ -56,6 +57,16 @@ Connecting is not enough, because a proxy accepts connections even if nothing li
 """
 HANG_UPS_MAX: Final = 3
 """How many connections in a row may end without a sign of life before the process is reported as "silent"."""
+PROXY_TICKS: Final = 160
+"""How long a proxy may hold a connection while it retries a closed port. HAProxy does so for three seconds.
+
+A connection that ends later has more likely met the proxy's idle timeout, in front of a frozen worker.
+"""
+FALSE_SIGNS_MAX: Final = 2
+"""How many connections in a row may count as a sign of life, and then end within ``PROXY_TICKS`` without a greeting.
+
+The process is then reported as "silent", until a connection outlasts that time.
+"""
 PAUSE_SECONDS: Final = 1.0
 """The time between two checks, unless a connection is held open."""
 KEEPALIVE: Final = {TCP_KEEPIDLE: 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 1, "TCP_USER_TIMEOUT": 2000}
@@ -74,6 +85,20 @@ worker.
 """
 
 
+@dataclasses.dataclass
+class _Findings:
+    """What the probes of one process have found so far."""
+
+    on_sign: Callable[[LifeSign], None]
+    latest: LifeSign = "unknown"
+    false_signs: int = 0
+
+    def report(self, sign: LifeSign) -> None:
+        if sign != self.latest:
+            self.latest = sign
+            self.on_sign(sign)
+
+
 @final
 class LifeSigns:
     """Watches the ports of workers that have no session.
@@ -90,43 +115,38 @@ class LifeSigns:
 
     async def watch(self, process: WorkerProcess, on_sign: Callable[[LifeSign], None]) -> None:
         """Report each change in the signs of a process until this coroutine is canceled."""
-        latest: LifeSign = "unknown"
-
-        def report(sign: LifeSign) -> None:
-            nonlocal latest
-            if sign != latest:
-                latest = sign
-                on_sign(sign)
-
+        findings = _Findings(on_sign)
         if has_taken_over_node(self.machine, process.machine):
-            report("ended")
-        while latest != "ended":
-            pause = await self._check_process(process, LATER_TRIES if latest == "alive" else FIRST_TRIES, report)
-            await asyncio.sleep(pause)
+            findings.report("ended")
+        while findings.latest != "ended":
+            await asyncio.sleep(await self._check_process(process, findings))
         await asyncio.get_running_loop().create_future()
 
-    async def _check_process(self, process: WorkerProcess, tries: int, report: Callable[[LifeSign], None]) -> float:
+    async def _check_process(self, process: WorkerProcess, findings: _Findings) -> float:
         """Probe a process, report its sign of life, and return the seconds until the next check."""
         # A refusal proves the end of a process only on the same machine. Elsewhere, a firewall may refuse the
         # connection, or the same private address may lead to another machine.
         gone: LifeSign = "ended" if is_same_network(self.machine, process.machine) else "silent"
+        tries = LATER_TRIES if findings.latest == "alive" else FIRST_TRIES
         for _ in range(HANG_UPS_MAX):
             try:
                 probe = await self._connect(process, tries)
             except OSError as error:
-                report(gone if isinstance(error, ConnectionRefusedError) else "silent")
+                findings.report(gone if isinstance(error, ConnectionRefusedError) else "silent")
                 return PAUSE_SECONDS
             with contextlib.closing(probe):
                 if is_held := not await _wait_ticks(probe.peer_id, HOLD_TICKS):
-                    report("alive")
-                    await asyncio.wait([probe.peer_id], timeout=None if probe.can_be_held else PAUSE_SECONDS)
+                    await _hold(probe, findings)
             if (peer_id := probe.peer_id.result()) is not None:
-                report("alive" if peer_id == process.id else gone)
+                findings.false_signs = 0
+                findings.report("alive" if peer_id == process.id else gone)
                 return PAUSE_SECONDS
+            if findings.false_signs >= FALSE_SIGNS_MAX:
+                break
             if is_held:
                 return 0.0
             await asyncio.sleep(TICK_SECONDS)
-        report("silent")
+        findings.report("silent")
         return PAUSE_SECONDS
 
     async def _connect(self, process: WorkerProcess, tries: int) -> _Probe:
@@ -174,6 +194,8 @@ class _Probe(asyncio.BufferedProtocol):
         """Resolves when the connection ends, with the process id from the greeting, or None without a greeting."""
         self.can_be_held = False
         """Whether the connection needs no timeout, because it ends if the process wakes up or its machine vanishes."""
+        self.has_peer_hung_up = False
+        """Whether the connection was closed or reset, as opposed to broken by lost packets."""
         self._is_encrypted = is_encrypted
         self._transport: asyncio.Transport | None = None
         self._buffer = memoryview(bytearray(_READ_BYTES))
@@ -221,6 +243,7 @@ class _Probe(asyncio.BufferedProtocol):
             return b""
 
     def connection_lost(self, error: Exception | None) -> None:
+        self.has_peer_hung_up = error is None or isinstance(error, ConnectionError)
         self.close()
 
     def close(self, peer_id: str | None = None) -> None:
@@ -229,6 +252,20 @@ class _Probe(asyncio.BufferedProtocol):
             self.peer_id.set_result(peer_id)
         if self._transport is not None:
             self._transport.close()
+
+
+async def _hold(probe: _Probe, findings: _Findings) -> None:
+    """Report a connection that stays open as a sign of life, and wait for its end."""
+    if findings.false_signs < FALSE_SIGNS_MAX:
+        findings.report("alive")
+    if not probe.can_be_held:
+        await asyncio.wait([probe.peer_id], timeout=PAUSE_SECONDS)
+    elif await _wait_ticks(probe.peer_id, PROXY_TICKS):
+        findings.false_signs += probe.has_peer_hung_up
+    else:
+        findings.false_signs = 0
+        findings.report("alive")
+        await asyncio.wait([probe.peer_id])
 
 
 async def _wait_ticks(future: asyncio.Future[Any], ticks: int) -> bool:

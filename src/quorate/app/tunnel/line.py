@@ -8,8 +8,9 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
+from quorate._untraced import starts_no_trace
 from quorate.app.core.forks import close_in_forks
-from quorate.app.tunnel.signs import life_sign_sql
+from quorate.app.tunnel.signs import FIND_ENDS, Ends, has_remote_proxy, life_sign_sql
 from quorate.app.tunnel.table import CHANNEL, EXCHANGE
 from quorate.client.waiting import wait_for
 from quorate.postgres.url import DatabaseUrl
@@ -51,6 +52,7 @@ class TunnelConnection:
         self._process = process
         self._wake = wake
         self._fallback_fetch = fallback_fetch or self._database.fetch
+        self._warns_of_proxy = fallback_fetch is not None  # only workers have one
         self._connecting: asyncio.Task[None] | None = None
         self._snapshot = _EMPTY_SNAPSHOT
         self._connection: PooledConnection | None = None
@@ -86,6 +88,7 @@ class TunnelConnection:
                 _log.debug("the tunnel polls, because it cannot listen: %r", error)
                 await asyncio.sleep(RETRY_SECONDS)
 
+    @starts_no_trace
     async def _listen(self) -> None:
         pool = self._database.pool
         connection = self._connection = await pool.acquire()
@@ -97,6 +100,19 @@ class TunnelConnection:
                 await connection.driver.add_listener(CHANNEL + self._process, lambda *_: self._wake())
                 connection.is_listening = True
                 self._wake()  # rows may have arrived before LISTEN
-                await connection.driver.execute(life_sign_sql(self._process))
+                await self._show_sign_of_life(connection)
         finally:
             pool.release(connection, is_reusable=True)  # the next exchange notices a broken connection
+
+    async def _show_sign_of_life(self, connection: PooledConnection) -> None:
+        client, server = map(connection.transport.get_extra_info, ("sockname", "peername"))
+        own = Ends(*client[:2], *server[:2]) if isinstance(server, tuple) else Ends()
+        if not has_remote_proxy(own, Ends(*await connection.driver.fetchrow(FIND_ENDS))):
+            await connection.driver.execute(life_sign_sql(self._process))
+        elif self._warns_of_proxy:
+            self._warns_of_proxy = False
+            _log.warning(
+                "%s is behind a proxy, so the tunnel shows no sign of life, and a task that freezes this worker for "
+                "longer than its lease may run again: list the servers themselves in the URL, or use process=True",
+                self._database.url.shown,
+            )

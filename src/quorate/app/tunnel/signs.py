@@ -1,22 +1,23 @@
 """A sign of life that passes through the database, for workers whose port cannot be reached.
 
 The tunnel's connection is named after its process. The kernel of a frozen process keeps that connection open, and
-closes it when the process dies. A missing connection proves nothing: a worker has none behind a pooler, or while nobody
-reaches it through the tunnel. So this sign is never "ended".
+closes it when the process dies. A missing connection proves nothing: a worker has none behind a pooler or a proxy, or
+while nobody reaches it through the tunnel. So this sign is never "ended".
 """
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import ipaddress
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeAlias, final
+from typing import Any, Final, NamedTuple, TypeAlias, final
 
 from quorate.app.core.records.processes import LifeSign, WorkerProcess
 from quorate.app.tunnel.table import SIGN, UNANSWERED_MS
 from quorate.errors import QuorateError, Unreachable
 
-__all__ = ["CombinedLifeSigns", "DatabaseLifeSigns", "life_sign_sql"]
+__all__ = ["FIND_ENDS", "CombinedLifeSigns", "DatabaseLifeSigns", "Ends", "has_remote_proxy", "life_sign_sql"]
 
 Watch: TypeAlias = Callable[[WorkerProcess, Callable[[LifeSign], None]], Awaitable[None]]
 
@@ -25,20 +26,48 @@ FAILURES_MAX: Final = 10
 """How many queries in a row must fail before a process is reported as "silent", which may give its attempts away."""
 _PRECEDENCE: Final[tuple[LifeSign, ...]] = ("alive", "unknown", "ended", "silent")
 
-# Any role can set an application_name, so a connection counts only if its role has the rights of a worker.
+# Any role can set an application_name, so a connection counts only if its role can get the rights of a worker.
 _FIND_SIGN: Final = """
-SELECT FROM pg_stat_activity WHERE application_name = $1 AND datname = current_database()
-    AND has_table_privilege(usesysid, '{schema}.quorate_kv_rows', 'INSERT')
+SELECT FROM pg_stat_activity WHERE application_name = $1 AND datname = current_database() AND EXISTS (
+    SELECT FROM pg_roles
+    WHERE pg_has_role(usesysid, oid, 'MEMBER') AND has_table_privilege(oid, '{schema}.quorate_kv_rows', 'INSERT')
+)
 """
+FIND_ENDS: Final = "SELECT host(inet_client_addr()), inet_client_port(), host(inet_server_addr()), inet_server_port()"
+
+
+class Ends(NamedTuple):
+    """The two ends of a connection, as one side sees them. A Unix socket has None in each field."""
+
+    client_host: str | None = None
+    client_port: int | None = None
+    server_host: str | None = None
+    server_port: int | None = None
+
+
+def has_remote_proxy(own: Ends, at_server: Ends) -> bool:
+    """Return whether a proxy on another machine answers the server's keepalives, even after this machine is gone.
+
+    NAT changes addresses too, but passes keepalives on. In doubt this returns False, because a false sign only delays
+    work, while a missing one repeats it.
+    """
+    if own.server_host is None or own.server_host == own.client_host:
+        return False  # a proxy on this machine vanishes with it
+    if ipaddress.ip_address(own.server_host).is_loopback or at_server.client_port == own.client_port:
+        return False
+    return at_server.server_port != own.server_port or at_server.client_host in (own.server_host, at_server.server_host)
 
 
 def life_sign_sql(process: str) -> str:
     """Return the statements that make a connection the sign of life of a process.
 
     With these settings, the server drops the connection of a vanished machine within a default lease, not after hours.
+    It keeps that of a frozen process, however long that is idle. Older servers lack some of those timeouts.
     """
     return f"""SET tcp_keepalives_idle = 1; SET tcp_keepalives_interval = 1; SET tcp_keepalives_count = 3;
-        SET tcp_user_timeout = {UNANSWERED_MS}; SET application_name = '{SIGN}{process}'"""
+        SET tcp_user_timeout = {UNANSWERED_MS}; SET application_name = '{SIGN}{process}';
+        SELECT set_config(name, '0', false) FROM pg_settings
+        WHERE name IN ('idle_session_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')"""
 
 
 @final
