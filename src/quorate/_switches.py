@@ -1,12 +1,16 @@
-"""Validates boolean options. Imports only ``errors``."""
+"""Validates boolean options, and warns of booleans in other options. Imports only ``errors``."""
 
 from __future__ import annotations
 
-from typing import Final
+import sys
+import warnings
+from typing import Final, TypeVar
 
 from quorate.errors import InvalidArgument, QuorateError
 
-__all__ = ["check_switch"]
+__all__ = ["check_switch", "default_if_boolean", "warn_caller", "warn_if_boolean"]
+
+T = TypeVar("T")
 
 _WORDS_FOR_FALSE: Final = frozenset({"false", "f", "no", "n", "off", "0", "none", "null", "disable", "disabled"})
 
@@ -19,3 +23,31 @@ def check_switch(name: str, value: object, error: type[QuorateError] = InvalidAr
     """
     if isinstance(value, str) and value.strip().lower() in _WORDS_FOR_FALSE:
         raise error(f"invalid {name}={value!r}: expected True or False, because this text would count as True")
+
+
+def warn_if_boolean(name: str, value: object) -> None:
+    """Warn if a numeric option is True or False. It keeps that value, because existing programs may rely on it."""
+    if isinstance(value, bool):
+        warn_caller(f"{name}={value} counts as {value:d}, and turns nothing on or off: pass a number")
+
+
+def default_if_boolean(name: str, value: T, default: T) -> T:
+    """Return the value of an option that says when data is erased. For True or False, warn and return ``default``."""
+    if not isinstance(value, bool):
+        return value
+    warn_caller(
+        f"{name}={value} is ignored, because it would erase data after {value:d} s: pass a number of seconds or a "
+        "timedelta"
+    )
+    return default
+
+
+def warn_caller(message: str) -> None:
+    """Issue a RuntimeWarning that names the innermost line outside of Quorate and the standard library."""
+    frame, level = sys._getframe(), 1
+    while frame.f_back is not None:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package != "quorate" and package not in sys.stdlib_module_names:
+            break
+        frame, level = frame.f_back, level + 1
+    warnings.warn(message, RuntimeWarning, stacklevel=level)

@@ -1,11 +1,19 @@
-"""No option takes text such as "false" for True."""
+"""No option takes text such as "false" for True, and none silently takes a boolean for a number."""
+
+import asyncio
 
 import pytest
 
 import quorate
+import quorate.aio
 import quorate.app as q
 from quorate import ConfigError, InvalidArgument
 from quorate.api import op
+from quorate.app.django.options import parse_options
+from quorate.app.model.methods import RETENTION_SECONDS
+from quorate.app.workflows.attempts.engine import programs_of
+from quorate.app.workflows.definition import parse_retentions
+from quorate.ring import Jump, Member, Ring, hash64
 from quorate.testing import run_app_sync
 
 OPTIONS = {
@@ -59,3 +67,86 @@ def test_text_for_false_is_refused(client, name):
 def test_values_that_do_what_they_say_are_accepted(value):
     app = q.App("shop")
     assert app.task(lambda: None, name="work", queue=app.queue("mail", process=value))._in_process is bool(value)
+
+
+NUMBERS = {
+    "timeout": [
+        lambda client, **option: client.get("key", **option),
+        lambda client, **option: client.put("key", b"", **option),
+        lambda client, **option: q.step(**option),
+        lambda client, **option: q.call(**option),
+    ],
+    "ttl": [
+        lambda client, **option: client.session(**option).close(),
+        lambda client, **option: q.App("shop").run(**option),
+    ],
+    "stop_seconds": [lambda client, **option: q.App("shop").run(**option)],
+    "frozen_seconds": [lambda client, **option: q.App("shop").run(**option)],
+    "weight": [lambda client, **option: Member("a", **option), lambda client, weight: Ring({"a": weight})],
+    "slots": [
+        lambda client, **option: q.App("shop").sharded(**option),
+        lambda client, **option: q.App("shop").task(lambda: None, name="work", **option),
+    ],
+    "max_active": [lambda client, **option: q.App("shop").sharded(**option)],
+    "behind": [lambda client, **option: q.App("shop").queue("mail", **option)],
+    "pause": [lambda client, **option: q.Retry(**option)],
+    "limit": [lambda client, **option: q.Feed(**option)],
+    "vnodes": [lambda client, **option: Ring(["a"], **option)],
+    "seed": [lambda client, **option: Ring(["a"], **option), lambda client, **option: hash64("a", **option)],
+    "n": [lambda client, n: Ring(["a"]).nodes("key", n), lambda client, n: Jump(["a"]).nodes("key", n)],
+}
+
+
+@pytest.mark.parametrize("name", NUMBERS)
+def test_boolean_for_a_number_gets_a_warning_at_its_line(client, name):
+    for use in NUMBERS[name]:
+        with pytest.warns(RuntimeWarning, match=f"{name}=True counts as 1") as caught:
+            use(client, **{name: True})
+        assert caught[0].filename == __file__
+
+
+def test_boolean_keeps_its_value():
+    with pytest.warns(RuntimeWarning):
+        assert q.App("shop").queue("mail", behind=True).behind == 1
+
+
+@pytest.mark.parametrize("value", [True, False])
+@pytest.mark.parametrize("name", ["retention", "failed_retention", "min_retention"])
+def test_boolean_retention_gets_the_default(name, value):
+    def declare(of_queue, of_task):
+        app = q.App("shop")
+        app.task(lambda: None, name="work", queue=app.queue("mail", **of_queue), **of_task)
+        return getattr(programs_of(app.definitions)[0], name)
+
+    with pytest.warns(RuntimeWarning, match=f"{name}={value} is ignored") as caught:  # noqa: PT031
+        assert declare({name: value}, {}) == declare({}, {name: value}) == declare({}, {})
+        assert declare({name: 1e8}, {name: value}) == 1e8
+        defaults = {"retention": 7 * 86400, "failed_retention": None, "min_retention": None}
+        assert parse_retentions(**defaults | {name: value}) == parse_retentions(**defaults)
+        of_django = parse_options({name: 1e8, "queues": {"default": {name: value}}}, [])
+        assert getattr(of_django.queues["default"], name) == 1e8
+    assert len(caught) == 5
+
+
+@pytest.mark.parametrize("value", [True, False])
+def test_boolean_erases_neither_keys_nor_results(value):
+    app = q.App("shop")
+    with pytest.warns(RuntimeWarning, match=f"(expire|retention)={value} is ignored"):
+
+        @app.sharded(expire=value)
+        class Cart(q.Component[str]):
+            @q.call(idempotent=True, retention=value)
+            async def add(self) -> None: ...
+
+    assert app.definitions["Cart"].expire is None
+    assert app.definitions["Cart"].methods["add"].retention == RETENTION_SECONDS
+
+
+@pytest.mark.parametrize("listen", ["None", "localhost", "127.0.0.1:", "127.0.0.1:http", 7500, False])
+def test_invalid_listen_says_what_is_expected(listen):
+    async def run():
+        async with quorate.aio.local() as client, q.App("shop").run(client, listen=listen):
+            pass
+
+    with pytest.raises(ConfigError, match=r"a port is a number .* listen='none'|invalid listen=.* expected text"):
+        asyncio.run(run())

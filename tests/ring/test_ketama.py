@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import struct
 from bisect import bisect_left, bisect_right
 from collections import Counter
@@ -124,6 +125,35 @@ def test_placements_agree_with_pylibmc(servers: int, weighted: bool) -> None:
     client = pylibmc.Client([f"{name}:{weight}" for name, weight in nodes.items()], behaviors={"ketama_weighted": True})
     places = Ketama(nodes, dialect="libmemcached")
     keys = [f"key:{number}" for number in range(1500)]
+    assert places.node_many(keys) == [places.names[client.hash(key)] for key in keys]
+
+
+every_spelling = pytest.mark.parametrize(
+    ("name", "spelling", "weight"),
+    [
+        ("[::1]:11211", "::1:11211", 1), ("[::1]", "::1", 1), ("[fd00::7]:7000:2", "fd00::7:7000", 2),
+        ("cache:11211:3", "cache:11211", 3), ("/run/cache.sock", "/run/cache.sock:0", 1),
+        ("udp:cache:7000", "cache:7000", 1), ("cache:07000", "cache:7000", 1), ("cache:0", "cache:11211", 1),
+    ],
+)  # fmt: skip
+
+
+@every_spelling
+def test_name_that_pylibmc_rewrites_gets_a_warning(name: str, spelling: str, weight: int) -> None:
+    advice = repr(spelling) + f" with the weight {weight}" * (weight > 1)
+    with pytest.warns(RuntimeWarning, match=f"write {re.escape(advice)}$"):
+        places = Ketama([name], dialect="libmemcached")
+    as_written = Ketama([name.removesuffix(":11211")], dialect="libketama")
+    assert dict(places.points()).keys() == dict(as_written.points()).keys()
+
+
+@every_spelling
+def test_advised_spelling_agrees_with_pylibmc(name: str, spelling: str, weight: int) -> None:
+    # pylibmc cannot mix transports.
+    other, other_spelling = {"u": ("udp:b", "b"), "/": ("/b", "/b:0")}.get(name[0], ("b", "b"))
+    client = pytest.importorskip("pylibmc").Client([name, other], behaviors={"ketama_weighted": True})
+    places = Ketama({spelling: weight, other_spelling: 1}, dialect="libmemcached")
+    keys = [f"key:{number}" for number in range(3000)]
     assert places.node_many(keys) == [places.names[client.hash(key)] for key in keys]
 
 

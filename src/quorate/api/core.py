@@ -369,7 +369,7 @@ class Core:
         """Open a separate session."""
         if not isinstance(label, str) or len(label.encode(errors="replace")) > LABEL_BYTES_MAX:
             raise InvalidArgument(f"invalid label {label!r}: expected text of at most {LABEL_BYTES_MAX} bytes")
-        limit = seconds(ttl)
+        limit = seconds(ttl, "ttl")
         if not limit:
             raise InvalidArgument(f"invalid ttl {ttl!r}: expected a number of seconds above 0")
         return self.backend.open_session(limit, label, self.seconds(timeout))

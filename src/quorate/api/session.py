@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import Any, final
 
 from quorate._old_names import keep_thread_classes
+from quorate._switches import warn_if_boolean
 from quorate.api.core import Core
 from quorate.client.backend import ClientSession
 from quorate.recipes.context import TaskRunner
@@ -49,7 +50,8 @@ class SessionProperties:
         A program that calls this regularly loses its session when it hangs. Each call replaces the previous limit; None
         removes it. Raises InvalidArgument for a number below 0 or above 4,000,000.
         """
-        self._client_session.limit(seconds)
+        warn_if_boolean("seconds", seconds)
+        self._client_session.limit(int(seconds) if isinstance(seconds, bool) else seconds)
 
     def __repr__(self) -> str:
         state = f"alive for at least {self.remaining:.1f} s" if self.alive else "not certainly alive"

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, TypeVar, final, overload
 
-from quorate._switches import check_switch
+from quorate._switches import check_switch, default_if_boolean, warn_if_boolean
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.django_tests import inherited_url, refuse_real_url, register_environment_url
@@ -60,7 +60,12 @@ from quorate.app.tasks.task import (
     TransactionalTaskDecorator,
     workflow_of,
 )
-from quorate.app.workflows.definition import define_workflow, parse_retentions
+from quorate.app.workflows.definition import (
+    RUN_RETENTION,
+    define_workflow,
+    parse_retentions,
+    without_boolean_retentions,
+)
 from quorate.app.workflows.operations.listing import RunListing, find_runs
 from quorate.app.workflows.replay.program import Isolation, Transactions
 from quorate.app.workflows.workflow import Workflow, step
@@ -218,6 +223,9 @@ class App:
         check_switch("pipeline", pipeline, ConfigError)
         if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
             raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
+        warn_if_boolean("slots", slots)
+        warn_if_boolean("max_active", max_active)
+        expire = default_if_boolean("expire", expire, None)
 
         def decorate(cls: C) -> C:
             self._define(
@@ -283,7 +291,7 @@ class App:
         cls: Any = None,
         *,
         name: str | None = None,
-        retention: Duration = timedelta(days=7),
+        retention: Duration = RUN_RETENTION,
         failed_retention: Duration | None = None,
         min_retention: Duration | None = None,
         slots: int = 64,
@@ -356,7 +364,8 @@ class App:
         if not isinstance(queue, TaskQueue) or self.queues.get(queue.name) is not queue:
             raise ConfigError(f"invalid queue={queue!r}: pass the result of app.queue(NAME) of the app {self.name}")
         given = {"retention": retention, "slots": slots, "where": where, "process": process, "grace": grace}
-        options = {**queue._defaults, **options, **{key: value for key, value in given.items() if value is not None}}
+        options |= {key: value for key, value in given.items() if value is not None}
+        options = {**queue._defaults, **without_boolean_retentions(options)}
         in_process, grace_seconds = bool(options.pop("process", False)), options.pop("grace", GRACE_SECONDS)
         if grace is not None and not in_process:
             raise ConfigError("grace= applies only to a child process: add process=True, or remove it")
@@ -400,7 +409,7 @@ class App:
             check_switch(option, defaults.get(option), ConfigError)
         queue = TaskQueue(self.name, name, lambda: self.running)
         queue = self.queues.get(queue.name, queue)
-        queue._declare(concurrency, behind, defaults)
+        queue._declare(concurrency, behind, without_boolean_retentions(defaults))
         self.queues[queue.name] = queue
         return queue
 
@@ -755,6 +764,8 @@ class App:
             name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated),
             queues=None if queues is None else select_queues(self.queues, queues), is_django=self._is_django,
         )  # fmt: skip
+        warn_if_boolean("ttl", ttl)
+        warn_if_boolean("stop_seconds", stop_seconds)
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
         options = WorkerOptions(

@@ -92,10 +92,10 @@ def lease_of(lease: float, argument: str = "lease") -> float:
     quorate.errors.InvalidArgument: invalid lease 0: expected a number of seconds above 0
     """
     try:
-        limit = seconds(lease)
+        limit = 0.0 if isinstance(lease, bool) else seconds(lease)
     except InvalidArgument:
         limit = 0.0
-    if not limit or isinstance(lease, bool):
+    if not limit:
         raise InvalidArgument(f"invalid {argument} {lease!r}: expected a number of seconds above 0")
     return limit
 
@@ -105,6 +105,8 @@ def wait_seconds(context: RecipeContext, timeout: float | None, default: float) 
 
     True and False mean what they mean to `threading.Lock.acquire`: wait as long as usual, and try once.
     """
+    if timeout is False:
+        return 0.0
     return default if timeout is None or timeout is True else context.seconds(timeout)
 
 

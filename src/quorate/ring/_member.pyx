@@ -8,6 +8,7 @@ from cython cimport final, total_ordering
 from libc.stdint cimport uint64_t
 
 from quorate import limits
+from quorate._switches import warn_if_boolean
 from quorate.errors import InvalidArgument
 
 cdef extern from "Python.h":
@@ -57,6 +58,8 @@ cdef double checked_weight(object weight) except -1.0:
     # The comparison fails for NaN too, and is exact for ints of any size.
     if not 0 < weight <= WEIGHT_MAX:
         raise InvalidArgument(f"a weight must be above 0 and at most {WEIGHT_MAX:g}, not {short_repr(weight)}")
+    if weight is True:
+        warn_if_boolean("weight", weight)
     return weight
 
 
@@ -65,6 +68,8 @@ cdef uint64_t checked_unsigned(object value, str name, object minimum, object ma
         raise TypeError(f"{name} must be an int, not {type(value).__name__}")
     if not minimum <= value <= maximum:
         raise InvalidArgument(f"{name} must be from {minimum} to {maximum}, not {short_repr(value)}")
+    if value is True or value is False:
+        warn_if_boolean(name, value)
     return value
 
 

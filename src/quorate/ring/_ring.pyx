@@ -48,6 +48,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass as _dataclass
 from math import gcd
 from quorate import limits
+from quorate._switches import warn_if_boolean
 from quorate.errors import EmptyRing, InvalidArgument, LimitExceeded
 from quorate.limits import (
     NODE_NAME_MAX as _NAME_MAX,
@@ -57,6 +58,7 @@ from quorate.limits import (
 )
 from quorate.ring import form, placement_form as _form, slot_plan as _slot_plan
 from quorate.ring._hash import hash64 as _hash64
+from quorate.ring.server_names import warn_of_rewritten_names
 from quorate.ring.values import Move, Range
 
 include "arcs.pxi"    # ranges, shares and the differences between rings

@@ -73,6 +73,8 @@ cdef class Ketama(Placed):
                 )
         if self._count:
             self._build()
+        if self._dialect == LIBMEMCACHED:
+            warn_of_rewritten_names(self.names)
 
     cdef uint32_t _digests(self, uint64_t weight, uint64_t total) noexcept:
         if self._dialect == LIBKETAMA:

@@ -152,6 +152,8 @@ cdef class Placed:
             raise EmptyRing()
         if not 1 <= n <= self._count:
             raise InvalidArgument(f"n must be from 1 to {self._count}, the number of nodes, not {n!r:.60}")
+        if n is True:
+            warn_if_boolean("n", n)
         cdef uint32_t wanted = n, i
         if zones and self._has_zones:
             wanted = self._count

@@ -338,7 +338,7 @@ cdef class Ring:
         """
         return hash_key(key, self._seed)
 
-    def nodes(self, key, Py_ssize_t n, *, bint zones=False):
+    def nodes(self, key, n, *, bint zones=False):
         """Return the first ``n`` distinct nodes for a key, in order of preference. The first is the owner.
 
         With ``zones``, the list has one node of each zone first, then a second node of each zone, and so on. All nodes
@@ -352,22 +352,24 @@ cdef class Ring:
         (('a1', 'a2'), ('a1', 'b1'))
         """
         cdef uint64_t h = hash_key(key, self._seed)
-        cdef Py_ssize_t found_count = 0, i, nodes = PyTuple_GET_SIZE(self._names)
+        cdef Py_ssize_t wanted = n, found_count = 0, i, nodes = PyTuple_GET_SIZE(self._names)
         cdef uint16_t seen[SHORT_LIST_MAX]
         cdef uint16_t owner
         cdef points_cursor cursor
         cdef PyObject *name
         cdef tuple result
-        if n < 1 or n > nodes:
+        if n is True:
+            warn_if_boolean("n", n)
+        if wanted < 1 or wanted > nodes:
             if nodes == 0:
                 raise EmptyRing()
-            raise InvalidArgument(f"n must be from 1 to {nodes}, the number of nodes, not {n}")
+            raise InvalidArgument(f"n must be from 1 to {nodes}, the number of nodes, not {wanted}")
         points_seek(&self._points, h, &cursor)
         if zones and self._zone_count > 1:
-            return spread(&cursor, n, self._owners, self._ranks, self._nodes, nodes, self._zone_count)
-        if n > SHORT_LIST_MAX:
-            return first_distinct(&cursor, n, self._owners)
-        result = PyTuple_New(n)
+            return spread(&cursor, wanted, self._owners, self._ranks, self._nodes, nodes, self._zone_count)
+        if wanted > SHORT_LIST_MAX:
+            return first_distinct(&cursor, wanted, self._owners)
+        result = PyTuple_New(wanted)
         # Every node has a point, so the loop ends within one lap.
         while True:
             owner = points_at_owner(&cursor)
@@ -380,7 +382,7 @@ cdef class Ring:
                 Py_INCREF(<object>name)
                 PyTuple_SET_ITEM(result, found_count, <object>name)
                 found_count += 1
-                if found_count == n:
+                if found_count == wanted:
                     return result
             points_turn(&cursor)
 

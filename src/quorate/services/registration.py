@@ -89,12 +89,14 @@ class Registrar:
         self._spawner.start(self._maintain, f"quorate registers {self.instance.service!r} at {self.instance}")
 
     def _maintain(self) -> Flow[None]:
+        logged_error: type[QuorateError] | None = None
         while not self.ended:
             waiters = len(self._waiters)  # counted first, so that the status below includes them
             next_at = self._run_checks()
             try:
                 if waiters or self.instance != self._written or self._listing.due_at() <= time.monotonic():
                     yield from self._write(waiters, None)
+                    logged_error = None
                 next_at = min(next_at, max(self._listing.due_at(), time.monotonic() + RENEW_SECONDS_MIN))
             except QuorateError as error:
                 if isinstance(error, Rejected) and not isinstance(error, AccessDenied):
@@ -103,7 +105,9 @@ class Registrar:
                     break
                 if is_over():
                     break
-                _log.warning("cannot register %s; trying again: %s", self.instance, error)
+                if type(error) is not logged_error:
+                    logged_error = type(error)
+                    _log.warning("cannot register %s; trying again: %s", self.instance, error)
                 next_at = min(next_at, time.monotonic() + RETRY_SECONDS)
             if not self.ended:
                 # A closed client sends no notification, so check it periodically.
@@ -155,7 +159,7 @@ class Registrar:
 
     def drain(self, pause: float, timeout: float | None) -> Flow[None]:
         """Mark the instance as draining, then wait ``pause`` seconds."""
-        pause = seconds(pause)
+        pause = seconds(pause, "pause")
         self._check_open()
         self._is_draining = True
         yield from self._wait_until_written(timeout)

@@ -6,6 +6,7 @@ import math
 from datetime import timedelta
 from typing import Final, TypeAlias, final
 
+from quorate._switches import warn_if_boolean
 from quorate.errors import InvalidArgument
 
 __all__ = ["CALL_TIMEOUT", "FOREVER_SECONDS", "DefaultTimeout", "Duration", "to_seconds"]
@@ -37,4 +38,5 @@ def to_seconds(duration: Duration, name: str, *, may_be_infinite: bool = False) 
         if may_be_infinite and seconds == math.inf:
             return FOREVER_SECONDS
         raise InvalidArgument(f"invalid {name}={duration!r}: expected a number of seconds or a timedelta, at least 0")
+    warn_if_boolean(name, seconds)
     return float(seconds)

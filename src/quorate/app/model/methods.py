@@ -28,7 +28,7 @@ from typing import (
 
 import msgspec
 
-from quorate._switches import check_switch
+from quorate._switches import check_switch, default_if_boolean
 from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod, digest_of_scalars
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.call_id import CallId
@@ -157,6 +157,7 @@ def call(
             "does not have the error's class: remove on=, and catch the other errors in the method"
         )
     limit = None if timeout is None else to_seconds(timeout, "timeout")
+    retention = default_if_boolean("retention", retention, RETENTION_SECONDS)
     options = MethodOptions("call", idempotent, limit, to_seconds(retention, "retention"), retry)
     return functools.partial(_declare, options=options) if function is None else _declare(function, options)
 

@@ -21,6 +21,9 @@ DISCARD_PORT = 9
 
 def wants_port(listen: str | None, advertise: str | None, *, has_tunnel: bool) -> bool:
     """Return False for ``listen="none"``. Raises ConfigError if the worker cannot do without a port."""
+    for option, value in (("listen", listen), ("advertise", advertise or None)):
+        if not isinstance(value, str | None):
+            raise ConfigError(f"invalid {option}={value!r}: expected text, such as '10.0.0.1:7500'")
     if listen != "none":
         return True
     if not has_tunnel:

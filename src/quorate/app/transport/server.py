@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hmac
 import os
 import socket
@@ -64,12 +65,11 @@ class Server:
         """Listen, and return the address with the actual port. Raises ConfigError if the address cannot be used."""
         host, _, port = address.rpartition(":")
         try:
-            if not 0 <= int(port) < 65_536:  # the resolver would use the port modulo 65536
-                raise ValueError("a port is a number from 0 to 65535")
-            return f"{host}:{await self._listener.start(host.strip('[]'), int(port))}"
+            return f"{host}:{await self._listener.start(host.strip('[]'), _parse_port(port))}"
         except (OSError, ValueError) as error:
             raise ConfigError(
-                f"cannot listen at {address!r}: {error}; give listen='host:port' of this machine"
+                f"cannot listen at {address!r}: {error}; give listen='host:port' of this machine, or on PostgreSQL "
+                "alone listen='none'"
             ) from None
 
     def adopt(self, connected: socket.socket, peer: str) -> None:
@@ -208,3 +208,10 @@ class Server:
         if self._connections:
             self._disconnected = asyncio.get_running_loop().create_future()
             await asyncio.wait([self._disconnected], timeout=seconds)
+
+
+def _parse_port(text: str) -> int:
+    with contextlib.suppress(ValueError):
+        if 0 <= (port := int(text)) < 65_536:  # the resolver would use the port modulo 65536
+            return port
+    raise ValueError("a port is a number from 0 to 65535")

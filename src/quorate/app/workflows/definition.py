@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Mapping
+from datetime import timedelta
 from types import FunctionType, GenericAlias
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
+from quorate._switches import default_if_boolean, warn_if_boolean
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.records.slots import Declaration
@@ -27,7 +30,7 @@ from quorate.errors import (
 )
 from quorate.limits import SLOTS_MAX
 
-__all__ = ["define_workflow", "parse_retentions"]
+__all__ = ["RUN_RETENTION", "define_workflow", "parse_retentions", "without_boolean_retentions"]
 
 IDLE_SECONDS: Final = 10.0
 """How long a worker keeps an idle run's key active, after it has removed the run's ``run()`` coroutine from memory."""
@@ -49,6 +52,8 @@ _OUTCOME: Final = JournalEntry | None
 """The result of ``execute``. All workflows share this object, so it is analyzed once."""
 _idempotent_call: Final = call(idempotent=True)
 
+RUN_RETENTION: Final = timedelta(days=7)
+
 
 class Retentions(NamedTuple):
     """The options ``retention``, ``failed_retention`` and ``min_retention``, in seconds."""
@@ -65,12 +70,24 @@ def parse_retentions(
 
     ``min_retention`` may exceed ``retention``, because a task with a short retention may inherit it from its queue.
     """
+    retention = default_if_boolean("retention", retention, RUN_RETENTION)
+    failed_retention = default_if_boolean("failed_retention", failed_retention, None)
+    min_retention = default_if_boolean("min_retention", min_retention, None)
     seconds = to_seconds(retention, "retention", may_be_infinite=True)
     return Retentions(
         seconds,
         seconds if failed_retention is None else to_seconds(failed_retention, "failed_retention", may_be_infinite=True),
         None if min_retention is None else to_seconds(min_retention, "min_retention", may_be_infinite=True),
     )
+
+
+def without_boolean_retentions(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Warn of each retention that is True or False, and leave it out, so that the inherited value applies."""
+    return {
+        name: value
+        for name, value in options.items()
+        if name not in Retentions._fields or default_if_boolean(name, value, None) is value
+    }
 
 
 def define_workflow(
@@ -81,6 +98,7 @@ def define_workflow(
     types = _check_class(cls)
     if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
         raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
+    warn_if_boolean("slots", slots)
     signals = {member.name: member.type for member in members_of(cls, Signal).values()}
     outputs = {member.name: member.type for member in members_of(cls, Output).values()}
     # Convert an instance of a str subclass to a plain str, as Definition does. A name of any other type is left for
