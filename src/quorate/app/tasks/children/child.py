@@ -29,6 +29,7 @@ import msgspec
 from quorate._inherited import reset_process
 from quorate._system import die_with_parent
 from quorate.app.core._core import StepContext
+from quorate.app.core.django_internals import is_django_test
 from quorate.app.core.forks import resetting_signals_in_forks
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.variables import current, current_headers
@@ -126,8 +127,7 @@ def _capture_django_state() -> _DjangoState | None:
     if not (_has_django() and "DJANGO_SETTINGS_MODULE" in os.environ):
         return None
     databases = importlib.import_module("django.db").connections.settings
-    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # Django has no public API for this
-    return _DjangoState({alias: entry["NAME"] for alias, entry in databases.items()}, hasattr(test_state, "saved_data"))
+    return _DjangoState({alias: entry["NAME"] for alias, entry in databases.items()}, is_django_test())
 
 
 def _loggers() -> list[logging.Logger]:
