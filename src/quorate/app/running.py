@@ -61,6 +61,7 @@ from quorate.app.model.context import Runtime
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.members import members_of
+from quorate.app.model.outages import OutageSources
 from quorate.app.model.resources import Lifespan, Provided, Resources
 from quorate.app.model.threads import ThreadPool
 from quorate.app.model.topics import Subscription, encode_broadcast
@@ -527,6 +528,12 @@ class Running:
             stack.push_async_callback(self.engine.absences.close)
             await self.engine.absences.start(self.membership.seconds_in_contact)
         await self.membership.start()
+        if self.engine is not None:
+            contact, recovery = self.membership.seconds_in_contact, max(self.watcher.replacement_seconds, 2 * ttl)
+            runtime.outages.start(
+                OutageSources(read_store, tasks.start, contact, lambda: self.watcher.paused_until, recovery)
+            )
+            stack.callback(runtime.outages.stop)
         here = peers.here = Peer(self.name, address, self.deadlines)
         here.channel = endpoint = Endpoint(recipients, here.receive)
         stack.callback(endpoint.leave)

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from quorate.app.calling.outage_wait import OutageWait
 from quorate.app.calling.reference import Reference
 from quorate.app.core.transient import is_transient
 from quorate.app.model.context import current
@@ -55,11 +56,11 @@ def _wait_method(task: str) -> Method:
     return Method(task, WAIT_FOR_RUN_METHOD, read(arrival), Codec())
 
 
-async def wait_for_run(run: Any, deadline: float) -> bool:
+async def wait_for_run(run: Any, deadline: float, outage_wait: OutageWait | None = None) -> bool:
     """Return True once the run exists, or False once none of the rows enqueued before this call can start it.
 
     ``run`` is a reference to the run. Raises NoSuchRun if the answer is still unknown at ``deadline``, which is a
-    ``time.monotonic()`` value.
+    ``time.monotonic()`` value. With ``outage_wait``, an outage moves that deadline.
     """
     definition, now = run.definition, time.monotonic()
     if (context := current.get()) is not None and context.deadline is not None:
@@ -82,7 +83,9 @@ async def wait_for_run(run: Any, deadline: float) -> bool:
             if arrival.state != "pending":
                 return arrival.state == "started"
             reason, revision = "earlier incoming rows of its task remain", arrival.revision
-        if time.monotonic() >= deadline:
+        if time.monotonic() >= deadline and outage_wait is not None and await outage_wait.may_repeat():
+            deadline = time.monotonic() + min(run.timeout, outage_wait.seconds_left)
+        elif time.monotonic() >= deadline:
             raise NoSuchRun(
                 f"{run!r} does not exist yet, but may be enqueued: {reason}; try again or pass a longer timeout, and "
                 f"see `quorate app status {definition.app.name}` if that lasts"

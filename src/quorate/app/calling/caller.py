@@ -20,6 +20,7 @@ from quorate._forks import after_fork
 from quorate.app.calling import refusals
 from quorate.app.calling.arrival import WAIT_FOR_RUN_METHOD, wait_for_run
 from quorate.app.calling.observed import ObservedCalls
+from quorate.app.calling.outage_wait import OutageWait, begin_outage_wait
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
 from quorate.app.core._core import BaseCaller, Outgoing, StepContext
@@ -33,7 +34,8 @@ from quorate.app.core.transient import is_transient
 from quorate.app.model.context import MAYBE_WAITING, Context, current, read_only_refusal
 from quorate.app.model.definition import Definition
 from quorate.app.model.extensions import Extensions
-from quorate.app.model.methods import Method
+from quorate.app.model.methods import RETENTION_SECONDS, Method
+from quorate.app.model.outages import SILENT_SECONDS
 from quorate.app.model.topics import matches
 from quorate.app.placement.table import FORMAT, NOT_DEDICATED, Table, advise_worker
 from quorate.app.placement.watcher import TableWatcher
@@ -87,6 +89,8 @@ class Caller(BaseCaller):
         self._watcher = watcher
         self._peers = peers
         self._pacer = Pacer()
+        self._pacer_of_attempts = Pacer()
+        """The requests of attempts keep their turns during an outage, so other requests must not wait behind them."""
         self._checked_changes = 0
         watcher.listen(self._check_peers)
         _callers.add(self)
@@ -123,12 +127,12 @@ class Caller(BaseCaller):
 
     async def _call_paced(self, outgoing: Outgoing) -> Any:
         """Make a request to a run or a schedule when it has its turn; see ``pacing.py``."""
-        reference, method, line = outgoing.reference, outgoing.method, None
+        reference, method, line, pacer = outgoing.reference, outgoing.method, None, self._current_pacer()
         if (start := START_OF_EXECUTE.get(method.function.__name__)) is None:
             claim = self._table.claim(method.component, reference.slot)
             worker = "" if claim is None else claim.worker
-            line, outgoing.turn = self._pacer.enter(method.component, reference.key, worker, method.name == "start")
-        elif not self._pacer.enter_execute():  # a start returns None, as `execute` does for a run that goes on
+            line, outgoing.turn = pacer.enter(method.component, reference.key, worker, method.name == "start")
+        elif not pacer.enter_execute():  # a start returns None, as `execute` does for a run that goes on
             return await self.call(reference, reference.definition.methods[start], outgoing.arguments, outgoing.named)
         is_answered = False
         try:
@@ -139,10 +143,19 @@ class Caller(BaseCaller):
             is_answered = not is_transient(error)
             raise
         finally:
-            self._pacer.leave(line, reference.key, outgoing.turn, is_answered)
+            pacer.leave(line, reference.key, outgoing.turn, is_answered)
+
+    def _current_pacer(self) -> Pacer:
+        return self._pacer_of_attempts if type(current.get()) is StepContext else self._pacer
 
     async def _wait_for_turn(self, outgoing: Outgoing, turn: asyncio.Future[float]) -> None:
-        if (deadline := _within_invocation(math.inf)) < math.inf:
+        deadline = _within_invocation(math.inf)
+        if (wait := outgoing.outage_wait) is not None:
+            while wait.seconds_left and not turn.done():
+                await asyncio.wait([turn], timeout=min(wait.seconds_left, CALL_TIMEOUT))
+            if not turn.done() and wait.detector.is_recent:
+                deadline = time.monotonic()
+        if deadline < math.inf:
             await asyncio.wait([turn], timeout=deadline - time.monotonic())
         if turn.done() or deadline == math.inf:
             deadline = min(deadline, await turn)
@@ -156,7 +169,7 @@ class Caller(BaseCaller):
     def _is_in_burst(self, outgoing: Outgoing) -> bool:
         reference = outgoing.reference
         is_paced = reference.definition.is_paced and reference.timeout is CALL_TIMEOUT and outgoing.first_deadline > 0
-        return bool(is_paced and self._pacer.burst_deadline)
+        return bool(is_paced and self._current_pacer().burst_deadline)
 
     async def _call_from_elsewhere(
         self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
@@ -185,23 +198,36 @@ class Caller(BaseCaller):
             outgoing.outer = context
         elif reference.idempotency_key is not None and not method.is_read:
             raise InvalidArgument(f"{method.shown} takes no idempotency_key: declare it with @call(idempotent=True)")
+        outgoing.outage_wait = self._begin_outage_wait(context, reference)
         if outgoing.turn is not None:  # only now, so that pacing cannot change the ids of nested calls
             await self._wait_for_turn(outgoing, outgoing.turn)
+        if outgoing.outage_wait is not None:
+            await _prepare_for_outage(outgoing, outgoing.outage_wait)
+
+    def _begin_outage_wait(self, context: Context | None, reference: Reference) -> OutageWait | None:
+        is_in_worker = type(context) is StepContext and context.runtime.loop is self._loop
+        return begin_outage_wait(reference.timeout) if is_in_worker else None
 
     async def _retry(self, outgoing: Outgoing, error: QuorateError) -> None:
         """Return when a call whose attempt has failed may be routed again. Otherwise raise its error."""
-        if isinstance(error, CallFailed) and error._has_run:
+        wait = outgoing.outage_wait
+        is_from_outage = wait is not None and await _is_refused_by_outage(outgoing.method, error, wait)
+        if isinstance(error, CallFailed) and error._has_run and not is_from_outage:
             raise error
         if isinstance(error, NoSuchRun) and await self._wait_for_enqueued_task(outgoing):
             outgoing.call = copy.copy(outgoing.call)
             return
         # Other requests than starts may be refused for a lasting reason, such as too many unread signals.
         is_crowded_out = isinstance(error, Overloaded) and (error._is_too_late or outgoing.method.name == "start")
-        if is_crowded_out and self._is_in_burst(outgoing):
+        if is_from_outage or (is_crowded_out and self._is_in_burst(outgoing)):
             outgoing.refusal = outgoing.refusal if isinstance(outgoing.refusal, Indeterminate) else error
         elif not (outgoing.refusal and isinstance(error, Overloaded) and outgoing.call.seconds < 2 * MOVED_SECONDS):
             # If a retry was refused as Overloaded with almost no time left, keep the earlier error: it names the cause.
             outgoing.refusal = self._check_retry(outgoing.method, error, outgoing.refusal)
+        if wait is not None and outgoing.method.is_exactly_once and isinstance(error, (Indeterminate, CallFailed)):
+            # Once the receiver has dropped the call's result, a repetition would take effect again.
+            assert outgoing.call.extra is not None, "_prepare_for_outage() has set it"
+            wait.until = min(wait.until, outgoing.call.sent_at + outgoing.call.extra.retention)
         outgoing.call = copy.copy(outgoing.call)  # a worker in this process may still be using the original
         if isinstance(error, MovedTo) and error.claim.epoch > outgoing.owner.epoch:
             outgoing.successor = error.claim
@@ -227,10 +253,12 @@ class Caller(BaseCaller):
 
     async def _wait_for_owner(self, outgoing: Outgoing) -> None:
         if outgoing.claim is not None and self._is_in_burst(outgoing):
-            outgoing.deadline = self._extend(outgoing.deadline, self._pacer.burst_deadline, outgoing.first_deadline)
+            burst_deadline = self._current_pacer().burst_deadline
+            outgoing.deadline = self._extend(outgoing.deadline, burst_deadline, outgoing.first_deadline)
         outgoing.deadline = await self._wait_for_claim(
-            outgoing.reference, outgoing.claim, outgoing.refusal, outgoing.deadline, outgoing.first_deadline
-        )
+            outgoing.reference, outgoing.claim, outgoing.refusal, outgoing.deadline, outgoing.first_deadline,
+            outgoing.outage_wait,
+        )  # fmt: skip
 
     def _change_name(self) -> None:
         """Switch to a new caller name. The calls in flight keep the old one.
@@ -343,12 +371,13 @@ class Caller(BaseCaller):
 
     async def _wait_for_claim(
         self, reference: Reference, claim: Claim | None, refusal: QuorateError | None, deadline: float,
-        first_deadline: float,
+        first_deadline: float, wait: OutageWait | None,
     ) -> float:  # fmt: skip
         """Wait briefly for the slot's owner to change, and return the call's new deadline. Raises once it has passed.
 
         A default timeout restarts after each wait for a new owner. The default is no longer than a worker's lease, so
-        without the restart, the call would time out before a dead worker is replaced.
+        without the restart, the call would time out before a dead worker is replaced. In an attempt, it also restarts
+        during an outage.
         """
         restarts_timeout = type(reference.timeout) is DefaultTimeout and self._awaits_owner(reference, claim)
         now = time.monotonic()
@@ -357,11 +386,9 @@ class Caller(BaseCaller):
             await self._watcher.change(until - now)
             now = time.monotonic()
         if restarts_timeout:
-            if claim is None and isinstance(current.get(), StepContext) and not isinstance(refusal, Indeterminate):
-                # Components have no owner during the pause after a failover. Wait until the pause ends, because a
-                # timeout would repeat the calling task.
-                first_deadline = max(first_deadline, self._watcher.paused_until)
             deadline = self._extend(deadline, now + reference.timeout, first_deadline)
+        if wait is not None and (now < deadline or await wait.may_repeat()):
+            deadline = wait.adjust(deadline, reference.timeout)
         if now >= deadline:
             raise refusal if isinstance(refusal, Indeterminate) else self._explain(reference, refusal)
         if self._ended:
@@ -484,6 +511,9 @@ class Caller(BaseCaller):
         call = Call(0, method.path, reference.key, slot, 0, 0.0, arguments, extra=extra, signature=method.signature)
         if context is not None:
             await self._nest(context, reference, method, call)
+        if (wait := self._begin_outage_wait(context, reference)) is not None:
+            await wait.hold_back()
+            now, deadline = time.monotonic(), wait.adjust(deadline, reference.timeout)
         refusal: QuorateError | None = None
         while True:
             claim = self._table.claim(name, slot)
@@ -504,7 +534,7 @@ class Caller(BaseCaller):
                         raise
                 except (NotHappened, Indeterminate) as error:
                     refusal = self._check_retry(method, error, refusal)
-            deadline = await self._wait_for_claim(reference, claim, refusal, deadline, first_deadline)
+            deadline = await self._wait_for_claim(reference, claim, refusal, deadline, first_deadline, wait)
             now = time.monotonic()
 
     # Broadcasts
@@ -571,6 +601,32 @@ async def _prepare_effect(context: Context, *, changes_state: bool) -> None:
     if context.barrier is not None:
         await context.barrier()
     context.has_called |= changes_state
+
+
+async def _prepare_for_outage(outgoing: Outgoing, wait: OutageWait) -> None:
+    """Prepare the call of an attempt, so that it takes effect once if it meets an outage."""
+    reference, method, call = outgoing.reference, outgoing.method, outgoing.call
+    deadline = time.monotonic() + call.seconds
+    if not method.idempotent:  # if the method ran into the outage, it could not be repeated
+        await wait.hold_back()
+    if deadline > wait.fallback_at and wait.seconds_left > SILENT_SECONDS:  # a silent store would use up all time
+        await wait.detector.refresh()
+    call.seconds = wait.adjust(deadline, reference.timeout) - time.monotonic()
+    if method.is_exactly_once and reference.idempotency_key is None:
+        call.extra = call.extra or Extra()
+        call.extra.retention = min(wait.seconds_left, RETENTION_SECONDS)
+
+
+async def _is_refused_by_outage(method: Method, error: QuorateError, wait: OutageWait) -> bool:
+    """Return whether an attempt repeats a call after an error that other callers would raise at once."""
+    if isinstance(error, CallFailed):  # a nested call may have met the outage
+        return bool(method.idempotent and error._is_outage and await wait.may_repeat())
+    if isinstance(error, Overloaded):  # the calls that hung in the outage have spoiled the receiver's estimates
+        return await wait.may_repeat()
+    if isinstance(error, (Moved, Unreachable, Indeterminate)) or not is_transient(error):
+        return False
+    wait.detector.note_failure()  # only a store raises the remaining errors, and it may refuse nothing but writes
+    return bool(wait.seconds_left)
 
 
 def _call_id(context: Context | None, reference: Reference, method: Method) -> CallId | None:

@@ -295,6 +295,7 @@ class Outgoing(Awaitable):
     named: _Named
     deadline: float
     turn: asyncio.Future[float] | None
+    outage_wait: Any
     first_deadline: float
     claim: Claim | None
     owner: Claim

@@ -27,6 +27,7 @@ from quorate.app.database.tables import explaining_missing_tables
 from quorate.app.django.calls import ChildQueue, TaskCaller
 from quorate.app.django.connections import database, dialect_of, url
 from quorate.app.django.options import QUEUE_PATTERN, parse_options
+from quorate.app.django.outages import wait_for_database, wait_for_workers
 from quorate.app.django.pools import THREADS
 from quorate.app.django.queues import define_queue
 from quorate.app.django.results import VERSION, Enqueued, TaskState, read_state
@@ -199,7 +200,10 @@ class TaskApp:
         )
         after = None if enqueued.run_after is None else enqueued.run_after - enqueued.enqueued_at
         connection = connections[self.database.name]
-        self.database.send_sync(connection, run.start, enqueued, priority=enqueued.priority, after=after)
+        wait_for_database(  # a second row has the same id and input, so it starts no second run
+            connection,
+            lambda: self.database.send_sync(connection, run.start, enqueued, priority=enqueued.priority, after=after),
+        )
         return key.decode()
 
     def find_state(self, id: object) -> TaskState | None:
@@ -213,20 +217,28 @@ class TaskApp:
         workflow = self.queues[match[1]]
         if (recorder := self.app._enqueuer.recorder) and (input := recorder.find_input(workflow.__quorate__.name, id)):
             return TaskState(id, input)
-        script = first_message(
-            app_column_value(self.app.name, self.database.name), workflow.__quorate__.name, id.encode()
-        )
+        connection, name = connections[self.database.name], workflow.__quorate__.name
+        receiver = app_column_value(self.app.name, self.database.name), name, id.encode()
         with explaining_missing_tables(self.database.name):
-            arguments = connection_of(connections[self.database.name]).run_sync(script)
+            arguments = wait_for_database(
+                connection, lambda: connection_of(connection).run_sync(first_message(*receiver))
+            )
         if arguments is not None:
             return _undelivered_state(workflow, id, arguments)
         try:
-            return self._run_blocking(self._find_in_relay_or_run(workflow, id))
+            return wait_for_workers(
+                lambda: self._run_blocking(self._find_in_relay_or_run(workflow, id)), lambda: self._lacks_workers(name)
+            )
         except (NoQuorum, Unreachable) as error:  # with SQLite, the Quorate node runs inside a worker and stops with it
             raise Unreachable(
                 f"cannot read the result {id}: no worker of the queue {match[1]!r} answers; start one with "
                 "`python manage.py quorate_worker`, and check that this process can reach it and the cluster"
             ) from error
+
+    def _lacks_workers(self, workflow: str) -> bool:
+        """Return whether this process is connected to the app, and knows of no worker for a queue's workflow."""
+        workers = [worker for running in self.app._running for worker in list(running.watcher.table.workers.values())]
+        return bool(self.app._running) and not any(workflow in worker.offers for worker in workers)
 
     async def _find_in_relay_or_run(self, workflow: type[q.Workflow[Enqueued, str]], id: str) -> TaskState | None:
         with contextlib.suppress(q.NoSuchRun):  # most tasks already have a run, so try that before asking the relay

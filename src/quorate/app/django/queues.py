@@ -18,6 +18,7 @@ import msgspec
 from django.db import close_old_connections
 
 import quorate.app as q
+from quorate.app.calling.outage_wait import within_timeout
 from quorate.app.core.records.runs import FirstAttempt
 from quorate.app.django.calls import ChildQueue, TaskCaller, TaskCanceled, run_async_task
 from quorate.app.django.options import QueueOptions
@@ -142,7 +143,8 @@ class _History:
             self.state = self.state._replace(attempts=self._implied)
             return
         try:
-            earlier = await read_attempts(self._workflow.at(self.state.id))
+            # Do not wait for an outage here, because that would use up the time limit of the task's code.
+            earlier = await within_timeout(read_attempts(self._workflow.at(self.state.id)), 0.0)
         except QuorateError:  # the task's code has not run yet, so retry without counting a failed attempt
             raise q.RetryAfter(1.0) from None
         if first is not None and earlier == [_record_of(first)]:

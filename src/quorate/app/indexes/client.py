@@ -11,6 +11,7 @@ from typing import Any, Final, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
+from quorate.app.calling.outage_wait import begin_outage_wait
 from quorate.app.core.entropy import random_fraction
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.indexes.requests import IndexRequest
@@ -58,6 +59,11 @@ class IndexClient:
         context = current.get()
         if context is not None and context.barrier is not None:  # so the search sees a pipelined key's writes
             await context.barrier()
+        if (wait := begin_outage_wait()) is not None:
+            return await wait.read(lambda: self._search_when_ready(request, result))
+        return await self._search_when_ready(request, result)
+
+    async def _search_when_ready(self, request: SearchRequest, result: Any) -> Any:
         began = time.monotonic()
         while True:
             try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -13,6 +13,7 @@ from quorate.app.core._core import Context, current
 from quorate.app.core.variables import current_headers
 from quorate.app.model.clock import Clock
 from quorate.app.model.extensions import Extensions
+from quorate.app.model.outages import OutageDetector
 from quorate.app.model.threads import ThreadPool
 from quorate.errors import AccessDenied, InvalidArgument, LimitExceeded
 
@@ -42,6 +43,7 @@ class Runtime:
     """Creates the references that ``at()`` returns."""
     search: Callable[[Any, Any], Awaitable[Any]]
     """Sends a request of ``model/search.py`` to a worker, and returns the answer as the given type."""
+    outages: OutageDetector = field(default_factory=OutageDetector)
 
 
 @contextlib.contextmanager

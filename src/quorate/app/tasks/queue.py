@@ -11,6 +11,7 @@ from typing import Any, Final, Protocol, final
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.calling.caller import Caller
+from quorate.app.calling.outage_wait import begin_outage_wait
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.names import list_names
 from quorate.app.core.records.slots import BEHIND_SECONDS
@@ -94,6 +95,10 @@ class TaskQueue:
         Without workers, this process counts in the store, and needs ``QUORATE_APP_STORE`` for a separate database.
         Raises Unreachable if it cannot, and Unsupported as :meth:`pause` does.
         """
+        wait = begin_outage_wait()
+        return await (self._count() if wait is None else wait.read(self._count))
+
+    async def _count(self) -> QueueStatus:
         connection = await self._connect()
         table = connection.watcher.table
         if counters := counters_of(table):
@@ -156,7 +161,12 @@ def check_finalized(table: Table, app: str, queue: str) -> None:
 async def store_pause(client: Client, watcher: TableWatcher, name: str, *, is_paused: bool) -> None:
     """Store or delete the pause with a :func:`pause_name`, and wait until this process has seen that."""
     write = op.put(PAUSES + name, b"") if is_paused else op.delete(PAUSES + name)
-    await commit_with_reserve(client.transaction().then(write))
+
+    async def commit(timeout: float | None) -> None:
+        await commit_with_reserve(client.transaction().then(write), timeout=timeout)
+
+    wait = begin_outage_wait()
+    await (commit(None) if wait is None else wait.write(commit))
     until = time.monotonic() + WATCH_SECONDS
     while (name in watcher.table.pauses) != is_paused and time.monotonic() < until:
         await watcher.change(WATCH_SECONDS)

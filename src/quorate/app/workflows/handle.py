@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, final, 
 import msgspec
 
 from quorate.app.calling.arrival import wait_for_run
+from quorate.app.calling.outage_wait import begin_outage_wait, within_timeout
 from quorate.app.calling.reference import Reference
 from quorate.app.core._core import new_message
 from quorate.app.core.durations import FOREVER_SECONDS, Duration, to_seconds
@@ -183,11 +184,11 @@ def _call_existing(run: WorkflowHandle[Any, Any], name: str, *arguments: Any) ->
 
 
 async def _call_task(run: WorkflowHandle[Any, Any], name: str, arguments: tuple[Any, ...]) -> Any:
-    deadline = time.monotonic() + run.timeout
+    deadline, outage_wait = time.monotonic() + run.timeout, begin_outage_wait(run.timeout)
     try:
         return await run._call(name, *arguments)
     except NoSuchRun:
-        if not await wait_for_run(run, deadline):
+        if not await wait_for_run(run, deadline, outage_wait):
             raise
     return await run._call(name, *arguments)
 
@@ -285,11 +286,13 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         if (is_in_run := isinstance(context, RunContext)) or seconds <= HOLD_SECONDS:
             start = self.start(input, group=group, priority=priority, after=after, deadline=deadline)
             result = self.result(timeout=timeout) if is_in_run else self._wait_for_result(seconds, (input,))
-            return _await_in_order(start, result)
-        if group is None and priority is None and after is None and deadline is None:
-            return self._execute(input, seconds, None)
-        options = start_options(group=group, priority=priority, after=after, deadline=deadline)
-        return self._execute(input, seconds, options)
+            requests = _await_in_order(start, result)
+        elif group is None and priority is None and after is None and deadline is None:
+            requests = self._execute(input, seconds, None)
+        else:
+            options = start_options(group=group, priority=priority, after=after, deadline=deadline)
+            requests = self._execute(input, seconds, options)
+        return within_timeout(requests, seconds) if timeout is not None and type(context) is StepContext else requests
 
     async def _execute(self, input: In, seconds: float, options: StartOptions | None) -> Any:
         began = time.monotonic()
@@ -465,7 +468,7 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         the outcome of that run is accepted, and not that of a later run with the same id.
         """
         method, context = _outcome_method(self.definition.name), current.get()
-        deadline = time.monotonic() + seconds
+        deadline, outage_wait = time.monotonic() + seconds, begin_outage_wait(seconds)
         if context is not None and context.deadline is not None:
             deadline = min(deadline, context.deadline)
         identity: str | None = None
@@ -495,12 +498,13 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
                         min(backoff(miss_count := miss_count + 1, *MISSING_RUN_PAUSE_SECONDS), seconds_left)
                     )
                     continue
-                if may_be_enqueued and isinstance(error, NoSuchRun) and await wait_for_run(self, deadline):
+                if may_be_enqueued and isinstance(error, NoSuchRun) and await wait_for_run(self, deadline, outage_wait):
                     may_be_enqueued = False
                     continue
                 if not is_transient(error):
                     raise
-                if time.monotonic() >= deadline:
+                is_wait_over = outage_wait is not None and not outage_wait.seconds_left
+                if time.monotonic() >= deadline or (is_wait_over and not isinstance(error, Overloaded)):
                     if isinstance(error, ConnectionLost):
                         # Report a timeout, because the lost connection may not be the cause: the request may have been
                         # resent to the run's next owner, and have timed out there.

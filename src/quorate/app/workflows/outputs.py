@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeVar, final, overload
 
 import msgspec
 
+from quorate.app.calling.outage_wait import begin_outage_wait
 from quorate.app.core.transient import is_transient
 from quorate.app.model.context import current
 from quorate.app.model.methods import Method, read
@@ -136,7 +137,7 @@ async def read_events(
     ``fetch_page(after, seconds)`` returns the next page of items, and may wait that many seconds for one. ``run_name``
     names the run in error messages.
     """
-    run_started_at, failing_since = None, None
+    run_started_at, failing_since, wait = None, None, begin_outage_wait()
     while True:
         context = current.get()
         deadline = None if context is None else context.deadline
@@ -147,6 +148,8 @@ async def read_events(
             now = time.monotonic()
             failing_since = failing_since or now
             has_timed_out = now > failing_since + OUTAGE_SECONDS_MAX or (deadline is not None and now > deadline)
+            if wait is not None and is_transient(error) and await wait.finds_outage():
+                has_timed_out = not wait.seconds_left
             if has_timed_out or not is_transient(error):
                 raise
             await asyncio.sleep(PAUSE_SECONDS)

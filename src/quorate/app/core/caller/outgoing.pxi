@@ -169,6 +169,7 @@ cdef class Outgoing(Awaitable):
     cdef public object refusal  # the error to raise at the deadline
     cdef public Context outer  # the invocation that counts this call among its open ones
     cdef public object turn  # the future for which a paced call waits before it is sent
+    cdef public object outage_wait  # set if a task or step makes the call
     cdef BaseCaller caller
     cdef BasePeer peer
     cdef Sending stage

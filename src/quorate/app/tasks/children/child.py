@@ -68,6 +68,8 @@ class AttemptRequest(NamedTuple):
     step: tuple[Any, ...]
     attempt: int
     headers: dict[str, str]
+    deadline: float | None = None
+    """The attempt's time limit. All processes of a machine share the clock of ``time.monotonic()``."""
 
 
 class _DjangoState(NamedTuple):
@@ -317,6 +319,7 @@ def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptO
         request.step,
         request.attempt,
     )
+    context.deadline = request.deadline
     fork_sentry_scopes(is_child=True)
     enqueue_through(worker, task.workflow.__quorate__.app.name)
     current.set(context)
@@ -340,6 +343,7 @@ def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptO
             )
         return _describe_error(error, program)._replace(value=encoded_error)
     finally:
+        context.deadline = None  # threads that outlive the attempt do not wait for an outage
         # Close stale Django connections here. In a worker, Quorate's Django middleware does this, but a child process
         # does not have that middleware.
         if _has_django():

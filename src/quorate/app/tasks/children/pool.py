@@ -489,8 +489,9 @@ async def run_in_process(task: Any, input: bytes, grace_seconds: float) -> Any:
     context: Any = current.get()
     headers = dict(current_headers.get() or {})
     request = AttemptRequest(
-        task.__module__, task.__qualname__, input, context.run_id, context.step, context.attempt, headers
-    )
+        task.__module__, task.__qualname__, input, context.run_id, context.step, context.attempt, headers,
+        context.deadline,
+    )  # fmt: skip
     outcome = await _reservation.get().owner.run(request, grace_seconds, context.deadline)
     if outcome.kind == "result":
         forwarded_result.set(outcome.value)

@@ -19,6 +19,7 @@ from quorate import aio
 from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.api.core import Core
+from quorate.app.calling.outage_wait import begin_outage_wait
 from quorate.app.core._core import StepContext, new_message_id
 from quorate.app.core.django_tests import environment_url, inherited_url, is_refused, refuse_real_url
 from quorate.app.core.durations import FOREVER_SECONDS, DefaultTimeout, Duration, to_seconds
@@ -223,21 +224,36 @@ class Enqueuing:
             if asyncio._get_running_loop() is not None:
                 raise ConfigError(f"{self._task}.enqueue() cannot wait for this key's commits here: await aenqueue()")
             wait(resolve(barrier()))
+        if (outage_wait := begin_outage_wait(self._timeout)) is None:
+            self._write(self._timeout)
+        else:
+            outage_wait.write_sync(self._write)
+
+    def _write(self, timeout: float | None) -> None:
         try:
-            self._enqueuer.store(self._rows, self._timeout)
+            self._enqueuer.store(self._rows, timeout)
         except QuorateError as error:
-            self._stored += error.stored or 0
+            self._drop_stored_rows(error)
             raise
 
     async def _astore(self) -> None:
         # With pipeline=True, the arguments may follow from state that is not durable yet.
         if self._context is not None and self._context.barrier is not None:
             await self._context.barrier()
+        outage_wait = begin_outage_wait(self._timeout)
+        await (self._awrite(self._timeout) if outage_wait is None else outage_wait.write(self._awrite))
+
+    async def _awrite(self, timeout: float | None) -> None:
         try:
-            await self._enqueuer.astore(self._rows, self._timeout)
+            await self._enqueuer.astore(self._rows, timeout)
         except QuorateError as error:
-            self._stored += error.stored or 0
+            self._drop_stored_rows(error)
             raise
+
+    def _drop_stored_rows(self, error: QuorateError) -> None:
+        """Keep only the rows that may be missing. They keep their names and ids, so writing them again adds no run."""
+        count = error.stored or 0
+        self._stored, self._rows = self._stored + count, self._rows[count:]
 
     # One task
 
