@@ -65,15 +65,15 @@ class Cluster:
         self.incoming_rows = {}
         """The task of each row that ``enqueue`` has stored, by the name of the row."""
         self.row_stored_at = {}
-        """When each of these rows was stored, also after its deletion."""
+        """When each of these rows was first stored, also after its deletion."""
         self.row_deletion_times = []
         self.clients = []
         self.has_local_node = True
         self.outages = []
         self.is_down = False
         self.promotions = 0
-        self.crowded_since, self.crowded_until = math.inf, 0.0
-        """See ``Faults.crowd_store``."""
+        self.crowdings = []
+        """The beginning and the end of each ``Faults.crowd_store``."""
         self._on_rows = on_rows
         self._changes = self.store.watch(b"", b"", after=0)
         self.apply(commands.set_version(STORE_VERSION))
@@ -103,7 +103,8 @@ class Cluster:
         for event in incoming_events:
             task, _, name = event.name.partition(b"/incoming/")[2].decode().partition("/")
             if event.kind is EventKind.PUT:
-                self.incoming_rows[name], self.row_stored_at[name] = task, self.now
+                self.incoming_rows[name] = task
+                self.row_stored_at.setdefault(name, self.now)
             else:
                 del self.incoming_rows[name]
                 self.row_deletion_times.append(self.now)
@@ -389,7 +390,8 @@ class Backend(RigBackend):
 
     def status(self, timeout):
         cluster = self._client.rig
-        store = {"version": STORE_VERSION, "keys": 225_000 if cluster.world.now < cluster.crowded_until else 1000}
+        is_crowded = any(cluster.world.now < until for _, until in cluster.crowdings)
+        store = {"version": STORE_VERSION, "keys": 225_000 if is_crowded else 1000}
         return self._read(lambda _: {"store": store, "limits": {str(Limit.KEYS.value): 250_000}}, timeout)
 
     def copy(self):

@@ -301,8 +301,7 @@ class Faults:
 
     def crowd_store(self, seconds=3.0):
         """Let the cluster report that 90% of its keys are in use. It refuses no write, so this excuses nothing."""
-        cluster, now = self._stage.cluster, self._world.now
-        cluster.crowded_since, cluster.crowded_until = min(cluster.crowded_since, now), now + seconds
+        self._stage.cluster.crowdings.append((self._world.now, self._world.now + seconds))
         self._world.note(f"the store is crowded for {seconds} s")
 
     def take_store_down(self, seconds=2.0):

@@ -11,6 +11,7 @@ The events are timed requests and faults. ``idioms.py`` adds both statements and
 
 from simulator import (
     arrivals,
+    chains,
     coincidences,
     defaults,
     enqueuing,
@@ -57,6 +58,8 @@ def generate(seed):
 
 
 def generate_with_starts(seed):
+    if seed >= chains.SEEDS.start:
+        return chains.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= defaults.SEEDS.start:
         return defaults.add_to(generate_with_starts(enqueuing.SEEDS.start + seed - defaults.SEEDS.start))
     if seed >= erasures.SEEDS.start:

@@ -49,10 +49,13 @@ class EnqueuedRow:
 
 def install():
     """Let this process give each row the form that its story asks for, and record its name."""
-    store = Enqueuer.astore
+    store, formed_rows = Enqueuer.astore, {}
 
     async def store_in_form(enqueuer, rows, timeout):
-        await store(enqueuer, [_give_form(_unnamed_rows.get().pop(0), *row) for row in rows], timeout)
+        for row in rows:
+            if row not in formed_rows:  # an attempt may write a row again
+                formed_rows[row] = _give_form(_unnamed_rows.get().pop(0), *row)
+        await store(enqueuer, [formed_rows[row] for row in rows], timeout)
 
     Enqueuer.astore = store_in_form
 

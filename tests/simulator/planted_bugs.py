@@ -1,14 +1,17 @@
-"""Invented bugs in attempts, queues, limits, absences and relays, for the laws that no fixed bug has broken."""
+"""Invented bugs in attempts, queues, limits, absences, relays and erasure, for laws that no fixed bug has broken."""
 
 from simulator.mutations import Edit, Mutation
 
 ATTEMPT = "quorate.app.workflows.attempts.attempt"
 BACKLOG = "quorate.app.tasks.dispatch.choice"
+CALLER = "quorate.app.calling.caller"
 COMMITS = "quorate.app.workflows.machine.commits"
 DETACHED = "quorate.app.workflows.attempts.detached"
 DISPATCHER = "quorate.app.tasks.dispatch.dispatcher"
 DRIVER = "quorate.app.workflows.operations.driver"
+EARLY = "quorate.app.history.early"
 EMITTER = "quorate.app.workflows.attempts.emitter"
+ERASER = "quorate.app.history.eraser"
 EXECUTION = "quorate.app.tasks.dispatch.execution"
 HANDOVER = "quorate.app.workflows.attempts.handover"
 HAPPENINGS = "quorate.app.workflows.machine.happenings"
@@ -17,6 +20,8 @@ INTAKE = "quorate.app.tasks.intake.relay"
 LANES = "quorate.app.tasks.intake.rows"
 LINK = "quorate.app.tasks.dispatch.link"
 MEMBERSHIP = "quorate.app.placement.membership"
+OLDEST = "quorate.app.history.oldest"
+OUTAGE_WAIT = "quorate.app.calling.outage_wait"
 PATIENCE = "quorate.app.placement.patience"
 PERMITS = "quorate.app.workflows.attempts.permits"
 QUEUES = "quorate.app.tasks.dispatch.worker_queues"
@@ -274,4 +279,63 @@ RELAY_BUGS = (
     ),
 )
 
-PLANTED_BUGS = (*ATTEMPT_BUGS, *DISPATCHER_BUGS, *TOKEN_BUGS, *LIMIT_BUGS, *ABSENCE_BUGS, *RELAY_BUGS)
+BUGS_WITH_STORIES = (
+    _plant(
+        "kept-result-forgets-failure",
+        "A step with attempts=1 runs twice if it fails just before its run is unloaded.",
+        Edit(DETACHED, "result.fault, result.setback", "result.fault, None"),
+    ),
+    _plant(
+        "fetched-result-forgets-failure",
+        "A step with attempts=1 runs twice if it fails after its worker has lost a session.",
+        Edit(DETACHED, "fault, setback=setback)", "fault)"),
+    ),
+    _plant(
+        "relay-forgets-next-lane",
+        "If more groups have rows than fit into a turn, the same groups get each turn.",
+        Edit(TURNS, "section.next_lanes[level] = position", "pass"),
+    ),
+    _plant(
+        "early-erasure-takes-failed-runs",
+        "In a crowded store, a failed run is erased before anyone can resume it.",
+        Edit(OLDEST, "in ERASABLE_STATUSES", 'in (*ERASABLE_STATUSES, "failed")'),
+        Edit(ERASER, " or record.status not in ERASABLE_STATUSES", ""),
+    ),
+    _plant(
+        "early-erasure-ignores-undelivered-outcome",
+        "In a crowded store, a child is erased before its parent has its outcome.",
+        Edit(ERASER, "if record.parents or head.unsent:", "if False:"),
+    ),
+    _plant(
+        "early-erasure-does-nothing",
+        "The store fills up in spite of min_retention.",
+        Edit(EARLY, "return await self._erase_batch(usage)", "pass"),
+    ),
+    _plant(
+        "early-erasure-never-stops",
+        "Once the store has been crowded, runs are erased early although it has room again.",
+        Edit(EARLY, "if any(used > most", "if self._has_announced or any(used > most"),
+    ),
+    _plant(
+        "request-does-not-wait",
+        "A task runs again if it enqueues another one during an outage.",
+        Edit(OUTAGE_WAIT, "if type(context) is not StepContext or", "if True or"),
+    ),
+    _plant(
+        "result-expires-during-outage",
+        "An idempotent call of a task takes effect twice if its answer is lost before an outage of minutes.",
+        Edit(CALLER, "min(wait.seconds_left, RETENTION_SECONDS)", "0.0"),
+        Edit(CALLER, "outgoing.call.sent_at + outgoing.call.extra.retention", "math.inf"),
+    ),
+)
+"""``test_planted_bugs.py`` has a story for each of these, so they need no seed."""
+
+PLANTED_BUGS = (
+    *ATTEMPT_BUGS,
+    *DISPATCHER_BUGS,
+    *TOKEN_BUGS,
+    *LIMIT_BUGS,
+    *ABSENCE_BUGS,
+    *RELAY_BUGS,
+    *BUGS_WITH_STORIES,
+)

@@ -174,7 +174,7 @@ class Program:
             keywords += f", retry=q.Retry(attempts={options['attempts']}, pause=0.3, pause_max=2{on})"
         if options.get("limit") and self.story.pool is not None:
             keywords += ", limit=pool"
-        body_options = _keywords(options, (*_BODY_OPTIONS, "is_picky", "emits_late"))
+        body_options = _keywords(options, (*_BODY_OPTIONS, "is_picky", "emits_late", "asks"))
         if options.get("starts") and self.task:
             body_options += f", starts=[{self.task}] * {options['starts']}"
         if not options.get("transaction") or self.story.outbox is None:

@@ -2,7 +2,7 @@
 
 import inspect
 
-from simulator import incoming, schedules
+from simulator import attempt_requests, incoming, schedules
 from simulator.accounts import declare_accounts
 from simulator.app_database import COMMIT_FATES
 from simulator.callers import Caller
@@ -10,7 +10,8 @@ from simulator.faults import FATES, Faults
 
 _STEP_OPTIONS = (
     "attempts timeout concurrency on_exhausted keep_late is_picky limit transaction "  # of the step's decorator
-    "seconds plan is_selective is_stubborn emits emits_late acquires calls starts padding takes_order"  # of its body
+    "seconds plan is_selective is_stubborn emits emits_late acquires calls starts padding takes_order "  # of its body
+    "asks"
 )
 OPTIONS = {
     "workflow": (
@@ -83,6 +84,7 @@ def check(story):
         _require_known("kind of node", [node.kind], OPTIONS)
         _require_known(f"option of a {node.kind}", node.options, OPTIONS[node.kind].split())
         _require_known("word of a plan", node.options.get("plan", ()), PLAN_WORDS)
+        _require_known("request of an attempt", node.options.get("asks", ()), attempt_requests.KINDS)
     for event in story.events:
         _check_event(story, event)
 

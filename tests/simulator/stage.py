@@ -14,7 +14,7 @@ from quorate.app.state.key import KeyState
 from quorate.app.tasks.dispatch.roster import Roster
 from quorate.app.workflows.replay.program import StepPolicy
 from quorate.errors import QuorateError
-from simulator import incoming, library, outbox, schedules, seam, shortcuts
+from simulator import attempt_requests, incoming, library, outbox, schedules, seam, shortcuts
 from simulator.accounts import declare_accounts
 from simulator.app_database import AppDatabase, Pool
 from simulator.cluster import Cluster
@@ -181,6 +181,7 @@ class Stage:
             helpers = {
                 "app": app, "log": q.logger("story"), "watch": witness.watch,
                 "work": functools.partial(witness.work, program_globals),
+                "ask": functools.partial(attempt_requests.ask, self, program_globals),
                 "declare_accounts": functools.partial(declare_accounts, witness, program_globals),
             }  # fmt: skip
             program_globals |= self.program.execute(version, library.NAMES | program_globals | helpers)

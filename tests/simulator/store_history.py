@@ -100,6 +100,8 @@ class RunHistory:
     """For the value of each signal, the time at which it was first stored."""
     erased_at: float = math.inf
     """When a worker sent the commit that erased the run, by its own wall clock."""
+    delivered_at: float = 0.0
+    """When the last message of the run, such as its outcome for a parent, was deleted. Infinite while one remains."""
 
     @property
     def name(self):
@@ -234,6 +236,10 @@ class StoreHistory:
         if history is None:
             self.histories.append(history := RunHistory(workflow, id, world.now))
             self._existing_runs[workflow, id] = history
+        if any(kind == "message" for kind, _ in rows):
+            history.delivered_at = math.inf
+        else:
+            history.delivered_at = min(history.delivered_at, world.now)
         previous = history.last if history.segments else None
         segment = _segment_for_write(history, write)
         entries = _read_journal(rows, head, record)

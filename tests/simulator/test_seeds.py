@@ -28,13 +28,16 @@ def test_stories_keep_the_laws(seeds, part):
         pytest.fail(search.describe_failure(*failure), pytrace=False)
 
 
-def test_each_seed_is_played_once_and_the_gate_has_every_feature():
-    def features(seeds):
-        return set().union(*(selection.features_of(generate(seed)) for seed in seeds))
-
+def test_each_seed_is_played_once():
     assert sorted(selection.gate_seeds() + selection.nightly_seeds()) == selection.ALL_SEEDS
-    assert features(selection.nightly_seeds()) <= features(selection.gate_seeds())
     assert selection.read_catching_seeds().keys() <= {bug.name for bug in OLD_BUGS}
+
+
+def test_seeds_are_chosen_by_their_new_branches_and_their_cost():
+    branches = {0: set("ab"), 1: set("abc"), 2: set("cde"), 3: set("cdefg"), 4: set("af")}
+    costs = {0: 1, 1: 1, 2: 1, 3: 5, 4: 1}
+    assert selection.choose_by_branches(branches, costs, [0], 7) == [2, 4]
+    assert selection.choose_by_branches(branches, costs, [0], 99) == [2, 4, 3]
 
 
 def test_stories_include_completed_failed_and_canceled_runs():

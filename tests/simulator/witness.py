@@ -17,6 +17,7 @@ from quorate.app.model.context import current
 from quorate.app.model.functions import KEEP_LATE
 from quorate.errors import QuorateError
 from simulator.app_database import SqlError
+from simulator.attempt_requests import recording
 from simulator.library import Broken, Bug, Declined, Unlisted
 
 LONG_SECONDS = 400
@@ -75,6 +76,8 @@ class Attempt(Work):
     """Whether the attempt saw ``self.tenant`` of its workflow as None. ``run()`` clears it only when it ends."""
     transaction: object = None
     started_tasks: int = 0
+    requests: list = dataclasses.field(default_factory=list)
+    """See ``attempt_requests.py``."""
 
     @property
     def task_input(self):
@@ -224,6 +227,7 @@ class Witness(logging.Handler):
             token=self.token("task" if run is None else step), transaction=sql,
         )  # fmt: skip
         is_picky, late_emits = extras.pop("is_picky", False), min(extras.pop("emits_late", False), emits)
+        asks = extras.pop("asks", ())
         if extras.pop("is_selective", False) and zlib.crc32(f"{run_name} {step} {at}".encode()) % 7 < 3:
             plan = ()
         behavior, attempt.how_ended = self.next_behavior(plan, run_name, step, at), "canceled"
@@ -240,6 +244,8 @@ class Witness(logging.Handler):
                 await sql.execute("INSERT INTO bookings VALUES (?)", attempt.token)
             await self._emit(run, attempt, emits - late_emits)
             await self._do_work(names, attempt, seconds, **extras)
+            for kind in asks:
+                await names["ask"](attempt, kind)
             await self._emit(run, attempt, late_emits)
             attempt.saw_tenant_reset = run is not None and run.tenant is None
             attempt.how_ended = behavior
@@ -266,10 +272,12 @@ class Witness(logging.Handler):
 
     async def _do_work(self, names, attempt, seconds, *, acquires=False, calls=False, starts=(), is_stubborn=False):
         for task in starts:
-            await task.start(names["Order"](token=attempt.task_input))
+            with recording(self.world, attempt, "start"):
+                await task.start(names["Order"](token=attempt.task_input))
             attempt.started_tasks += 1
         if calls and "Account" in names:
-            await names["Account"].at("a", idempotency_key=q.step_id()).add(f"{attempt.step_id} from a step")
+            with recording(self.world, attempt, "add_with_key"):
+                await names["Account"].at("a", idempotency_key=q.step_id()).add(f"{attempt.step_id} from a step")
         async with self.hold_permit(names.get("pool") if acquires else None) as attempt.acquire_block:
             attempt.has_acquired = True
             try:

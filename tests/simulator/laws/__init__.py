@@ -12,7 +12,8 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
     progress.py    finds overdue work after the faults have ended, and runs that are stuck without a valid reason
     audit.py       compares status, listings, health and limits with the rows, for *truth* and *permits*
     due_times.py   checks the runs that schedules start
-    retention.py   checks that no run is erased too soon, for *time*
+    retention.py   checks that no run is erased too soon, for *time*, and that early erasure makes *progress*
+    outage_waits.py checks the requests of tasks and steps, for *once*
     leftovers.py   looks for rows and objects that remain after all runs have been erased
     rows.py        checks the rows of the app's outbox table, for *once* and *progress*
     arrival.py     checks the rows of ``enqueue``
@@ -30,6 +31,7 @@ from simulator.laws import (
     durable_first,
     limit_order,
     once,
+    outage_waits,
     permits,
     progress,
     queues,
@@ -52,6 +54,7 @@ def check_history(judge):
         same_story,
         progress,
         once,
+        outage_waits,
         arrival,
         attempts,
         absences,

@@ -1,4 +1,4 @@
-"""Checks that no run is erased sooner than its options or an operator allow."""
+"""Checks that no run is erased sooner than its options or an operator allow, and that early erasure works."""
 
 import math
 
@@ -6,6 +6,9 @@ from simulator.laws.judge import Violation
 
 LAW = "time"
 WEEK_SECONDS = 7 * 86_400
+EARLY_SECONDS = 4.0
+SEARCH_PAUSE_FACTOR = 10
+"""A crowded store is searched for erasable runs within these seconds, plus this multiple of the last search's time."""
 
 
 def check(judge):
@@ -13,6 +16,37 @@ def check(judge):
         if history.erased_at < math.inf and not _may_be_erased(judge, history):
             text = f"{history.name} is erased at {history.until:.3f} s as {history.last.status}"
             yield Violation(LAW, "a run is kept for its retention", text)
+        if _is_spared_without_cause(judge, history):
+            yield Violation("progress", "a crowded store erases runs early", f"{history.name} stays")
+
+
+def _batch_seconds(story):
+    """Return the time from reading the store's size to the last erasure that follows from it."""
+    return 1.0 + 30 * (story.latency + story.commit_latency)
+
+
+def _was_crowded(judge, time):
+    """Return whether the store was crowded at ``time``, or when an erasure at that time may have been decided."""
+    stage, seconds = judge.stage, _batch_seconds(judge.story)
+    return any(since <= time <= stage.first_calm(until, seconds) + seconds for since, until in stage.cluster.crowdings)
+
+
+def _is_spared_without_cause(judge, history):
+    stage, last = judge.stage, history.last
+    min_retention = judge.story.workflows[history.workflow].options.get("min_retention")
+    if min_retention is None or judge.story.store != "cluster" or last.status not in ("completed", "canceled"):
+        return False
+    if getattr(last.record, "parents", 0):
+        return False
+    search_seconds = 10 * judge.story.latency * len(judge.story.workflows)
+    seconds = EARLY_SECONDS + SEARCH_PAUSE_FACTOR * search_seconds + _batch_seconds(judge.story)
+    for since, until in stage.cluster.crowdings:
+        begin = stage.first_calm(
+            max(since, history.delivered_at, last.at + min_retention + stage.clock_spread), seconds
+        )
+        if begin + seconds < min(until, history.until, judge.world.now) and not stage.had_fault(since, begin):
+            return True
+    return False
 
 
 def _may_be_erased(judge, history):
@@ -26,9 +60,9 @@ def _may_be_erased(judge, history):
         return False
     if any(request.action == "erase_runs" and (history.name, record.status) in request.items for request in requests):
         return True
-    retention = options.get("retention", WEEK_SECONDS)
+    retention, is_delivered = options.get("retention", WEEK_SECONDS), history.delivered_at < math.inf
     if record.status == "failed":
         retention = retention if options.get("failed_retention") is None else options["failed_retention"]
-    elif options.get("min_retention") is not None and judge.stage.cluster.crowded_since <= history.until:
+    elif options.get("min_retention") is not None and is_delivered and _was_crowded(judge, history.until):
         retention = min(retention, options["min_retention"])
     return record.ended + retention <= history.erased_at

@@ -1,0 +1,100 @@
+"""What ends the wait of an attempt's request. backends/test_chained_tasks.py has the requests that outlast outages."""
+
+import asyncio
+import types
+
+import pytest
+
+import quorate.app as q
+from app.support.event_loop import in_event_loop
+from app.support.fault_rig import PATIENCE, until
+from quorate.app.core.durations import DefaultTimeout
+from quorate.errors import AccessDenied, ConnectionLost, NoQuorum, QuorateError, RequestTimeout
+from quorate.testing import run_app
+
+SHORT = DefaultTimeout(0.5)
+
+
+@pytest.fixture
+def app():
+    return q.App("waits")
+
+
+def fail_writes(app, errors):
+    """Let each write of ``enqueue`` raise the next of these errors, if there is one. Return the rows of all writes."""
+    writes = []
+
+    def store(rows, timeout):
+        writes.append(rows)
+        if (error := next(errors, None)) is not None:
+            raise error
+
+    app._enqueuer.substitute = types.SimpleNamespace(store=store)
+    return writes
+
+
+def stored_before(error, count):
+    error.stored = count
+    return error
+
+
+def declare_chain(app, request):
+    """Return a task that passes another task to ``request``, and returns its result or the name of its error."""
+
+    @app.task
+    def second(number: int) -> None: ...
+
+    @app.task
+    def first() -> str:
+        try:
+            return str(request(second))
+        except QuorateError as error:
+            return f"{type(error).__name__} after {error.stored}"
+
+    return first
+
+
+@in_event_loop
+async def test_slow_method_is_not_an_outage(app):
+    @app.sharded(slots=1)
+    class Slow(q.Component[str]):
+        @q.read
+        async def look(self) -> None:
+            await asyncio.Future()
+
+    @app.task
+    async def ask() -> bool:
+        [error] = await asyncio.gather(Slow.at("a", timeout=SHORT).look(), return_exceptions=True)
+        return isinstance(error, RequestTimeout)
+
+    async with run_app(app):
+        assert await (await ask.start()).result(timeout=PATIENCE)
+
+
+@in_event_loop
+async def test_cancel_ends_the_wait_of_a_thread(app):
+    first = declare_chain(app, lambda second: second.enqueue(1))
+    async with run_app(app):
+        writes = fail_writes(app, iter(lambda: NoQuorum("no leader"), None))
+        run = await first.start()
+        await until(lambda: len(writes) > 1)
+        await run.cancel()
+        with pytest.raises(q.Canceled):
+            await run.result(timeout=PATIENCE)
+
+
+@in_event_loop
+async def test_only_the_rows_that_may_be_missing_are_written_again(app):
+    first = declare_chain(app, lambda second: second.enqueue_many([(1,), (2,), (3,)]))
+    async with run_app(app):
+        writes = fail_writes(app, iter([stored_before(ConnectionLost("no answer"), 2)]))
+        assert await first.execute() == "3"
+    assert writes[1:] == [writes[0][2:]]
+
+
+@in_event_loop
+async def test_refusal_does_not_hide_that_an_earlier_write_may_be_stored(app):
+    first = declare_chain(app, lambda second: second.enqueue_many([(1,), (2,), (3,)]))
+    async with run_app(app):
+        fail_writes(app, iter([stored_before(ConnectionLost("no answer"), 1), stored_before(AccessDenied("no"), 1)]))
+        assert await first.execute() == "ConnectionLost after 2"
