@@ -5,6 +5,7 @@ Both choices depend on the workers' code, so they are stored. ``tests/nightly/ap
 """
 
 import functools
+import itertools
 import json
 from pathlib import Path
 
@@ -65,4 +66,6 @@ def gate_seeds():
 
 
 def nightly_seeds():
-    return [seed for seed in ALL_SEEDS if seed not in gate_seeds()]
+    """Return the other seeds. The extensions take turns, so a search that ends early has seen all of them."""
+    turns = itertools.zip_longest(search.DEFAULT_SEEDS, *(extension.SEEDS for extension in _EXTENSIONS))
+    return [seed for seed in dict.fromkeys(itertools.chain(*turns)) if seed is not None and seed not in gate_seeds()]

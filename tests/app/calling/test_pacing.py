@@ -45,7 +45,8 @@ def burst(request):
 
 
 def waiting(running):
-    return sum(len(line.waiting) for line in running.caller._pacer._lines.values())
+    pacers = running.caller._pacer, running.caller._pacer_of_attempts
+    return sum(len(line.waiting) for pacer in pacers for line in pacer._lines.values())
 
 
 def assert_nothing_is_left(running):
