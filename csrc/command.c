@@ -56,6 +56,12 @@ static view take_label(reader *input) {
     return take_bytes(input, take_u16(input), 0, LABEL_BYTES_MAX, "a label or reason has at most 255 bytes");
 }
 
+static uint64_t take_ttl(reader *input) {
+    uint64_t ttl_ms = take_u64(input);
+    if (!input->wrong && (!ttl_ms || ttl_ms > KEY_TTL_MAX_MS)) input->wrong = "a key lives for 1 to 10^12 milliseconds";
+    return ttl_ms;
+}
+
 static void take_range(reader *input, view *start, view *end, uint32_t *limit) {
     *limit = take_u32(input);
     /* An empty start means the first key. */
@@ -77,17 +83,19 @@ static void take_compare(reader *input, command_part *out) {
     }
 }
 
-static void take_part(reader *input, command_part *out) {
+static void take_part(reader *input, const command *transaction, command_part *out) {
     memset(out, 0, sizeof *out);
     out->operation = take_u8(input);
-    out->owned = take_u8(input);
-    if (!input->wrong &&
-        (out->owned > 1 || (out->owned && out->operation != OPERATION_PUT && out->operation != OPERATION_INCREMENT)))
+    uint8_t flags = take_u8(input);
+    int has_ttl = flags == PART_TTL && out->operation == OPERATION_PUT && (transaction->flags & COMMAND_TTL);
+    out->owned = flags == PART_OWNED && (out->operation == OPERATION_PUT || out->operation == OPERATION_INCREMENT);
+    if (!input->wrong && flags && !out->owned && !has_ttl)
         input->wrong = "a part of a transaction with flags that it cannot have";
     switch (out->operation) {
     case OPERATION_PUT:
         out->key = take_key(input);
         out->value = take_value(input);
+        if (has_ttl) out->ttl_ms = take_ttl(input);
         break;
     case OPERATION_GET:
     case OPERATION_DELETE: out->key = take_key(input); break;
@@ -144,13 +152,13 @@ static void insert_in_order(const span *spans, uint16_t *order, uint32_t last) {
  *
  * Replicas of all releases must give the same answer, which includes two details. An overlap is reported instead of an
  * error in a later operation. And an empty range counts as an overlap if it lies strictly inside another range. */
-static void take_branch(reader *input, uint32_t count) {
+static void take_branch(reader *input, const command *transaction, uint32_t count) {
     span spans[TRANSACTION_OPERATIONS_MAX];
     uint16_t order[TRANSACTION_OPERATIONS_MAX];
     uint32_t written = 0;
     for (uint32_t i = 0; i < count && !input->wrong; i++) {
         command_part part;
-        take_part(input, &part);
+        take_part(input, transaction, &part);
         if (input->wrong || !writes(&part)) continue;
         spans[written] = (span){part.key, part.end, part.operation == OPERATION_DELETE_RANGE};
         insert_in_order(spans, order, written++);
@@ -180,8 +188,8 @@ static void take_transaction(reader *input, command *out) {
         command_part part;
         take_compare(input, &part);
     }
-    take_branch(input, out->thens);
-    take_branch(input, out->elses);
+    take_branch(input, out, out->thens);
+    take_branch(input, out, out->elses);
     out->body.length = (uint32_t)(input->at - out->body.bytes);
 }
 
@@ -225,6 +233,7 @@ static void take_body(reader *input, command *out) {
     case OPERATION_PUT:
         out->key = take_key(input);
         out->value = take_value(input);
+        if (out->flags & COMMAND_TTL) out->key_ttl_ms = take_ttl(input);
         break;
     case OPERATION_DELETE: out->key = take_key(input); break;
     case OPERATION_DELETE_RANGE: take_range(input, &out->key, &out->end, &out->limit); break;
@@ -232,6 +241,7 @@ static void take_body(reader *input, command *out) {
         out->revision = take_u64(input);
         out->key = take_key(input);
         out->value = take_value(input);
+        if (out->flags & COMMAND_TTL) out->key_ttl_ms = take_ttl(input);
         break;
     case OPERATION_INCREMENT:
         out->by = (int64_t)take_u64(input);
@@ -277,6 +287,10 @@ static void take_body(reader *input, command *out) {
         }
         break;
     case OPERATION_COMPACT_HISTORY: out->revision = take_u64(input); break;
+    case OPERATION_EXPIRE_KEYS:
+        out->body = take_bytes(input, (uint32_t)take_u16(input) * COHORT_BYTES, COHORT_BYTES,
+                               EXPIRY_COHORTS_MAX * COHORT_BYTES, "1 to 1024 cohorts of keys expire at once");
+        break;
     default: input->wrong = "an unknown operation";
     }
 }
@@ -285,6 +299,11 @@ static const char *check_head(const command *head) {
     uint8_t operation = head->operation;
     if (head->flags & ~COMMAND_FLAGS) return "unknown flags";
     if ((head->flags & COMMAND_RESERVE) && operation != OPERATION_TRANSACTION) return "unknown flags";
+    if (head->flags & COMMAND_TTL) {
+        if (operation != OPERATION_PUT && operation != OPERATION_COMPARE_AND_SET && operation != OPERATION_TRANSACTION)
+            return "unknown flags";
+        if (head->flags & COMMAND_OWNED) return "a key with a time to live cannot belong to a session";
+    }
     if (head->flags & COMMAND_NUMBERED) {
         if (!head->session || !head->number || !head->window || head->window > head->number)
             return "a numbered command has a session, a number, and a window of 1 to the number";
@@ -344,6 +363,7 @@ const char *command_admit(const void *bytes, size_t length, command *out) {
     if (wrong) return wrong;
     if (out->operation == OPERATION_SET_VERSION && out->new_version > COMMAND_VERSION)
         return "the leader raises the store version by itself, once every member knows it";
+    if (out->operation == OPERATION_EXPIRE_KEYS) return "only the leader decides that keys have expired";
     if (out->now_ms > COMMAND_TIME_MAX) return "the time is after the year 9999";
     return NULL;
 }
@@ -361,7 +381,7 @@ int command_part_next(const command *transaction, uint32_t *position, command_pa
             if (!command_compare_next(transaction, position, out)) return 0;
     if (*position >= transaction->body.length) return 0;
     reader input = {transaction->body.bytes + *position, transaction->body.length - *position, NULL};
-    take_part(&input, out);
+    take_part(&input, transaction, out);
     *position = transaction->body.length - (uint32_t)input.left;
     return input.wrong == NULL;
 }

@@ -35,18 +35,26 @@ enum { COMMAND_VERSION = 1, COMMAND_HEAD = 24, NONCE_BYTES = 16 };
  *    1: release 0.1
  *    2: one entry grants a bounded number of waiters, and later entries continue; the cluster has an origin
  *    3: each client has limits, and the values of holders and waiters are checked against the size of the store
- *    4: a transaction may use the reserve of a full store */
-enum { STORE_VERSION = 4 };
+ *    4: a transaction may use the reserve of a full store
+ *    5: keys may have a time to live
+ *
+ * A cluster moves up to STORE_VERSION_AUTOMATIC by itself, and further only when a command needs it. */
+enum { STORE_VERSION = 5, STORE_VERSION_AUTOMATIC = 4, STORE_VERSION_TTL = 5 };
+
+/* The longest time to live of a key, about 31 years. */
+#define KEY_TTL_MAX_MS UINT64_C(1000000000000)
+/* A cohort is the keys that one entry wrote with the same time to live: u64 revision, u64 ttl_ms. */
+enum { COHORT_BYTES = 16, EXPIRY_COHORTS_MAX = 1024 };
 
 /* Milliseconds since 1970 at the end of the year 9999, the last that Python's datetime can show. */
 #define COMMAND_TIME_MAX UINT64_C(253402300799999)
 
 enum command_operation {
     OPERATION_REFUSED = 0,          /* never valid */
-    OPERATION_PUT = 1,              /* key, value */
+    OPERATION_PUT = 1,              /* key, value, [u64 ttl_ms] */
     OPERATION_DELETE = 2,           /* key */
     OPERATION_DELETE_RANGE = 3,     /* u32 limit, start, end (empty: to the last key) */
-    OPERATION_COMPARE_AND_SET = 4,  /* u64 mod_revision (0: must not exist), key, value */
+    OPERATION_COMPARE_AND_SET = 4,  /* u64 mod_revision (0: must not exist), key, value, [u64 ttl_ms] */
     OPERATION_INCREMENT = 5,        /* i64 by, key */
     OPERATION_TRANSACTION = 6,      /* u16 compares, u16 then, u16 else, and these */
     OPERATION_SESSION_OPEN = 7,     /* u64 now_ms, u32 ttl_ms, 16 bytes nonce, label */
@@ -59,7 +67,8 @@ enum command_operation {
     OPERATION_SET_LIMITS = 14,      /* u16 count, then u16 limit, u64 value each, limits ascending */
     OPERATION_SET_VERSION = 15,     /* u8 version; from 2 on also 16 bytes origin, or nothing */
     OPERATION_COMPACT_HISTORY = 16, /* u64 revision: watches cannot start before it any more */
-    OPERATION_LAST = 16,
+    OPERATION_EXPIRE_KEYS = 17,     /* u16 count, then the cohorts; from store version 5 on */
+    OPERATION_LAST = 17,
     /* Only inside a transaction. */
     OPERATION_GET = 32,   /* key */
     OPERATION_RANGE = 33, /* u32 limit, start, end */
@@ -71,8 +80,12 @@ enum command_flags {
     COMMAND_OWNED = 4,    /* the written key belongs to the session and is deleted with it */
     COMMAND_TRY = 8,      /* an acquire that fails instead of waiting */
     COMMAND_RESERVE = 16, /* a transaction that may use the reserve of a full store; from store version 4 on */
-    COMMAND_FLAGS = 31
+    COMMAND_TTL = 32,     /* the written key has a time to live, or parts may have one; from store version 5 on */
+    COMMAND_FLAGS = 63
 };
+
+/* Who ends the key that a part of a transaction writes: its session, or its time to live. */
+enum part_flags { PART_OWNED = 1, PART_TTL = 2 };
 
 enum compare_target {
     COMPARE_VALUE = 0, COMPARE_MOD_REVISION = 1, COMPARE_CREATE_REVISION = 2, COMPARE_VERSION = 3, COMPARE_SESSION = 4,
@@ -99,18 +112,18 @@ typedef struct command {
     uint8_t version, operation, kind, reason, new_version;
     uint16_t flags, compares, thens, elses, limits;
     uint32_t window, limit, ttl_ms, capacity, units;
-    uint64_t session, number, fence_token, token, revision, acquisition, target, now_ms;
+    uint64_t session, number, fence_token, token, revision, acquisition, target, now_ms, key_ttl_ms;
     int64_t by;
     /* `label` is also the reason of a forced release, and `nonce` the origin of a cluster. */
     view fence_name, key, end, value, name, label, nonce;
-    view body; /* the parts of a transaction, or the limits */
+    view body; /* the parts of a transaction, the limits, or the cohorts */
 } command;
 
 /* One part of a transaction. */
 typedef struct command_part {
     uint8_t operation, owned, target, relation;
     uint32_t limit;
-    uint64_t operand;
+    uint64_t operand, ttl_ms;
     int64_t by;
     view key, end, value;
 } command_part;
@@ -129,7 +142,12 @@ const char *command_admit(const void *bytes, size_t length, command *out);
 static inline int command_needs_admission(const uint8_t *bytes, size_t length) {
     if (length < COMMAND_HEAD || bytes[0] > COMMAND_VERSION) return 1;
     return bytes[1] == OPERATION_SESSION_OPEN || bytes[1] == OPERATION_ACQUIRE || bytes[1] == OPERATION_FORCE_RELEASE ||
-           bytes[1] == OPERATION_SET_VERSION;
+           bytes[1] == OPERATION_SET_VERSION || bytes[1] == OPERATION_EXPIRE_KEYS;
+}
+
+/* Return whether an encoded command may write a key with a time to live. */
+static inline int command_has_ttl(const uint8_t *bytes, size_t length) {
+    return length >= COMMAND_HEAD && (load_le16(bytes + 2) & COMMAND_TTL);
 }
 
 /* Decode the next comparison, or the next operation (thens, then elses), of a decoded transaction. `*position` starts
@@ -149,6 +167,7 @@ static inline int command_frees(const uint8_t *bytes, size_t length) {
     case OPERATION_RELEASE:
     case OPERATION_CANCEL:
     case OPERATION_FORCE_RELEASE:
+    case OPERATION_EXPIRE_KEYS:
     case OPERATION_COMPACT_HISTORY: return 1;
     default: return 0;
     }

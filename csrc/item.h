@@ -24,7 +24,7 @@ typedef struct item {
     uint32_t value_length;
     uint16_t key_length;
     uint16_t client; /* number of the client that the row counts for, or 0 */
-    uint8_t bytes[]; /* key, then value */
+    uint8_t bytes[]; /* key, then value, then the time to live if there is one */
 } item;
 
 enum { ITEM_FIXED = 40 }; /* size of the fields between the head of the buffer and the key */
@@ -39,6 +39,19 @@ static inline uint8_t *item_value_to_fill(item *row) { return row->bytes + row->
 /* See buffer_retain and buffer_release. */
 static inline item *item_retain(const item *row) { return (item *)buffer_retain((buffer *)(uintptr_t)row); }
 static inline void item_release(const item *row) { buffer_release((buffer *)(uintptr_t)row); }
+
+/* A time to live follows the value, so that it takes no room in the items that have none. */
+enum { ITEM_TTL_BYTES = 8 };
+static inline int item_has_ttl(const item *row) {
+    return row->length != (uint32_t)ITEM_FIXED + row->key_length + row->value_length;
+}
+/* Return the time to live of an item that has one. */
+static inline uint64_t item_ttl_ms(const item *row) { return load_le64(item_value(row) + row->value_length); }
+/* Give a new item a time to live. It must have been allocated with ITEM_TTL_BYTES more than its value needs. */
+static inline void item_set_ttl(item *row, uint64_t ttl_ms) {
+    row->value_length -= ITEM_TTL_BYTES;
+    store_le64(item_value_to_fill(row) + row->value_length, ttl_ms);
+}
 
 /* Return the approximate memory use of an item, for quotas. */
 static inline uint64_t item_cost(const item *row) { return (uint64_t)row->length + sizeof(buffer) + 8; }

@@ -30,7 +30,7 @@ extern "C" {
 enum {
     TREE_FANOUT = 62,     /* a leaf is just below 1 KiB, the largest block that malloc's fast path serves */
     TREE_HEIGHT_MAX = 16, /* 2^16 leaves at the lowest possible fill; a million keys have height 4 in practice */
-    TREE_TABLES = 10,
+    TREE_TABLES = 11,
     TREE_HOLDS = 8,
     TREE_PINS = 64,
     TREE_KEY_MAX = 8192 /* longest key of any table */

@@ -28,6 +28,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     inside(decoded.nonce, data, size);
     inside(decoded.fence_name, data, size);
     inside(decoded.body, data, size);
+    if (decoded.key_ttl_ms && (!command_has_ttl(data, size) || decoded.key_ttl_ms > KEY_TTL_MAX_MS)) abort();
     if (decoded.operation == OPERATION_TRANSACTION) {
         while (compares < decoded.compares && command_compare_next(&decoded, &at, &part)) compares++;
         if (compares != decoded.compares) abort();
@@ -36,6 +37,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
             inside(part.key, data, size);
             inside(part.end, data, size);
             inside(part.value, data, size);
+            if (part.ttl_ms && (!command_has_ttl(data, size) || part.owned || part.ttl_ms > KEY_TTL_MAX_MS)) abort();
             parts++;
         }
         if (parts != (uint32_t)decoded.thens + decoded.elses || at != decoded.body.length) abort();

@@ -102,7 +102,7 @@ class AccessDenied(NotHappened):
 
 
 class Unsupported(NotHappened):
-    """This backend cannot do what was asked. Nothing was sent."""
+    """This backend, or a member with an older version, cannot do what was asked. Nothing was changed."""
 
 
 class Moved(NotHappened):

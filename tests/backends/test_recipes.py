@@ -124,6 +124,20 @@ def test_unsupported_operations_are_refused(client: quorate.Client) -> None:
             call()
 
 
+def test_keys_with_a_ttl_are_refused(client: quorate.Client) -> None:
+    assert not client.capabilities.key_ttl
+    put = quorate.op.put("k", b"", ttl=60)
+    for call in (
+        lambda: client.put("k", b"", ttl=60),
+        lambda: client.compare_and_set("k", b"", 0, ttl=60),
+        lambda: client.submit(put).result(),
+        client.transaction().then(quorate.op.put("k", b"")).otherwise(put).commit,
+    ):
+        with pytest.raises(Unsupported, match="ttl"):
+            call()
+    assert client.get("k") is None
+
+
 def test_dropped_client_ends_its_threads_and_sessions(plain_url: str) -> None:
     def use() -> None:
         dropped = quorate.connect(plain_url, timeout=30)

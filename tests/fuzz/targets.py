@@ -128,6 +128,14 @@ def state() -> Driver:
     return log
 
 
+def state_with_ttls() -> Driver:
+    """Return that store at the version that has keys with a time to live."""
+    log = state()
+    log.ok(commands.set_version(5))
+    log.ok(commands.transaction([], [commands.do_put(key, b"x", ttl_ms=100) for key in ("k/1", "k/2")]))
+    return log
+
+
 def snapshot(data: bytes) -> None:
     """A store's content, in pieces. An accepted one restores a working store that saves the same bytes."""
     step = 1 + len(data) // 3
@@ -143,12 +151,16 @@ def snapshot(data: bytes) -> None:
 
 
 def snapshots() -> list[bytes]:
-    return [Driver().saved(), state().saved()]
+    return [Driver().saved(), state().saved(), state_with_ttls().saved()]
 
 
 def command(data: bytes) -> None:
     """A command of the log. No bytes crash the store or make it inconsistent."""
-    log = state()
+    for log in (state(), state_with_ttls()):
+        apply_command(log, data)
+
+
+def apply_command(log: Driver, data: bytes) -> None:
     before = log.index
     try:
         result = log.do(data)
@@ -177,6 +189,10 @@ def commands_of_all_kinds() -> list[bytes]:
         c.set_limits({Limit.KEYS: 100}),
         c.compact_history(5),
         c.set_version(1),
+        c.put("k/1", b"value", ttl_ms=5),
+        c.compare_and_set("new", b"value", 0, ttl_ms=5),
+        c.transaction([], [c.do_put("mine", b"x", ttl_ms=5), c.do_delete("k/2")]),
+        c.expire_keys([(state_with_ttls().index, 100), (1, 1)]),
     ]
 
 

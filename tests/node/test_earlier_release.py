@@ -1,11 +1,16 @@
 """Nodes go back and forth between Quorate 0.7.0 and this build, under writes and snapshots, without an alarm."""
 
 import os
+import subprocess
 import sys
 
 import pytest
 
+import quorate
+from cli.running import PATIENCE
 from node.served import SHORT_LOGS, Served
+from polling import until
+from quorate.errors import Unsupported
 
 OLD_PYTHON = os.environ.get("QUORATE_8FF98B20_PYTHON")
 
@@ -26,3 +31,66 @@ def test_nodes_are_upgraded_rolled_back_and_upgraded_again(tmp_path):
                 assert not any(any(status.get("history", {}).values()) for status in cluster.statuses("abc"))
         assert cluster.command("status", "--verify").exit_code == 0
         assert all(cluster.command("get", f"{round}/{name}").exit_code == 0 for round in range(3) for name in "abc")
+
+
+OLD_CLIENT = """
+import sys, quorate
+with quorate.connect(sys.argv[1], timeout=60) as client, client.lock("lock"):
+    client.put("old", client.get("long").value)
+    with client.watch("short", revision=int(sys.argv[2])) as watch:
+        print(watch.next(60).kind.name, client.get("old").value.decode())
+"""
+
+
+def lead(cluster, name):
+    if cluster.settle("abc") != name:
+        with quorate.connect(cluster.url) as client:
+            client.transfer_leadership(name, timeout=PATIENCE)
+
+
+def test_node_can_be_rolled_back_until_the_first_key_with_a_ttl(tmp_path):
+    with Served(tmp_path) as cluster:
+        cluster.start("abc")
+        cluster.put("before")
+        until(lambda: all(status["store"]["version"] == 4 for status in cluster.statuses("abc")))
+        cluster.stop("c")
+        cluster.start("c", OLD_PYTHON)
+        for leader in "ca":
+            lead(cluster, leader)
+            for address in cluster.addresses.values():
+                with quorate.connect(f"quorate://{address}?follow=false", timeout=PATIENCE) as client:
+                    with pytest.raises(Unsupported, match=r"(a member|member c) runs an older version"):
+                        client.put("refused", b"", ttl=3600)
+                    client.put("next", b"")
+                    assert client.get("refused") is None
+        for python in (sys.executable, OLD_PYTHON, sys.executable):  # refused writes are not a use
+            cluster.stop("c")
+            cluster.start("c", python)
+            cluster.put("between")
+            cluster.settle("abc")
+        with quorate.connect(cluster.url, timeout=PATIENCE) as client:
+            client.put("long", b"value", ttl=3600)
+            revision = client.put("short", b"", ttl=0.1)
+        old_client = [OLD_PYTHON, "-I", "-c", OLD_CLIENT, cluster.url, str(revision)]
+        assert subprocess.check_output(old_client, text=True, timeout=2 * PATIENCE) == "EXPIRE value\n"
+        assert cluster.command("status", "--verify").exit_code == 0
+
+
+def test_upgraded_member_gets_the_ttl_by_a_snapshot_and_keeps_it_over_a_restart(tmp_path):
+    with Served(tmp_path, SHORT_LOGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
+        for python in (OLD_PYTHON, sys.executable):
+            cluster.stop(cluster.nodes)
+            cluster.start("abc", python)
+            cluster.put("filler", 40)
+            cluster.settle("abc")
+        client.put("first", b"", ttl=3600)
+        cluster.stop("c")
+        client.put("long", b"", ttl=3600)
+        client.put("short", b"", ttl=5)
+        cluster.put("filler", 40)
+        cluster.stop("ab")
+        cluster.start("abc")
+        lead(cluster, "c")
+        until(lambda: client.get("short") is None)
+        assert client.get("long")
+        assert cluster.command("status", "--verify").exit_code == 0

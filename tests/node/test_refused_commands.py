@@ -22,6 +22,7 @@ PUT = 1
 HARMFUL = {
     "a command of a newer version": HEAD.pack(2, PUT, 0, 0, 0, 0) + b"\1\0k\0\0\0\0",
     "an unknown store version": commands.set_version(9),
+    "an expiry that the leader has not decided": commands.expire_keys([(1, 1)]),
     "a time after the year 9999": commands.session_open(b"n" * 16, 5000, now_ms=(1 << 64) - 1),
 }
 

@@ -76,6 +76,22 @@ def test_grant_covers_keys_locks_and_recipes_below_its_prefix(client: Callable[[
     watch.close()
 
 
+def test_only_a_write_that_is_allowed_raises_the_store_version(folder: Path) -> None:
+    with Cluster(1, secret=folder / "cluster") as cluster:
+        node = cluster.leader()
+        with quorate.connect(f"quorate://{node.address}", secret=folder / "billing") as billing:
+            with pytest.raises(AccessDenied):
+                billing.put("shared/a", b"1", ttl=0.01)
+            with pytest.raises(AccessDenied):
+                billing.transaction().then(op.put("billing/a", b"1", ttl=1), op.put("shop/a", b"1", ttl=1)).commit()
+            with pytest.raises(quorate.InvalidArgument):  # the request of a follower
+                run(billing._core.backend._ask(Kind.MEMBERS, b"\4", 20.0))
+            billing.put("billing/a", b"1")
+            assert node.status()["store"]["version"] == 4
+            billing.put("billing/a", b"1", ttl=0.01)
+            until(lambda: billing.get("billing/a") is None)
+
+
 DENIED: dict[str, Callable[[Any], Any]] = {
     "read": lambda client: client.get("shop/a"),
     "read locally": lambda client: client.get("shop/a", consistency="local"),

@@ -34,6 +34,7 @@ class Key:
     version: int
     session: int
     client: bytes = b""
+    ttl_ms: int = 0
 
 
 @dataclass
@@ -109,6 +110,10 @@ class Model:
         self.client = self.client_of(session)
         number = arguments.pop("number", None)
         mark = arguments.pop("mark", 0)
+        writes = [arguments, *(fields for _, fields in arguments.get("then", []) + arguments.get("otherwise", []))]
+        has_ttl = name != "session_open" and any(fields.get("ttl_ms") for fields in writes)
+        if self.version < 5 and (has_ttl or name == "expire_keys"):
+            return Status.MALFORMED, ResultFlag(0), self.index, 0
         if session and session not in self.sessions:
             return Status.SESSION_LOST, ResultFlag(0), self.index, 0
         if number is not None:
@@ -162,14 +167,14 @@ class Model:
             usage[name.decode()] = (
                 len(own),
                 sum(place.session in own for place in places) + sum(session in own for session, _ in self.revoked),
-                sum(self.cost(key, row.value) for key, row in self.keys.items() if row.client == name)
+                sum(self.cost(key, row.value, row.ttl_ms) for key, row in self.keys.items() if row.client == name)
                 + sum(len(place.value) for place in places if place.session in own),
             )
         usage.pop("", None)
         return usage
 
-    def cost(self, key: bytes, value: bytes) -> int:
-        return 56 + len(key) + len(value)
+    def cost(self, key: bytes, value: bytes, ttl_ms: int) -> int:
+        return 56 + len(key) + len(value) + (80 + len(key) if ttl_ms else 0)
 
     def check_client(self, limit: Limit, more: int) -> None:
         if self.client and more > 0:
@@ -179,10 +184,10 @@ class Model:
 
     # ---- keys ---------------------------------------------------------------------------------------------------
 
-    def check_puts(self, puts: list[tuple[bytes, bytes, int]]) -> None:
+    def check_puts(self, puts: list[tuple[bytes, bytes, int, int]]) -> None:
         """Check the limits for several puts, whose keys all differ."""
         fresh = owned = more = 0
-        for key, value, owner in puts:
+        for key, value, owner, ttl_ms in puts:
             if len(key) > self.limits[Limit.KEY_BYTES]:
                 raise Refused(Status.LIMIT, Limit.KEY_BYTES)
             if len(value) > self.limits[Limit.VALUE_BYTES]:
@@ -195,15 +200,16 @@ class Model:
                 if sum(row.session == owner for row in self.keys.values()) + owned > self.limits[Limit.SESSION_KEYS]:
                     raise Refused(Status.LIMIT, Limit.SESSION_KEYS)
             old = self.keys.get(key)
-            grows = self.cost(key, value) - (self.cost(key, old.value) if old and old.client == self.client else 0)
+            before = self.cost(key, old.value, old.ttl_ms) if old and old.client == self.client else 0
+            grows = self.cost(key, value, ttl_ms) - before
             if grows > 0:
                 more += grows
                 self.check_client(Limit.CLIENT_BYTES, more)
 
-    def write(self, key: bytes, value: bytes, owner: int) -> None:
+    def write(self, key: bytes, value: bytes, owner: int, ttl_ms: int = 0) -> None:
         old = self.keys.get(key)
         create, version = (old.create, old.version + 1) if old else (self.index, 1)
-        self.keys[key] = Key(value, create, self.index, version, owner, self.client)
+        self.keys[key] = Key(value, create, self.index, version, owner, self.client, ttl_ms)
         self.event(EventKind.PUT, key, owner)
 
     def remove(self, key: bytes, kind: EventKind = EventKind.DELETE) -> int:
@@ -221,10 +227,18 @@ class Model:
             raise Refused(Status.OVERFLOW)
         return total
 
-    def do_put(self, key: bytes, value: bytes, session: int = 0, owned: bool = False) -> int:
-        self.check_puts([(key, value, session if owned else 0)])
-        self.write(key, value, session if owned else 0)
+    def do_put(self, key: bytes, value: bytes, session: int = 0, owned: bool = False, ttl_ms: int = 0) -> int:
+        self.check_puts([(key, value, session if owned else 0, ttl_ms)])
+        self.write(key, value, session if owned else 0, ttl_ms)
         return 0
+
+    def do_expire_keys(self, cohorts: list[tuple[int, int]]) -> int:
+        return sum(
+            self.remove(key, EventKind.EXPIRE)
+            for cohort in cohorts
+            for key, row in sorted(self.keys.items())
+            if row.ttl_ms and (row.mod, row.ttl_ms) == cohort
+        )
 
     def do_delete(self, key: bytes, session: int = 0) -> int:
         return self.remove(key)
@@ -239,12 +253,12 @@ class Model:
         return min(len(keys), most)
 
     def do_compare_and_set(
-        self, key: bytes, value: bytes, mod_revision: int, session: int = 0, owned: bool = False
+        self, key: bytes, value: bytes, mod_revision: int, session: int = 0, owned: bool = False, ttl_ms: int = 0
     ) -> int:
         mod = self.keys[key].mod if key in self.keys else 0
         if mod != mod_revision:
             raise Refused(Status.COMPARE_FAILED, mod)
-        return self.do_put(key, value, session, owned)
+        return self.do_put(key, value, session, owned, ttl_ms)
 
     def do_increment(self, key: bytes, by: int, session: int = 0, owned: bool = False) -> int:
         total = self.sum(key, by)
@@ -271,16 +285,16 @@ class Model:
         for name, fields in branch:  # the first refused part decides the result
             owner = session if fields.get("owned") else 0
             if name == "put":
-                puts.append((fields["key"], fields["value"], owner))
+                puts.append((fields["key"], fields["value"], owner, fields.get("ttl_ms", 0)))
             elif name == "increment":
-                puts.append((fields["key"], b"%d" % self.sum(fields["key"], fields["by"]), owner))
+                puts.append((fields["key"], b"%d" % self.sum(fields["key"], fields["by"]), owner, 0))
             self.check_puts(puts)
         if succeeded:
             self.flags |= ResultFlag.SUCCEEDED
         for name, fields in branch:
             owner = session if fields.get("owned") else 0
             if name == "put":
-                self.write(fields["key"], fields["value"], owner)
+                self.write(fields["key"], fields["value"], owner, fields.get("ttl_ms", 0))
             elif name == "increment":
                 self.write(fields["key"], b"%d" % self.sum(fields["key"], fields["by"]), owner)
             elif name == "delete":

@@ -48,6 +48,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         self.watch = self.store.watch(after=0, permits=True)
         self.watched: list[Any] = []
         self.watched_from = 0
+        self.cohorts = {(1, 1)}  # all that ever existed, and one that never does
 
     def apply(self, operation: Operation) -> Any:
         command = encode(operation)
@@ -60,9 +61,10 @@ class StoreAgainstModel(RuleBasedStateMachine):
         expected = self.model.apply(operation)
         result = self.store.apply(self.model.index, 1, command)
         assert (result.status, result.flags, result.revision, result.number) == expected, operation
+        self.cohorts |= {(row.mod, row.ttl_ms) for row in self.model.keys.values() if row.ttl_ms}
         return result
 
-    @initialize(small=st.booleans(), sessions=st.integers(1, 4), version=st.sampled_from([1, 2, 3, 3, 3]))
+    @initialize(small=st.booleans(), sessions=st.integers(1, 4), version=st.sampled_from([5, 1, 2, 3, 4, 5]))
     def begin(self, small: bool, sessions: int, version: int) -> None:
         self.apply(("set_version", {"version": version}))
         if small:
@@ -71,7 +73,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         for nonce in range(1, sessions + 1):
             self.session_open(nonce, 10_000, b"one@x" if nonce % 2 else b"two@y")
 
-    @rule(version=st.sampled_from([1, 2, 3, 3]), small=st.booleans())
+    @rule(version=st.sampled_from([1, 2, 3, 5]), small=st.booleans())
     def set_version(self, version: int, small: bool) -> None:
         self.apply(("set_version", {"version": version}))
         if small:
@@ -102,11 +104,21 @@ class StoreAgainstModel(RuleBasedStateMachine):
         tokens = [place.token for place in self.model.permits[name].holders] if name in self.model.permits else []
         return {"fence": (name, data.draw(st.sampled_from([*tokens, 1])))}
 
+    def lifetime(self, data: st.DataObject, owned: bool) -> dict[str, Any]:
+        """Return what ends a key: its session, a time to live, or nothing. Earlier versions refuse a time to live."""
+        choices = [0, 1, 10**12] if self.model.version >= 5 else [0] * 7 + [1]
+        return {"owned": True} if owned else {"ttl_ms": data.draw(st.sampled_from(choices))}
+
+    @rule(data=st.data())
+    def expire_keys(self, data: st.DataObject) -> None:
+        cohorts = st.lists(st.sampled_from(sorted(self.cohorts, reverse=True)), min_size=1, max_size=3)
+        self.apply(("expire_keys", {"cohorts": data.draw(cohorts)}))
+
     @rule(data=st.data(), key=KEYS, value=VALUES)
     def put(self, data: st.DataObject, key: bytes, value: bytes) -> None:
         envelope = self.envelope(data)
         owned = bool(envelope) and data.draw(st.booleans())
-        self.apply(("put", {"key": key, "value": value, "owned": owned, **envelope, **self.fence(data)}))
+        self.apply(("put", {"key": key, "value": value, **self.lifetime(data, owned), **envelope, **self.fence(data)}))
 
     @rule(data=st.data(), key=KEYS)
     def delete(self, data: st.DataObject, key: bytes) -> None:
@@ -125,7 +137,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
             "key": key,
             "value": value,
             "mod_revision": data.draw(st.sampled_from([mod, mod, 0, 3])),
-            "owned": owned,
+            **self.lifetime(data, owned),
         }
         self.apply(("compare_and_set", {**fields, **envelope, **self.fence(data)}))
 
@@ -138,7 +150,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         return data.draw(
             st.sampled_from(
                 [
-                    ("put", {"key": key, "value": data.draw(VALUES), "owned": owned}),
+                    ("put", {"key": key, "value": data.draw(VALUES), **self.lifetime(data, owned)}),
                     ("delete", {"key": key}),
                     ("increment", {"key": key, "by": data.draw(INCREMENTS), "owned": owned}),
                     ("delete_range", {"start": key, "end": key + b"\x00"}),
@@ -302,6 +314,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         assert self.store.clients() == self.model.clients()
         figures = self.store.figures()
         assert figures["owned"] == sum(row.session != 0 for row in self.model.keys.values())
+        assert figures["expiring"] == sum(row.ttl_ms != 0 for row in self.model.keys.values())
         assert figures["acquired"] == sum(len(permit.queue) for permit in self.model.permits.values())
         assert figures["results"] == sum(len(session.results) for session in self.model.sessions.values())
         assert figures["idle"] == sum(permit.idle_since != 0 for permit in self.model.permits.values())

@@ -125,6 +125,7 @@ class Client:
         key: Key,
         value: Value,
         *,
+        ttl: float | None = None,
         if_fence: Fence | None = None,
         session: Session | None = None,
         timeout: float | None = None,
@@ -133,11 +134,15 @@ class Client:
 
         With ``if_fence=(lock, token)`` the write happens only while that token holds the lock, otherwise it raises
         Rejected. With ``session`` the key belongs to that session and is deleted with it.
+
+        With ``ttl`` the key belongs to no process, and is deleted after so many seconds, never earlier. Each write of
+        the key replaces its time to live, and one without ``ttl`` removes it. Raises Unsupported on other services, and
+        until all members support it.
         """
-        if if_fence is None and session is None:
+        if if_fence is None and session is None and ttl is None:
             command = self._core.put_command(key, value)
             return self._runner.write(self._core.backend, command, self._core.seconds(timeout))
-        operation = op.put(key, value)
+        operation = op.put(key, value, ttl=ttl)
         return self._runner.run(self._core.write(operation, timeout, if_fence, session and session._client_session))
 
     def delete(
@@ -176,13 +181,15 @@ class Client:
         value: Value,
         mod_revision: int,
         *,
+        ttl: float | None = None,
         if_fence: Fence | None = None,
         session: Session | None = None,
         timeout: float | None = None,
     ) -> op.Swap:
         """Set a key if its ``mod_revision`` is the given one, or if it does not exist (0).
 
-        The result is true if the key was written. Its ``revision`` is the key's current revision.
+        The result is true if the key was written. Its ``revision`` is the key's current revision. The options are those
+        of :meth:`put`.
 
         >>> import quorate
         >>> with quorate.local() as client:
@@ -191,7 +198,7 @@ class Client:
         ...     bool(first), bool(second), second.revision == first.revision
         (True, False, True)
         """
-        operation = op.compare_and_set(key, value, mod_revision)
+        operation = op.compare_and_set(key, value, mod_revision, ttl=ttl)
         return self._runner.run(self._core.write(operation, timeout, if_fence, session and session._client_session))
 
     def increment(

@@ -8,6 +8,7 @@ Making an operation sends nothing.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, final
@@ -40,6 +41,7 @@ __all__ = [
 
 T = TypeVar("T")
 _INT64 = 1 << 63
+_TTL_MAX_SECONDS = 10**9  # KEY_TTL_MAX_MS in csrc/command.h
 
 
 @dataclass(frozen=True)
@@ -129,21 +131,36 @@ def _revision(result: Result) -> int:
     return result.revision
 
 
-def put(key: Key, value: Value, *, owned: bool = False) -> Operation[int]:
+def _ttl_ms(ttl: float, owned: bool) -> int:
+    """Check a time to live, and round it up, so that no key expires early."""
+    if isinstance(ttl, bool) or not isinstance(ttl, (int, float)) or not 0 < ttl <= _TTL_MAX_SECONDS:
+        raise InvalidArgument(
+            f"invalid ttl {ttl!r}: expected seconds above 0 and up to 10**9, or None for a key that does not expire"
+        )
+    if owned:
+        raise InvalidArgument(f"a key with ttl={ttl!r} cannot belong to a session; omit either the ttl or the session")
+    return math.ceil(ttl * 1000)
+
+
+def put(key: Key, value: Value, *, owned: bool = False, ttl: float | None = None) -> Operation[int]:
     """Set a key. The result is the revision, or None inside a transaction.
 
-    With ``owned=True`` the key belongs to the session that writes it, and is deleted with it.
+    With ``owned=True`` the key belongs to the session that writes it, and is deleted with it. With ``ttl`` it is
+    deleted after so many seconds instead; see :meth:`Client.put <quorate.Client.put>`.
     """
     if owned:
         check_switch("owned", owned)
     content = value_of(value)
     key_of(key)
+    ttl_ms = 0 if ttl is None else _ttl_ms(ttl, owned)
 
     def command(prefix: bytes, owned: bool = owned, **head: Any) -> bytes:
+        if ttl is not None:
+            head["ttl_ms"] = _ttl_ms(ttl, owned)  # session= makes the key owned too
         return commands.put(key_of(key, prefix), content, owned=owned, **head)
 
     def part(prefix: bytes) -> bytes:
-        return commands.do_put(key_of(key, prefix), content, owned=owned)
+        return commands.do_put(key_of(key, prefix), content, owned=owned, ttl_ms=ttl_ms)
 
     return Operation("put", (key, content), command, _revision, part)
 
@@ -212,15 +229,24 @@ def increment(key: Key, by: int = 1, *, owned: bool = False) -> Operation[int]:
     )
 
 
-def compare_and_set(key: Key, value: Value, mod_revision: int, *, owned: bool = False) -> Operation[Swap]:
-    """Set a key if it has this ``mod_revision``, or does not exist (0). The result is a :class:`Swap`."""
+def compare_and_set(
+    key: Key, value: Value, mod_revision: int, *, owned: bool = False, ttl: float | None = None
+) -> Operation[Swap]:
+    """Set a key if it has this ``mod_revision``, or does not exist (0). The result is a :class:`Swap`.
+
+    ``owned`` and ``ttl`` are those of :func:`put`.
+    """
     if owned:
         check_switch("owned", owned)
     content = value_of(value)
     key_of(key)
     expected = _number(mod_revision, "mod_revision")
+    if ttl is not None:
+        _ttl_ms(ttl, owned)
 
     def command(prefix: bytes, owned: bool = owned, **head: Any) -> bytes:
+        if ttl is not None:
+            head["ttl_ms"] = _ttl_ms(ttl, owned)
         return commands.compare_and_set(key_of(key, prefix), content, expected, owned=owned, **head)
 
     def outcome(result: Result) -> Swap:

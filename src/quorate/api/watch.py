@@ -32,7 +32,7 @@ RETRY_SECONDS: Final = 0.05
 class Event:
     """A change of one key.
 
-    ``kind`` is PUT, DELETE, or EXPIRE for a key that was deleted with its session. ``value`` is the new value, or the
+    ``kind`` is PUT, DELETE, or EXPIRE for a key whose session or ttl has ended. ``value`` is the new value, or the
     last one of a deleted key. ``last_of_revision`` is true if no other event of this watch has this revision.
     """
 

@@ -30,6 +30,8 @@ class Capabilities:
     """``"native"``: sessions stay alive while Python holds the GIL. ``"thread"``: a Python thread renews them."""
     same_host_exit: bool
     """A process that ends on the host of a server loses its sessions at once, and not after their time to live."""
+    key_ttl: bool = False
+    """A write with ``ttl=`` makes a key that expires by itself. Otherwise it raises Unsupported."""
 
 
 QUORATE: Final = Capabilities(
@@ -42,4 +44,5 @@ QUORATE: Final = Capabilities(
     ttl_range=(0.5, 3600.0),
     keepalive="native",
     same_host_exit=True,
+    key_ttl=True,
 )

@@ -108,6 +108,7 @@ cdef enum: # Outcome. A new one gets the next number.
     OUTCOME_NOT_SENT = 18             # earlier commands of the session were not answered in time
     OUTCOME_REJECTED = 19             # the result is a text that says why
     OUTCOME_DENIED = 20               # the client lacks a right; the result may be a text that says which
+    OUTCOME_UNSUPPORTED = 21          # a command of a session is too new for the cluster; the result may be a text that says why
 
 # threads.pxi: native threads, and waiting for them
 

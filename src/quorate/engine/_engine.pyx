@@ -47,6 +47,7 @@ from quorate.errors import (
     Rejected,
     RequestTimeout,
     SessionLost,
+    Unsupported,
 )
 from quorate.storage.descriptors import open_notifier
 

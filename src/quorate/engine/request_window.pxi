@@ -217,6 +217,17 @@ cdef int window_answered(
         replace_by_nothing(session, command)
         window_resend(sessions, session, number)
         return LOSS_NONE
+    if outcome == OUTCOME_MALFORMED and not command.in_flight:
+        # The command was checked when it was submitted. So it is too new for the cluster, and would be refused again.
+        if command.maybe_applied:
+            answer_command(session, command, OUTCOME_CONNECTION_LOST, transmission, NULL)
+        else:
+            transmission.result = NULL
+            answer_command(session, command, OUTCOME_UNSUPPORTED, transmission, result)
+        replace_by_nothing(session, command)
+        window_back_off(session, outcome)
+        window_resend(sessions, session, number)
+        return LOSS_NONE
     if outcome != OUTCOME_DONE:
         if is_proven(outcome):
             command.refusal = session.refusal = outcome

@@ -176,10 +176,12 @@ cdef class PendingReply:
     cdef object error(self):
         cdef buffer *result = self.request.result
         cdef uint8_t outcome = self.request.outcome
-        if result != NULL and outcome in (OUTCOME_REJECTED, OUTCOME_MALFORMED, OUTCOME_DENIED):
+        if result != NULL and outcome in (OUTCOME_REJECTED, OUTCOME_MALFORMED, OUTCOME_DENIED, OUTCOME_UNSUPPORTED):
             reason = PyBytes_FromStringAndSize(<const char *> result.bytes, result.length).decode()
             if outcome == OUTCOME_DENIED:
                 return AccessDenied(reason)
+            if outcome == OUTCOME_UNSUPPORTED:
+                return Unsupported(reason)
             return Rejected(reason) if outcome == OUTCOME_REJECTED else InvalidArgument(reason)
         return self.describe(outcome, self.request.leader)
 

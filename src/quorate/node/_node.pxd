@@ -18,7 +18,7 @@ from libcpp.vector cimport vector
 from quorate.engine._engine cimport *
 from quorate.raft._types cimport Change, Core, EntryRef, Event, HardState, Message
 from quorate.storage._storage cimport FaultTable, Reader as FileReader, Wal, Writer as FileWriter
-from quorate.store._store cimport Deadlines, SnapshotReader, SnapshotWriter, StoreState
+from quorate.store._store cimport Deadlines, KeyTimers, SnapshotReader, SnapshotWriter, StoreState
 
 cdef extern from *:
     """
@@ -439,6 +439,22 @@ cdef cppclass SessionExpiry:
     uint64_t expired
     uint64_t pauses
 
+# key_expiry.pxi: keys whose time to live has passed
+
+cdef cppclass KeyExpiry:
+    KeyTimers timers
+    uint64_t led_term             # in which the timers were started; 0: there are none
+    deque[uint64_t] proposed      # indexes of the last entries that delete keys
+    uint64_t next_check           # not before, so that keys that expire together are one entry
+
+# first_use.pxi: writes that need a newer store version
+
+cdef cppclass FirstUse:
+    cbool is_wanted               # such a write arrived in this turn
+    cbool is_asking               # this follower has told the leader, and awaits its answer
+    string obstacle               # why the leader cannot raise the version, or empty
+    uint64_t obstacle_until
+
 # processes.pxi: processes of this machine that hold sessions
 
 cdef cppclass Process:
@@ -752,6 +768,8 @@ cdef cppclass Loop:
     Applied applied               # proposals.pxi
     Queries queries               # queries.pxi, waiters.pxi, answers.pxi
     SessionExpiry expiry          # session_expiry.pxi
+    KeyExpiry key_expiry          # key_expiry.pxi
+    FirstUse first_use            # first_use.pxi
     Processes processes           # processes.pxi
     Members members               # member*.pxi, store_version.pxi
     Snapshots *snapshots          # snapshot*.pxi

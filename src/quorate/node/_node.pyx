@@ -148,16 +148,20 @@ from quorate.store._csrc cimport (
     END_EXPIRED,
     END_PROCESS_EXIT,
     OPERATION_COMPACT_HISTORY,
+    OPERATION_EXPIRE_KEYS,
     OPERATION_REFUSED,
     OPERATION_SESSION_END,
     OPERATION_SESSION_OPEN,
     OPERATION_SET_VERSION,
     STORE_VERSION,
+    STORE_VERSION_AUTOMATIC,
+    STORE_VERSION_TTL,
     RESULT_HEAD,
     RESULT_NUMBER,
     command,
     command_admit,
     command_frees,
+    command_has_ttl,
     command_needs_admission,
     command_parts,
     forest_bytes,
@@ -175,6 +179,7 @@ from quorate.store._csrc cimport (
 from quorate.store._store cimport (
     KEYS,
     Client as StoreClient,
+    Cohort,
     EVENT_GRANT,
     Event as StoreEvent,
     History,
@@ -198,6 +203,12 @@ from quorate.store._store cimport (
     deadlines_retry,
     deadlines_take,
     has_origin,
+    key_timers_are_behind,
+    key_timers_clear,
+    key_timers_due,
+    key_timers_next,
+    key_timers_retry,
+    key_timers_update,
     put_row,
     read_acquisition,
     read_count,
@@ -284,7 +295,9 @@ include "withdrawal.pxi"        # what a node still does when its files are lost
 
 include "members.pxi"           # the members, according to the configuration in the log
 include "store_version.pxi"     # upgrades of the replicated store
+include "key_expiry.pxi"        # the end of keys whose time to live has passed
 include "member_changes.pxi"    # membership changes and leadership transfers
+include "first_use.pxi"         # the first write with a time to live raises the store version
 include "member_requests.pxi"   # how these requests reach the leader
 
 include "waiters.pxi"           # requests that wait until the store changes

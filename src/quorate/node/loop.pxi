@@ -240,6 +240,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     cdef bint busy
     due = min(min(due, requests_deadline(loop)), min(queries_deadline(loop), expiry_deadline(loop)))
     due = min(min(due, clients_deadline(loop)), min(members_deadline(loop), client_sessions_deadline(loop.client_sessions)))
+    due = min(due, key_expiry_deadline(loop))
     due = max(due, clock_microseconds())
     # With too many unanswered requests, the loop leaves its queues and sessions alone. When they are full, they refuse more.
     busy = snapshots_busy(loop) or clients_busy(loop) or queries_busy(loop) or not mailbox_sleeps(loop.requests.urgent)
@@ -293,6 +294,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
         loop_step(loop, &tick)
     report_applied(loop)
     expiry_tick(loop, due, woke, count == EVENTS_PER_TURN)
+    key_expiry_tick(loop)
     members_tick(loop, clock_microseconds())
     peers_tick(&loop.peers, clock_microseconds())
     report_connections(loop)

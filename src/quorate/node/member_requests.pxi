@@ -66,6 +66,11 @@ cdef int take_member_request(Loop *loop, Request *request) except -1 nogil:
         return answer_members(loop, request)
     if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_VERSIONS:
         return answer_version(loop, request)
+    if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_FIRST_USE:
+        if request.callback != member_request_answered:  # a client needs the right to write
+            return refuse_query(loop, request, OUTCOME_MALFORMED)
+        if loop.raft.role == LEADER:
+            return take_first_use(loop, request)
     if loop.raft.role == LEADER:
         if request.kind == REQUEST_MEMBERS:
             return answer_members(loop, request)
@@ -180,6 +185,7 @@ cdef int members_tick(Loop *loop, uint64_t now) except -1 nogil:
     if not loop.members.tasks.empty():
         tasks_tick(loop, now)
     version_tick(loop, now)
+    first_use_tick(loop, now)
     while at != loop.members.forwarded.end():
         request = dereference(at).second.request
         if request.expires_at > now:

@@ -67,6 +67,8 @@ cdef int take_request(Loop *loop, Request *request, BatchBuilder *into) except -
         if request.kind == REQUEST_READ or take_query(loop, request) == QUERY_NEEDS_ROUND:
             queue_read(into, request)
         return 0
+    if is_first_use(loop, request):
+        return take_first_use(loop, request)
     if into.proposals.requests.size() >= BATCH_REQUESTS or (into.bytes and into.bytes + request.command.length > BATCH_BYTES):
         into.current = request
         submit_batch(loop, into.proposals, into.propose)

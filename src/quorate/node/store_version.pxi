@@ -3,7 +3,8 @@
 The rules of the store belong to a version. Replicas that follow different rules would diverge silently, so the version itself
 is an entry of the log: on every node, and in each replay, everything before it is applied by the old rules. The leader proposes
 the newest version that every member, learners included, has said that it supports. It keeps asking those that are behind its
-own program, in a form that release 0.1 answers with a refusal.
+own program, in a form that release 0.1 answers with a refusal. Versions above STORE_VERSION_AUTOMATIC wait for their first use
+(`first_use.pxi`).
 
 Since version 2 a cluster has an origin: random bytes that distinguish it from another cluster whose members have the same names, as
 staging and production often do. The entry that raises the version contains it.
@@ -11,6 +12,8 @@ staging and production often do. The entry that raises the version contains it.
 One entry grants a limited number of waiters, and the next entry continues. If none follows, the leader proposes one that does
 nothing else.
 """
+
+ctypedef void (*answer_function)(Request *request) noexcept nogil
 
 cdef enum:
     VERSION_ANSWER_BYTES = 5   # the mark below, u8 store version; later versions of this answer may be longer
@@ -30,7 +33,7 @@ cdef int answer_version(Loop *loop, Request *request) except -1 nogil:
 
 
 cdef void version_answered(Request *request) noexcept nogil:
-    """A member has answered ask_version(), or its connection is gone."""
+    """A member has said which version it supports, or its connection is gone."""
     cdef Loop *loop = <Loop *>request.owner
     cdef Peer *peer = find_peer(&loop.peers, request.tag)
     cdef const buffer *result = request.result
@@ -39,32 +42,33 @@ cdef void version_answered(Request *request) noexcept nogil:
         if (request.outcome == OUTCOME_DONE and result != NULL and result.length >= VERSION_ANSWER_BYTES
                 and memcmp(result.bytes, VERSION_MARK, 4) == 0):
             peer.store_version = (<const uint8_t *>result.bytes)[4]
-            if peer.store_version >= STORE_VERSION:  # it may have been the last one; older members are asked again later
+            if peer.store_version >= STORE_VERSION_AUTOMATIC:  # it may be the last one; older members are asked again later
                 loop.members.next_version_check = 0
+        elif request.outcome == OUTCOME_NOT_LEADER:  # the refusal of release 0.1
+            peer.store_version = 1
     request_release(request)
 
 
-cdef int ask_version(Loop *loop, Peer *peer, uint64_t now) except -1 nogil:
-    """Ask a member which store version it supports."""
+cdef int ask_member(Loop *loop, uint64_t member, uint8_t question, answer_function answered, uint64_t now) except -1 nogil:
+    """Send a REQUEST_MEMBERS with this body. Return whether it was sent; only then `answered` will be called."""
     cdef uint64_t id = new_id(loop)
     cdef string payload
     cdef Request *request
     append_u64(&payload, id)
     append_u32(&payload, VERSION_TIMEOUT_MS)
     append_u8(&payload, REQUEST_MEMBERS)
-    append_u8(&payload, MEMBERS_VERSIONS)
-    if send_frame(&loop.peers, peer.id, KIND_ASK, <const uint8_t *>payload.data(), payload.size()) != PEERS_QUEUED:
+    append_u8(&payload, question)
+    if send_frame(&loop.peers, member, KIND_ASK, <const uint8_t *>payload.data(), payload.size()) != PEERS_QUEUED:
         return 0
     request = request_new(REQUEST_MEMBERS, NULL, now + VERSION_TIMEOUT_MS * 1000)
     request_release(request)  # only the loop holds it
-    request.callback = version_answered
+    request.callback = answered
     request.owner = loop
-    request.tag = peer.id
+    request.tag = member
     count_pending(loop, 1)
     loop.members.forwarded[id].request = request
-    loop.members.forwarded[id].leader = peer.id
-    peer.version_asked = True
-    return 0
+    loop.members.forwarded[id].leader = member
+    return 1
 
 
 cdef int propose_command(Loop *loop, uint8_t operation, const uint8_t *body, size_t length) except -1 nogil:
@@ -93,21 +97,23 @@ cdef int propose_command(Loop *loop, uint8_t operation, const uint8_t *body, siz
     return loop_step(loop, &event)
 
 
+cdef inline bint may_raise_version(Loop *loop) noexcept nogil:
+    # Members that join by a change in progress must support it too.
+    return loop.raft.role == LEADER and loop.members.settled and loop.applied.index >= loop.core.term_start_index
+
+
 cdef inline bint needs_new_version(Loop *loop) noexcept nogil:
     """Return whether this leader should now raise the version, or give the cluster an origin."""
     cdef StoreState *store = loop.store
-    if loop.raft.role != LEADER or (store.cluster_version >= STORE_VERSION and has_origin(store.origin)):
-        return False
-    # Members that join by a change in progress must support it too.
-    return loop.members.settled and loop.applied.index >= loop.core.term_start_index
+    return (store.cluster_version < STORE_VERSION_AUTOMATIC or not has_origin(store.origin)) and may_raise_version(loop)
 
 
-cdef int raise_version(Loop *loop, uint64_t now) except -1 nogil:
-    """Propose the newest version that all members support, and ask those that are behind this program."""
+cdef int raise_version(Loop *loop, uint8_t wanted, uint64_t now) except -1 nogil:
+    """Propose the newest version up to `wanted` that all members support, and ask those that are behind."""
     cdef vector[uint64_t] ids
     cdef Peer *peer
     cdef size_t i
-    cdef uint8_t common = STORE_VERSION
+    cdef uint8_t common = wanted
     cdef uint8_t[17] body
     loop.members.next_version_check = now + VERSION_CHECK_US
     member_ids(&loop.core.log.configurations.back().second, &ids)
@@ -115,11 +121,11 @@ cdef int raise_version(Loop *loop, uint64_t now) except -1 nogil:
         if ids[i] == loop.core.id:
             continue
         peer = find_peer(&loop.peers, ids[i])
-        if peer != NULL and peer.store_version >= STORE_VERSION:
+        if peer != NULL and peer.store_version >= wanted:
             continue
         common = min(common, <uint8_t>(0 if peer == NULL else peer.store_version))
         if peer != NULL and not peer.version_asked:
-            ask_version(loop, peer, now)
+            peer.version_asked = ask_member(loop, peer.id, MEMBERS_VERSIONS, version_answered, now)
     if common < 2 or common < loop.store.cluster_version or (
         common == loop.store.cluster_version and has_origin(loop.store.origin)
     ):
@@ -158,7 +164,8 @@ cdef int version_tick(Loop *loop, uint64_t now) except -1 nogil:
     if loop.raft.role != LEADER:
         return 0
     if needs_new_version(loop) and now >= loop.members.next_version_check:
-        raise_version(loop, now)
+        # A restored cluster may have a later version, and still needs an origin.
+        raise_version(loop, max(store.cluster_version, <uint8_t>STORE_VERSION_AUTOMATIC), now)
     if not store.due.empty() and loop.core.log.last_index == loop.applied.index:
         memset(nothing, 0, sizeof(nothing))
         # An entry that does nothing else: it compacts the history up to revision 0.

@@ -17,6 +17,8 @@ cdef enum:
     RESULT_HEAD = 18    # the offset of the body
 
 cdef extern from "item.h" nogil:
+    enum:
+        ITEM_TTL_BYTES
     ctypedef struct item:
         uint32_t length
         uint64_t create_revision
@@ -32,6 +34,9 @@ cdef extern from "item.h" nogil:
     item *item_new(const void *key, uint16_t key_length, uint32_t value_length)
     item *item_retain(const item *row)
     void item_release(const item *row)
+    bint item_has_ttl(const item *row)
+    uint64_t item_ttl_ms(const item *row)
+    void item_set_ttl(item *row, uint64_t ttl_ms)
     uint64_t item_cost(const item *row)
     void store_be64(void *at, uint64_t x)
     uint64_t load_be64(const void *at)
@@ -91,9 +96,14 @@ cdef extern from "tree.h" nogil:
     int tree_compare(const void *a, uint32_t a_length, const void *b, uint32_t b_length)
 
 cdef extern from "command.h" nogil:
+    const uint64_t KEY_TTL_MAX_MS
     enum:
         COMMAND_VERSION
         STORE_VERSION
+        STORE_VERSION_AUTOMATIC
+        STORE_VERSION_TTL
+        COHORT_BYTES
+        EXPIRY_COHORTS_MAX
         COMMAND_HEAD
         NONCE_BYTES
         OPERATION_PUT
@@ -112,6 +122,7 @@ cdef extern from "command.h" nogil:
         OPERATION_SET_LIMITS
         OPERATION_SET_VERSION
         OPERATION_COMPACT_HISTORY
+        OPERATION_EXPIRE_KEYS
         OPERATION_GET
         OPERATION_RANGE
         OPERATION_REFUSED
@@ -120,6 +131,8 @@ cdef extern from "command.h" nogil:
         COMMAND_OWNED
         COMMAND_TRY
         COMMAND_RESERVE
+        COMMAND_TTL
+        PART_TTL
         COMPARE_VALUE
         COMPARE_MOD_REVISION
         COMPARE_CREATE_REVISION
@@ -165,6 +178,7 @@ cdef extern from "command.h" nogil:
         uint64_t acquisition
         uint64_t target
         uint64_t now_ms
+        uint64_t key_ttl_ms
         int64_t by
         view fence_name
         view key
@@ -181,6 +195,7 @@ cdef extern from "command.h" nogil:
         uint8_t relation
         uint32_t limit
         uint64_t operand
+        uint64_t ttl_ms
         int64_t by
         view key
         view end
@@ -191,5 +206,6 @@ cdef extern from "command.h" nogil:
     int command_compare_next(const command *transaction, uint32_t *at, command_part *out)
     int command_part_next(const command *transaction, uint32_t *at, command_part *out)
     uint32_t command_parts(const uint8_t *bytes, size_t length)
+    bint command_has_ttl(const uint8_t *bytes, size_t length)
     int command_frees(const uint8_t *bytes, size_t length)
     void command_number(uint8_t *bytes, uint64_t session, uint64_t number, uint32_t window)

@@ -7,6 +7,7 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_CheckExact, PyBytes_GET_SIZE
 from cython.operator cimport dereference
 from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t, uint8_t
+from libcpp.deque cimport deque
 from libcpp.map cimport map as cpp_map
 from libcpp.pair cimport pair
 from libcpp.queue cimport priority_queue
@@ -61,6 +62,7 @@ cdef enum: # Table
     REVOKED = 7   # session, acquisition
     IDLE = 8      # idle since, permit; built from PERMITS
     CLIENTS = 9   # number of the client
+    EXPIRING = 10 # mod_revision, time to live, user key; built from KEYS
 
 # The outcome of a command. Below SESSION_LOST the command was executed or refused, and its request number is used up.
 cdef enum: # Status
@@ -123,7 +125,7 @@ cdef enum: # Limit
 cdef enum: # EventKind
     EVENT_PUT = 1
     EVENT_DELETE = 2   # row: as it was before
-    EVENT_EXPIRE = 3   # the same, because its session ended
+    EVENT_EXPIRE = 3   # the same, because its session ended or its time to live has passed
     EVENT_GRANT = 4    # row: of the permit; token, session and acquisition: of the holder
     EVENT_RELEASE = 5
     EVENT_REVOKE = 6
@@ -245,6 +247,21 @@ cdef inline Session *session_of(StoreState *store, uint64_t id) noexcept nogil:
         return NULL
     return dereference(position).second
 
+# expiring.pxi: keys with a time to live
+
+ctypedef pair[uint64_t, uint64_t] Cohort  # the revision of a write, and its time to live in milliseconds
+
+cdef enum:
+    ROW_COST = 56  # item_cost() without key and value
+
+# What a key with a time to live costs in EXPIRING.
+cdef inline uint64_t expiring_cost(uint32_t key_length) noexcept nogil:
+    return <uint64_t> ROW_COST + <uint64_t> COHORT_BYTES + key_length
+
+# What a row of KEYS counts toward the limits.
+cdef inline uint64_t key_cost(const item *row) noexcept nogil:
+    return item_cost(row) + (expiring_cost(row.key_length) if item_has_ttl(row) else 0)
+
 # clients.pxi: how much of the store each client uses
 
 # Returns the client to which a session with this label belongs, or NULL if there is none yet.
@@ -267,14 +284,14 @@ cdef int client_forget(StoreState *store, Client *client) except -1 nogil
 cdef inline void client_charge(StoreState *store, item *row) noexcept nogil:
     if store.client != NULL:
         row.client = store.client.number
-        store.client.bytes += item_cost(row)
+        store.client.bytes += key_cost(row)
 
 # A row of KEYS is replaced or deleted.
 cdef inline int client_credit(StoreState *store, const item *row) except -1 nogil:
     cdef Client *client
     if row.client:
         client = store.clients[0][row.client]
-        client.bytes -= item_cost(row)
+        client.bytes -= key_cost(row)
         if client.bytes == 0 and client.sessions == 0:
             return client_forget(store, client)
     return 0
@@ -316,6 +333,8 @@ cdef int session_restore(StoreState *store, const item *row) except -1 nogil
 
 # Executes a write as a whole, or refuses it with a status.
 cdef int keys_apply(StoreState *store, const command *cmd, Outcome *out) except -1 nogil
+# Deletes the keys that are left of the cohorts in a command.
+cdef int keys_expire(StoreState *store, const command *cmd, Outcome *out) except -1 nogil
 # Deletes the keys of a session that ends.
 cdef int keys_end_session(StoreState *store, Session *session) except -1 nogil
 # For a snapshot that is being restored: checks a row, and adds it to the keys of its session. Returns 0 if it is not valid.
@@ -596,3 +615,25 @@ cdef int deadlines_due(Deadlines *deadlines, uint64_t now_ms, uint64_t *sessions
 cdef int deadlines_retry(Deadlines *deadlines, uint64_t session) except -1 nogil
 # The earliest time at which a session may expire, or 0.
 cdef uint64_t deadlines_next(const Deadlines *deadlines) noexcept nogil
+
+# key_deadlines.pxi: when keys expire, by the leader's clock. Not replicated either.
+
+ctypedef pair[int64_t, Cohort] KeyTimer  # the time is negated, so that the earliest is on top of a heap
+
+# The heaps are deques, because a vector would copy millions of timers at once when it grows.
+cdef cppclass KeyTimers:
+    deque[KeyTimer] running
+    deque[KeyTimer] unchecked  # they return to `running` unless they are obsolete
+    Cohort unread              # all cohorts before this one have had their timer started
+
+# Whether key_timers_update() has something to do.
+cdef bint key_timers_are_behind(KeyTimers *timers, const StoreState *store) noexcept nogil
+cdef int key_timers_update(KeyTimers *timers, const StoreState *store, uint64_t now_ms) except -1 nogil
+# Appends as many expired cohorts as one entry should delete, each one once.
+cdef int key_timers_due(KeyTimers *timers, const StoreState *store, uint64_t now_ms, vector[Cohort] *due) except -1 nogil
+# The proposal to delete these cohorts was refused, so they are due again.
+cdef int key_timers_retry(KeyTimers *timers, uint64_t now_ms, const vector[Cohort] *due) except -1 nogil
+# The earliest time at which a key may expire, or 0.
+cdef uint64_t key_timers_next(KeyTimers *timers) noexcept nogil
+# Call it whenever the leader changes.
+cdef void key_timers_clear(KeyTimers *timers) noexcept nogil

@@ -13,7 +13,8 @@ from cython.operator cimport dereference
 from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t, uint8_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strlen
-from libcpp.algorithm cimport partial_sort
+from libcpp.algorithm cimport partial_sort, pop_heap, push_heap
+from libcpp.deque cimport deque
 from libcpp.pair cimport pair
 from libcpp.queue cimport priority_queue
 from libcpp.unordered_map cimport unordered_map
@@ -35,6 +36,7 @@ from quorate.store.views import (
 include "state.pxi"      # tables, limits, the history of events
 include "clients.pxi"    # how much of the store each client uses
 include "sessions.pxi"   # opening and ending; exactly-once requests
+include "expiring.pxi"   # the index of keys with a time to live
 include "keys.pxi"       # writing keys and values
 include "permits.pxi"    # the queue of all locks, semaphores and elections
 include "apply.pxi"      # from log entries to results: begin here
@@ -44,5 +46,6 @@ include "read.pxi"       # reads as bytes, for remote clients
 include "reader.pxi"     # reads as objects, for threads of this process
 include "store.pxi"      # the Python class for a store
 include "deadlines.pxi"  # when sessions expire
+include "key_deadlines.pxi"  # when keys expire
 include "commands.pxi"   # building commands as bytes
 include "decode.pxi"     # results of remote reads, from bytes to objects

@@ -67,6 +67,8 @@ cdef int execute(StoreState *store, const command *cmd, Outcome *out) except -1 
         return apply_session_end(store, cmd, out)
     if operation <= OPERATION_FORCE_RELEASE:
         return permits_apply(store, cmd, out)
+    if operation == OPERATION_EXPIRE_KEYS:
+        return keys_expire(store, cmd, out)
     if operation == OPERATION_SET_LIMITS:
         return apply_limits(store, cmd, out)
     if operation == OPERATION_SET_VERSION:
@@ -103,6 +105,17 @@ cdef int write_result(StoreState *store, const Outcome *out, sink *results) exce
     return 0
 
 
+cdef inline const char *check_store_version(const StoreState *store, const command *cmd) noexcept nogil:
+    """Refuse what a later store version has added, as those members do that do not know it."""
+    if store.cluster_version >= STORE_VERSION_TTL:
+        return NULL
+    if cmd.flags & COMMAND_TTL or (cmd.flags & COMMAND_RESERVE and store.cluster_version < 4):
+        return b"unknown flags"
+    if cmd.operation == OPERATION_EXPIRE_KEYS:
+        return b"an unknown operation"
+    return NULL
+
+
 cdef int apply_decoded(StoreState *store, const command *cmd, const char *error, sink *results) except -1 nogil:
     cdef Outcome out
     cdef size_t offset = results.length
@@ -111,8 +124,8 @@ cdef int apply_decoded(StoreState *store, const command *cmd, const char *error,
     out.flags = 0
     out.number = 0
     store.body.length = 0
-    if error == NULL and cmd.flags & COMMAND_RESERVE and store.cluster_version < 4:
-        error = b"unknown flags"  # as members say that do not know the flag
+    if error == NULL:
+        error = check_store_version(store, cmd)
     if error != NULL:
         out.status = MALFORMED
         if sink_put(&store.body, error, strlen(error)) < 0:

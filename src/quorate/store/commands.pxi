@@ -6,6 +6,7 @@ Every command is checked before it is returned, and InvalidArgument says what is
   requests up to ``mark``.
 - ``fence``: ``(name, token)``; the command is refused unless that permit has a holder with that token.
 - ``owned``: the key belongs to the session, and is deleted with it.
+- ``ttl_ms``: the time to live of the key, or 0 for none. It needs store version 5.
 
 Names are ``str`` (UTF-8) or ``bytes``, values ``bytes`` or ``str``.
 """
@@ -81,6 +82,16 @@ cdef int value_of(sink *out, object value) except -1:
     return put_long_bytes(out, borrowed)
 
 
+cdef inline uint32_t key_flags(bint owned, uint64_t ttl_ms) noexcept:
+    return (COMMAND_OWNED if owned else 0) | (COMMAND_TTL if ttl_ms else 0)
+
+
+cdef inline int put_ttl(sink *out, uint64_t ttl_ms) except -1:
+    if ttl_ms and sink_u64(out, ttl_ms) < 0:
+        raise MemoryError
+    return 0
+
+
 cdef bytes finish_command(sink *out):
     cdef command cmd
     cdef int newer
@@ -128,9 +139,14 @@ def largest_value(bytes data not None) -> int:
     return most
 
 
+def has_ttl(bytes data not None) -> bool:
+    """Return whether a command may write a key with a time to live."""
+    return command_has_ttl(<const uint8_t *> PyBytes_AS_STRING(data), len(data))
+
+
 def put(
     object key, object value, *, uint64_t session=0, object number=None, uint64_t mark=0, bint owned=False,
-    object fence=None, uint8_t version=1
+    object fence=None, uint8_t version=1, uint64_t ttl_ms=0
 ) -> bytes:
     """Set a key. ``version`` is the cluster version that the command needs.
 
@@ -145,11 +161,12 @@ def put(
     view_of(value, &content)
     try:
         begin_command(
-            &out, OPERATION_PUT, COMMAND_OWNED if owned else 0, session, number, mark, fence,
+            &out, OPERATION_PUT, key_flags(owned, ttl_ms), session, number, mark, fence,
             <size_t> name.length + content.length + 6, version
         )
         put_short_bytes(&out, name)
         put_long_bytes(&out, content)
+        put_ttl(&out, ttl_ms)
         return finish_command(&out)
     finally:
         sink_free(&out)
@@ -183,14 +200,15 @@ def delete_range(
 
 def compare_and_set(
     object key, object value, uint64_t mod_revision, *, uint64_t session=0, object number=None, uint64_t mark=0,
-    bint owned=False, object fence=None
+    bint owned=False, object fence=None, uint64_t ttl_ms=0
 ) -> bytes:
     """Set a key if it has this ``mod_revision``; 0 means that it must not exist."""
     cdef _Draft out = _Draft.__new__(_Draft)
-    begin_command(&out.to, OPERATION_COMPARE_AND_SET, COMMAND_OWNED if owned else 0, session, number, mark, fence, 64)
+    begin_command(&out.to, OPERATION_COMPARE_AND_SET, key_flags(owned, ttl_ms), session, number, mark, fence, 64)
     sink_u64(&out.to, mod_revision)
     name_of(&out.to, key)
     value_of(&out.to, value)
+    put_ttl(&out.to, ttl_ms)
     return finish_command(&out.to)
 
 
@@ -206,6 +224,17 @@ def increment(
     return finish_command(&out.to)
 
 
+def expire_keys(list cohorts not None) -> bytes:
+    """Delete the keys whose last write has one of these ``(mod_revision, ttl_ms)``. Only a leader proposes this."""
+    cdef _Draft out = _Draft.__new__(_Draft)
+    begin_command(&out.to, OPERATION_EXPIRE_KEYS, 0, 0, None, 0, None, 64)
+    sink_u16(&out.to, <uint16_t> len(cohorts))
+    for revision, ttl_ms in cohorts:
+        sink_u64(&out.to, revision)
+        sink_u64(&out.to, ttl_ms)
+    return finish_command(&out.to)
+
+
 # ---- transactions: the functions below return their parts as bytes -----------------------------------------------------
 
 _TARGETS = {"value": 0, "mod_revision": 1, "create_revision": 2, "version": 3, "session": 4}
@@ -216,9 +245,9 @@ cdef bytes part_bytes(sink *out):
     return PyBytes_FromStringAndSize(<const char *> out.bytes, out.length)
 
 
-cdef int part_begin(sink *out, uint8_t operation, uint8_t owned) except -1:
+cdef int part_begin(sink *out, uint8_t operation, uint8_t flags) except -1:
     sink_u8(out, operation)
-    return sink_u8(out, owned)
+    return sink_u8(out, flags)
 
 
 def compare(object key, str target not None, str relation not None, object operand) -> bytes:
@@ -240,12 +269,13 @@ def compare(object key, str target not None, str relation not None, object opera
     return part_bytes(&out.to)
 
 
-def do_put(object key, object value, *, bint owned=False) -> bytes:
+def do_put(object key, object value, *, bint owned=False, uint64_t ttl_ms=0) -> bytes:
     """Return a put for a transaction."""
     cdef _Draft out = _Draft.__new__(_Draft)
-    part_begin(&out.to, OPERATION_PUT, owned)
+    part_begin(&out.to, OPERATION_PUT, owned | (PART_TTL if ttl_ms else 0))
     name_of(&out.to, key)
     value_of(&out.to, value)
+    put_ttl(&out.to, ttl_ms)
     return part_bytes(&out.to)
 
 
@@ -305,6 +335,7 @@ def transaction(
     """
     cdef _Draft out = _Draft.__new__(_Draft)
     cdef view bytes_
+    cdef Py_ssize_t position
     if max(len(compares), len(then), len(otherwise)) > 0xFFFF:
         raise InvalidArgument(f"transaction too large: {len(compares)} comparisons, {len(then)} and {len(otherwise)} "
                               "operations; the limit is 256 each")
@@ -312,8 +343,10 @@ def transaction(
     sink_u16(&out.to, <uint16_t> len(compares))
     sink_u16(&out.to, <uint16_t> len(then))
     sink_u16(&out.to, <uint16_t> len(otherwise))
-    for part in (*compares, *then, *otherwise):
+    for position, part in enumerate((*compares, *then, *otherwise)):
         view_of(part, &bytes_)
+        if position >= len(compares) and bytes_.length > 1 and bytes_.bytes[1] == PART_TTL:
+            out.to.bytes[2] |= COMMAND_TTL
         if sink_put(&out.to, bytes_.bytes, bytes_.length) < 0:
             raise MemoryError
     return finish_command(&out.to)

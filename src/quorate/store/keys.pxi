@@ -41,7 +41,7 @@ cdef uint32_t check_client(StoreState *store, const tree_place *at, uint64_t cos
     """Return the limit of the client that a put would exceed, or 0. A key of another client counts as a new one."""
     cdef uint64_t before = 0
     if at.found != NULL and at.found.client == store.client.number:
-        before = item_cost(at.found)
+        before = key_cost(at.found)
     if cost <= before:
         return 0
     growth.client += cost - before
@@ -49,12 +49,15 @@ cdef uint32_t check_client(StoreState *store, const tree_place *at, uint64_t cos
 
 
 cdef inline uint32_t check_put(
-    StoreState *store, const tree_place *at, uint32_t key_length, uint64_t value_length, uint64_t owner, Growth *growth
+    StoreState *store, const tree_place *at, uint32_t key_length, uint64_t value_length, uint64_t owner, uint64_t ttl_ms,
+    Growth *growth
 ) noexcept nogil:
     """Return the limit that a put would exceed, or 0. A smaller value is accepted even if the store is too large."""
-    cdef uint64_t cost = 56 + key_length + value_length
+    cdef uint64_t cost = ROW_COST + key_length + value_length
     cdef uint64_t before = 0
     cdef Session *session
+    if ttl_ms:
+        cost += ITEM_TTL_BYTES + expiring_cost(key_length)
     if key_length > store.limits[<int> LIMIT_KEY_BYTES]:
         return LIMIT_KEY_BYTES
     if value_length > store.limits[<int> LIMIT_VALUE_BYTES]:
@@ -64,7 +67,7 @@ cdef inline uint32_t check_put(
         if forest_count(store.trees, KEYS) + growth.keys > size_limit(store, LIMIT_KEYS, growth):
             return LIMIT_KEYS
     else:
-        before = item_cost(at.found)
+        before = key_cost(at.found)
     if cost > before:
         growth.bytes += cost - before
         if forest_bytes(store.trees) + growth.bytes > size_limit(store, LIMIT_STORE_BYTES, growth):
@@ -94,17 +97,20 @@ cdef int add_to_owner(StoreState *store, uint64_t owner, const uint8_t *name, ui
 
 
 cdef int apply_put(
-    StoreState *store, tree_place *at, view key, const uint8_t *value, uint32_t length, uint64_t owner
+    StoreState *store, tree_place *at, view key, const uint8_t *value, uint32_t length, uint64_t owner, uint64_t ttl_ms
 ) except -1 nogil:
     cdef uint64_t index = store.writing
     cdef uint64_t former = 0
-    cdef item *row = forest_item(store.trees, key.bytes, <uint16_t> key.length, length)
+    cdef item *row = forest_item(store.trees, key.bytes, <uint16_t> key.length, length + (ITEM_TTL_BYTES if ttl_ms else 0))
     if row == NULL:
         no_memory()
     if length:
         memcpy(item_value_to_fill(row), value, length)
     row.mod_revision = index
     row.session = owner
+    if ttl_ms:
+        item_set_ttl(row, ttl_ms)
+        join_cohort(store, row)
     client_charge(store, row)
     if at.found != NULL:
         client_credit(store, at.found)
@@ -113,6 +119,8 @@ cdef int apply_put(
         former = at.found.session
         if former and former != owner:
             remove_from_owner(store, at.found)
+        if item_has_ttl(at.found):
+            leave_cohort(store, at.found)
     else:
         row.create_revision = index
         row.version = 1
@@ -128,6 +136,8 @@ cdef int delete_row(StoreState *store, tree_place *at, uint32_t kind) except -1 
     cdef item *row = item_retain(at.found)
     if row.session and kind != EVENT_EXPIRE:
         remove_from_owner(store, row)
+    if item_has_ttl(row):
+        leave_cohort(store, row)
     client_credit(store, row)
     if forest_remove(store.trees, at) < 0:
         no_memory()
@@ -279,12 +289,12 @@ cdef uint32_t check_operation(
         return OK
     forest_seek(store.trees, KEYS, part.key.bytes, part.key.length, &at)
     if part.operation == OPERATION_PUT:
-        number[0] = check_put(store, &at, part.key.length, part.value.length, owner, growth)
+        number[0] = check_put(store, &at, part.key.length, part.value.length, owner, part.ttl_ms, growth)
     else:
         status = check_increment(&at, part.by, &total)
         if status:
             return status
-        number[0] = check_put(store, &at, part.key.length, format_number(text, total), owner, growth)
+        number[0] = check_put(store, &at, part.key.length, format_number(text, total), owner, 0, growth)
     return LIMIT if number[0] else OK
 
 
@@ -341,7 +351,7 @@ cdef int execute_operation(
         return 0
     forest_seek(store.trees, KEYS, part.key.bytes, part.key.length, &at)
     if part.operation == OPERATION_PUT:
-        return apply_put(store, &at, part.key, part.value.bytes, part.value.length, owner)
+        return apply_put(store, &at, part.key, part.value.bytes, part.value.length, owner, part.ttl_ms)
     if part.operation == OPERATION_DELETE:
         if sink_u8(&store.body, <uint8_t> (at.found != NULL)) < 0:
             no_memory()
@@ -350,7 +360,7 @@ cdef int execute_operation(
         check_increment(&at, part.by, &total)
         if sink_u64(&store.body, <uint64_t> total) < 0:
             no_memory()
-        return apply_put(store, &at, part.key, text, format_number(text, total), owner)
+        return apply_put(store, &at, part.key, text, format_number(text, total), owner, 0)
     # A get writes 0 if the key does not exist, 1 and the row, or 2 if the row would make the result too long.
     if at.found == NULL or not fits_into_result(store, at.found):
         if sink_u8(&store.body, 0 if at.found == NULL else 2) < 0:
@@ -434,22 +444,42 @@ cdef int keys_apply(StoreState *store, const command *cmd, Outcome *out) except 
         out.status = check_increment(&at, cmd.by, &total)
         if out.status:
             return 0
-        out.number = check_put(store, &at, cmd.key.length, format_number(text, total), owner, &growth)
+        out.number = check_put(store, &at, cmd.key.length, format_number(text, total), owner, 0, &growth)
         if out.number:
             out.status = LIMIT
             return 0
         out.number = <uint64_t> total
-        return apply_put(store, &at, cmd.key, text, format_number(text, total), owner)
+        return apply_put(store, &at, cmd.key, text, format_number(text, total), owner, 0)
     if cmd.operation == OPERATION_COMPARE_AND_SET:
         out.number = 0 if at.found == NULL else at.found.mod_revision
         if out.number != cmd.revision:
             out.status = COMPARE_FAILED
             return 0
-    out.number = check_put(store, &at, cmd.key.length, cmd.value.length, owner, &growth)
+    out.number = check_put(store, &at, cmd.key.length, cmd.value.length, owner, cmd.key_ttl_ms, &growth)
     if out.number:
         out.status = LIMIT
         return 0
-    return apply_put(store, &at, cmd.key, cmd.value.bytes, cmd.value.length, owner)
+    return apply_put(store, &at, cmd.key, cmd.value.bytes, cmd.value.length, owner, cmd.key_ttl_ms)
+
+
+cdef int keys_expire(StoreState *store, const command *cmd, Outcome *out) except -1 nogil:
+    cdef tree_cursor cursor
+    cdef tree_place at
+    cdef Cohort cohort
+    cdef item *indexed
+    cdef uint32_t i
+    for i in range(cmd.body.length // <uint32_t> COHORT_BYTES):
+        cohort.first = load_le64(cmd.body.bytes + i * COHORT_BYTES)
+        cohort.second = load_le64(cmd.body.bytes + i * COHORT_BYTES + 8)
+        seek_cohort(store, cohort, &cursor)
+        while is_in_cohort(&cursor, cohort):
+            indexed = item_retain(tree_at(&cursor))
+            forest_seek(store.trees, KEYS, item_key(indexed) + <int> COHORT_BYTES, indexed.key_length - COHORT_BYTES, &at)
+            delete_row(store, &at, EVENT_EXPIRE)
+            item_release(indexed)
+            out.number += 1
+            seek_cohort(store, cohort, &cursor)
+    return 0
 
 
 cdef int keys_end_session(StoreState *store, Session *session) except -1 nogil:
@@ -477,10 +507,13 @@ cdef int key_restore(StoreState *store, const item *row) except -1 nogil:
         or row.version == 0
         or (row.session and session_of(store, row.session) == NULL)
         or (row.client and client_of_number(store, row.client) == NULL)
+        or (item_has_ttl(row) and (row.session or not 0 < item_ttl_ms(row) <= KEY_TTL_MAX_MS))
     ):
         return 0
     if row.client:
-        client_of_number(store, row.client).bytes += item_cost(row)
+        client_of_number(store, row.client).bytes += key_cost(row)
+    if item_has_ttl(row):
+        join_cohort(store, row)
     if row.session:
         add_to_owner(store, row.session, item_key(row), row.key_length)
     return 1

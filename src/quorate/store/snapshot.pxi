@@ -10,7 +10,8 @@ Numbers are little-endian. Tables that can be derived from others are left out, 
               ORDER, rows in the order of their keys
     end       u8 0, u64 count of rows of each table of ORDER
 
-Before version 3 there is no table CLIENTS, and there are fewer limits.
+Before version 3 there is no table CLIENTS, and there are fewer limits. From version 5 on, the row of a user key with a time to live
+begins with KEY_WITH_TTL, and has u64 milliseconds after its value.
 
 The writer reads a fixed version of the tables, so entries can be applied meanwhile. The reader checks every length, and
 compares every row with the rows that it depends on, which come first. Files and checksums are the business of
@@ -23,6 +24,7 @@ cdef enum:
     HEAD_FIXED = 47   # before the limits
     MEMBERSHIP_MAX = 1 << 20
     ROW_HEAD = 7
+    KEY_WITH_TTL = 129
     KEY_NUMBERS = 32
     SESSION_ROW_MAX = SESSION_ROW_FIXED + 255
 
@@ -103,6 +105,7 @@ cdef int write_next(SnapshotWriter *writer) except -1 nogil:
     cdef uint8_t *fill
     cdef uint32_t table
     cdef size_t numbers
+    cdef size_t content
     cdef uint32_t first
     cdef uint32_t i
     while row == NULL and writer.section + 1 < <uint32_t> SECTIONS:
@@ -121,10 +124,11 @@ cdef int write_next(SnapshotWriter *writer) except -1 nogil:
         return 0
     table = ORDER[writer.section]
     numbers = numbers_of(table, writer.store_version)
-    fill = sink_grow(&writer.ready, ROW_HEAD + numbers + row.key_length + row.value_length)
+    content = <size_t> row.key_length + row.value_length + (ITEM_TTL_BYTES if item_has_ttl(row) else 0)
+    fill = sink_grow(&writer.ready, ROW_HEAD + numbers + content)
     if fill == NULL:
         no_memory()
-    fill[0] = <uint8_t> (table + 1)
+    fill[0] = <uint8_t> (KEY_WITH_TTL if item_has_ttl(row) else table + 1)
     store_le16(fill + 1, row.key_length)
     store_le32(fill + 3, row.value_length)
     if table == KEYS:
@@ -134,8 +138,8 @@ cdef int write_next(SnapshotWriter *writer) except -1 nogil:
         store_le64(fill + 31, row.session)
     if numbers & 2:
         store_le16(fill + ROW_HEAD + numbers - 2, row.client)
-    # The value follows the key in the item as well.
-    memcpy(fill + ROW_HEAD + numbers, item_key(row), <size_t> row.key_length + row.value_length)
+    # The value and the time to live follow the key in the item as well.
+    memcpy(fill + ROW_HEAD + numbers, item_key(row), content)
     tree_next(&writer.cursor)
     return 0
 
@@ -380,6 +384,7 @@ cdef int64_t read_row(SnapshotReader *reader, const uint8_t *at, size_t left) ex
     cdef uint32_t first = first_section(reader.store.cluster_version)
     cdef uint32_t key_length
     cdef uint32_t value_length
+    cdef uint32_t ttl_length = 0
     cdef size_t numbers
     cdef size_t total
     cdef item *row
@@ -395,6 +400,9 @@ cdef int64_t read_row(SnapshotReader *reader, const uint8_t *at, size_t left) ex
         reader.done = True
         return 1 + 8 * (SECTIONS - first)
     table = at[0] - 1
+    if at[0] == KEY_WITH_TTL and reader.store.cluster_version >= STORE_VERSION_TTL:
+        table = KEYS
+        ttl_length = ITEM_TTL_BYTES
     section = reader.section
     while section < <uint32_t> SECTIONS and ORDER[section] != table:
         section += 1
@@ -407,17 +415,19 @@ cdef int64_t read_row(SnapshotReader *reader, const uint8_t *at, size_t left) ex
     if key_length < KEY_LEAST[table] or key_length > KEY_MOST[table] or value_length > VALUE_MOST[table]:
         raise_damaged(reader, b"a row is too long or too short")
     numbers = numbers_of(table, reader.store.cluster_version)
-    total = ROW_HEAD + numbers + key_length + value_length
+    total = ROW_HEAD + numbers + key_length + value_length + ttl_length
     if left < total:
         return 0
     if section != reader.section:
         reader.section = section
         item_release(reader.last)
         reader.last = NULL
-    row = forest_item(reader.store.trees, at + ROW_HEAD + numbers, <uint16_t> key_length, value_length)
+    row = forest_item(reader.store.trees, at + ROW_HEAD + numbers, <uint16_t> key_length, value_length + ttl_length)
     if row == NULL:
         no_memory()
     memcpy(item_value_to_fill(row), at + ROW_HEAD + numbers + key_length, value_length)
+    if ttl_length:
+        item_set_ttl(row, load_le64(at + total - ttl_length))
     row.mod_revision = reader.store.applied_index
     if numbers & 2:
         row.client = load_le16(at + ROW_HEAD + numbers - 2)

@@ -160,6 +160,7 @@ cdef class Store:
                 "permits": forest_count(self.store.trees, PERMITS),
                 "idle": forest_count(self.store.trees, IDLE),
                 "owned": forest_count(self.store.trees, OWNED),
+                "expiring": forest_count(self.store.trees, EXPIRING),
                 "acquired": forest_count(self.store.trees, ACQUIRED),
                 "bytes": forest_bytes(self.store.trees),
                 "nodes": measured.nodes,

@@ -16,7 +16,7 @@ import click
 from quorate.api.connect import connect
 from quorate.api.watch import Event
 from quorate.cli.inputs.connection import client_options
-from quorate.cli.inputs.options import KEY
+from quorate.cli.inputs.options import KEY, Seconds
 from quorate.cli.output.formats import document, print_json, readable
 from quorate.cli.output.tables import aligned
 from quorate.store import KeyValue
@@ -79,9 +79,18 @@ def get(key: bytes, local: bool, url: str | None, timeout: float, as_json: bool)
     metavar="N",
     help="Write only if the key has this mod_revision, or does not exist (0).",
 )
+@click.option(
+    "--ttl", type=Seconds(0, 10**9, min_open=True), help="Delete the key after this time, unless it is written again."
+)
 @client_options
 def put(
-    key: bytes, value: bytes | None, if_revision: int | None, url: str | None, timeout: float, as_json: bool
+    key: bytes,
+    value: bytes | None,
+    if_revision: int | None,
+    ttl: float | None,
+    url: str | None,
+    timeout: float,
+    as_json: bool,
 ) -> None:
     """Set KEY to VALUE and print the revision.
 
@@ -94,9 +103,9 @@ def put(
     data = _read_value(key) if value is None else value
     with connect(url) as client:
         if if_revision is None:
-            revision = client.put(key, data, timeout=timeout)
+            revision = client.put(key, data, ttl=ttl, timeout=timeout)
         else:
-            swap = client.compare_and_set(key, data, if_revision, timeout=timeout)
+            swap = client.compare_and_set(key, data, if_revision, ttl=ttl, timeout=timeout)
             if not swap:
                 actual = f"at revision {swap.revision}" if swap.revision else "missing"
                 expected = f"at revision {if_revision}" if if_revision else "missing"

@@ -1,0 +1,87 @@
+"""The first write with a time to live, which raises the store version.
+
+A release cannot read the data of a later store version. So version 5 waits until it is needed, and until then a node can be
+rolled back.
+
+Before that version is applied, a node appends no such write. It refuses the write for now, and tells the leader, which raises the
+version. The client's session sends the write again, as it does during an election, so its commands keep their order. If a member
+prevents the upgrade, the refusal is final. Its outcome is then that of earlier releases, which cannot read the command.
+"""
+
+cdef uint64_t OBSTACLE_VALID_US = 500000  # how long a follower repeats what the leader said; sessions retry much sooner
+cdef uint64_t SILENCE_MAX_US = 2000000    # how long a write waits for a member that may be starting
+
+
+cdef inline bint is_first_use(Loop *loop, const Request *request) noexcept nogil:
+    """Return whether a proposal needs a store version that this node has not applied."""
+    return (
+        command_has_ttl(<const uint8_t *>request.command.bytes, request.command.length)
+        and loop.store.cluster_version < STORE_VERSION_TTL
+    )
+
+
+cdef int describe_obstacle(const Peer *peer, bint is_silent, string *why) except -1 nogil:
+    why.assign(b"cannot write a key with a ttl before all members support it: member ")
+    why.append(peer.name)
+    if is_silent:
+        why.append(b" does not answer; start it, or remove it")
+    else:
+        why.append(b" runs an older version; upgrade it")
+    return 0
+
+
+cdef int find_obstacle(Loop *loop, string *why) except -1 nogil:
+    """On the leader, return in `why` which member prevents the upgrade, or nothing if none is known to."""
+    cdef ordered_map[uint64_t, Progress].iterator at = loop.core.progress.begin()
+    cdef const Peer *peer
+    cdef bint is_silent
+    while at != loop.core.progress.end():
+        peer = find_peer(&loop.peers, dereference(at).first)
+        is_silent = dereference(at).second.last_response_us + SILENCE_MAX_US < loop.core.now_us
+        if peer != NULL and peer.store_version < STORE_VERSION_TTL and (peer.store_version or is_silent):
+            return describe_obstacle(peer, peer.store_version == 0, why)
+        postincrement(at)
+    return 0
+
+
+cdef int take_first_use(Loop *loop, Request *request) except -1 nogil:
+    """Refuse a write that needs the new version, or answer a follower that has received one."""
+    cdef FirstUse *first_use = &loop.first_use
+    cdef string why
+    if loop.raft.role == LEADER and loop.store.cluster_version < STORE_VERSION_TTL:
+        find_obstacle(loop, &why)
+    elif clock_microseconds() < first_use.obstacle_until:
+        why = first_use.obstacle
+    if not why.empty():
+        return answer_words(loop, request, OUTCOME_MALFORMED, &why)
+    first_use.is_wanted = True
+    answer(loop, request, OUTCOME_NO_LEADER, 0)
+    return 0
+
+
+cdef void first_use_answered(Request *request) noexcept nogil:
+    """The leader has answered this follower, or its connection is gone."""
+    cdef Loop *loop = <Loop *>request.owner
+    cdef FirstUse *first_use = &loop.first_use
+    cdef const Peer *leader = find_peer(&loop.peers, request.tag)
+    first_use.is_asking = False
+    first_use.obstacle.clear()
+    first_use.obstacle_until = clock_microseconds() + OBSTACLE_VALID_US
+    if request.outcome == OUTCOME_MALFORMED and request.result != NULL:
+        first_use.obstacle.assign(<const char *>request.result.bytes, request.result.length)
+    elif request.outcome == OUTCOME_DONE and leader != NULL:  # an earlier release answers with the list of members
+        describe_obstacle(leader, False, &first_use.obstacle)
+    request_release(request)
+
+
+cdef int first_use_tick(Loop *loop, uint64_t now) except -1 nogil:
+    """Take one step toward the new version if a write needed it in this turn. A write that gives up leaves no trace."""
+    cdef FirstUse *first_use = &loop.first_use
+    if not first_use.is_wanted:
+        return 0
+    first_use.is_wanted = False
+    if may_raise_version(loop):
+        return raise_version(loop, STORE_VERSION_TTL, now)
+    if loop.raft.role != LEADER and loop.raft.leader and not first_use.is_asking:
+        first_use.is_asking = ask_member(loop, loop.raft.leader, MEMBERS_FIRST_USE, first_use_answered, now)
+    return 0

@@ -1,0 +1,162 @@
+"""Keys that expire, as clients of real nodes see them. test_earlier_release.py has clusters with older members."""
+
+import asyncio
+import math
+import time
+
+import pytest
+
+import quorate
+import quorate.aio
+from cli.running import PATIENCE, invoke
+from node.clusters import Cluster, until
+from quorate import op
+from quorate.errors import Unsupported
+from quorate.store.views import EventKind
+
+
+def connect(node):
+    return quorate.connect(f"quorate://{node.address}?follow=false", timeout=PATIENCE)
+
+
+def versions(cluster):
+    return {node.status()["store"]["version"] for node in cluster.running}
+
+
+def followers(cluster):
+    leader = cluster.leader()
+    return [node for node in cluster.running if node is not leader]
+
+
+@pytest.fixture
+def client():
+    with quorate.local() as client:
+        yield client
+
+
+WRITES = {
+    "put": lambda client, **options: client.put("k", b"v", **options),
+    "compare_and_set": lambda client, **options: client.compare_and_set("k", b"v", 0, **options),
+    "transaction": lambda client, **options: client.transaction().then(op.put("k", b"v", **options)).commit(),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_key_expires_no_earlier_than_its_ttl(client, write):
+    assert client.capabilities.key_ttl
+    with client.watch("k") as watch:
+        sent_at = time.monotonic()
+        assert WRITES[write](client, ttl=0.1)
+        events = [watch.next(PATIENCE) for _ in range(2)]
+    assert time.monotonic() - sent_at >= 0.1
+    assert [(event.kind, event.value) for event in events] == [(EventKind.PUT, b"v"), (EventKind.EXPIRE, b"v")]
+    assert client.get("k") is None
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_key_of_an_asyncio_client_expires(write):
+    async def kinds():
+        async with quorate.aio.local() as client, client.watch("k") as watch:
+            assert await WRITES[write](client, ttl=1e-6)
+            return [(await watch.next(PATIENCE)).kind for _ in range(2)]
+
+    assert asyncio.run(kinds()) == [EventKind.PUT, EventKind.EXPIRE]
+
+
+def test_each_write_replaces_the_ttl(client):
+    for key, first, second in (("longer", 0.2, 10**9), ("removed", 0.2, None), ("shorter", 3600, 0.3)):
+        client.put(key, b"", ttl=first)
+        client.put(key, b"", ttl=second)
+    until(lambda: client.get("shorter") is None)
+    assert [row.key for row in client.range()] == [b"longer", b"removed"]
+
+
+def test_invalid_ttl_is_refused_before_it_is_sent(client):
+    for write in WRITES.values():
+        for ttl in (0, -1, math.inf, math.nan, 10**9 + 1, True, "5"):
+            with pytest.raises(quorate.InvalidArgument, match="invalid ttl"):
+                write(client, ttl=ttl)
+    with client.session() as session:
+        for name, write in WRITES.items():
+            with pytest.raises(quorate.InvalidArgument, match="cannot belong to a session"):
+                write(client, ttl=1, **({"owned": True} if name == "transaction" else {"session": session}))
+
+
+def test_full_store_accepts_renewals_and_gets_room_by_expiry(client):
+    client.set_limits(keys=1)
+    client.put("a", b"", ttl=3600)
+    with pytest.raises(quorate.LimitExceeded):
+        client.put("b", b"", ttl=3600)
+    client.put("a", b"", ttl=0.01)
+    until(lambda: client.count() == 0)
+    client.put("b", b"", ttl=3600)
+
+
+@pytest.mark.parametrize("through", ["leader", "follower"])
+def test_first_use_raises_the_version_and_keeps_the_order_of_writes(through):
+    with Cluster() as cluster, connect(cluster.leader() if through == "leader" else followers(cluster)[0]) as client:
+        client.put("plain", b"")
+        assert versions(cluster) == {4}
+        futures = [client.submit(op.put("k", b"", ttl=None if i % 2 else 3600)) for i in range(20)]
+        revisions = [future.result() for future in futures]
+        assert revisions == sorted(revisions)
+        assert client.get("k").version == 20
+        until(lambda: versions(cluster) == {5})
+
+
+def test_first_use_is_refused_while_a_member_is_down():
+    """It may come back with an earlier release."""
+    with Cluster() as cluster:
+        down, follower = followers(cluster)
+        down.stop()
+        for node in (follower, cluster.leader()):
+            with connect(node) as client:
+                futures = [client.submit(op.put("k", b"", ttl=60)) for _ in range(20)]
+                client.put("plain", b"")
+                for future in futures:
+                    with pytest.raises(Unsupported, match=f"member {down.name} does not answer"):
+                        future.result()
+                assert client.get("k") is None
+        assert versions(cluster) == {4}
+
+
+def test_keys_outlive_their_client_and_expire_under_the_next_leader():
+    with Cluster() as cluster:
+        with connect(cluster.leader()) as client:
+            client.put("long", b"", ttl=3600)
+            for batch in range(80):
+                sent_at = time.monotonic()
+                client.transaction().then(*(op.put(f"{batch}/{i}", b"", ttl=1.5) for i in range(100))).commit()
+        cluster.leader().stop()
+        until(lambda: all(node.reader.count() == 1 for node in cluster.running))
+        assert time.monotonic() - sent_at >= 1.5
+        assert cluster.leader().reader.get("long")
+
+
+def test_keys_expire_while_leadership_moves_back_and_forth():
+    with Cluster() as cluster, connect(cluster.leader()) as client:
+        for round in range(4):
+            for future in [client.submit(op.put(f"{round}/{i}", b"", ttl=i / 1000)) for i in range(1, 200)]:
+                future.result()
+            client.transfer_leadership(timeout=PATIENCE)
+        until(lambda: client.count() == 0)
+
+
+def test_backups_and_recovery_keep_the_ttl(tmp_path):
+    def run(*arguments):
+        result = invoke(*arguments, cwd=tmp_path, QUORATE_URL=url)
+        assert result.exit_code == 0, result.output
+
+    with Cluster(1, tmp_path) as cluster:
+        url = f"quorate://{cluster.leader().address}"
+        run("put", "long", "v", "--ttl=90d")
+        run("put", "short/1", "v", "--ttl=1")
+        run("put", "short/2", "v", "--ttl=1", "--if-revision=0")
+        run("snapshot", "save", "online")
+    run("snapshot", "save", "a", "offline")
+    for backup in ("online", "offline"):
+        run("snapshot", "restore", backup, f"from-{backup}", "--name=a")
+    run("recover", "a", "--force-new-cluster", "--yes")
+    for folder in ("from-online", "from-offline", "a"):
+        with quorate.Node("a", data_dir=tmp_path / folder) as node:
+            until(lambda: [row.key for row in node.client().range()] == [b"long"])
