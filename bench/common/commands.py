@@ -14,6 +14,7 @@ SUBJECTS = {
         "failover": ("coordination.selections:failover", "time until the next write or lock holder after a failure"),
         "queues": ("coordination.queues:main", "the cost of a queue item while hundreds of consumers wait"),
         "sessions": ("coordination.sessions:main", "the cost of 10,000 idle sessions, and how punctually one expires"),
+        "expiry": ("coordination.expiry:main", "how long other requests wait while 100,000 keys expire"),
         "services": ("coordination.services:main", "reading settings, and picking among up to 10,000 instances"),
         "growth": ("coordination.growth:main", "how costs grow with the size of a cluster and of its data"),
     },

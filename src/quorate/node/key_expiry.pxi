@@ -1,12 +1,12 @@
 """The end of keys whose time to live has passed.
 
 As for sessions, the leader measures the time and the log decides, and a new leader gives every key its full time. One entry
-deletes about a thousand keys, and only a few such entries are in flight. So other requests get their turn, on every member,
+deletes about a thousand keys, and only two such entries are in flight. So other requests get their turn, on every member,
 however many keys expire at once.
 """
 
 cdef enum:
-    KEY_EXPIRIES_IN_FLIGHT = 4
+    KEY_EXPIRIES_IN_FLIGHT = 2
 
 
 cdef inline bint expires_keys(Loop *loop) noexcept nogil:
