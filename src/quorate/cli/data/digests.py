@@ -56,7 +56,7 @@ class _Member:
         except QuorateError as error:
             self.result, self.error = "no_answer", member_error(str(error))
         else:
-            return answer
+            return bytes(answer or b"")
         return None
 
     def poll(self, index: int) -> None:
