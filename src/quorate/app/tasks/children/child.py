@@ -29,6 +29,7 @@ import msgspec
 from quorate._inherited import reset_process
 from quorate._system import die_with_parent
 from quorate.app.core._core import StepContext
+from quorate.app.core.django_internals import is_django_test
 from quorate.app.core.forks import resetting_signals_in_forks
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.variables import current, current_headers
@@ -68,6 +69,8 @@ class AttemptRequest(NamedTuple):
     step: tuple[Any, ...]
     attempt: int
     headers: dict[str, str]
+    deadline: float | None = None
+    """The attempt's time limit. All processes of a machine share the clock of ``time.monotonic()``."""
 
 
 class _DjangoState(NamedTuple):
@@ -126,8 +129,7 @@ def _capture_django_state() -> _DjangoState | None:
     if not (_has_django() and "DJANGO_SETTINGS_MODULE" in os.environ):
         return None
     databases = importlib.import_module("django.db").connections.settings
-    test_state = getattr(sys.modules.get("django.test.utils"), "_TestState", None)  # Django has no public API for this
-    return _DjangoState({alias: entry["NAME"] for alias, entry in databases.items()}, hasattr(test_state, "saved_data"))
+    return _DjangoState({alias: entry["NAME"] for alias, entry in databases.items()}, is_django_test())
 
 
 def _loggers() -> list[logging.Logger]:
@@ -317,6 +319,7 @@ def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptO
         request.step,
         request.attempt,
     )
+    context.deadline = request.deadline
     fork_sentry_scopes(is_child=True)
     enqueue_through(worker, task.workflow.__quorate__.app.name)
     current.set(context)
@@ -340,6 +343,7 @@ def _run_attempt(request: AttemptRequest, worker: WorkerDestination) -> AttemptO
             )
         return _describe_error(error, program)._replace(value=encoded_error)
     finally:
+        context.deadline = None  # threads that outlive the attempt do not wait for an outage
         # Close stale Django connections here. In a worker, Quorate's Django middleware does this, but a child process
         # does not have that middleware.
         if _has_django():
