@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from quorate.engine._engine import ClientSession
-from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, NotHappened, SessionLost
+from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, NotHappened, SessionLost, Unsupported
 from quorate.store import Store, commands
 from quorate.store.views import Limit, Result, ResultFlag, SessionEnd, Status
 
@@ -703,3 +703,20 @@ def test_limit_that_is_set_before_the_session_opens_applies() -> None:
     for wrong in (-1.0, 1e9, float("nan")):
         with pytest.raises(InvalidArgument):
             client_session.limit(wrong)
+
+
+@pytest.mark.parametrize(("earlier", "error"), [("no_leader", Unsupported), ("connection_lost", Came)])
+def test_command_that_a_node_cannot_read_does_not_hold_up_the_session(earlier: str, error: type[Exception]) -> None:
+    world = World(1)
+    client_session = opened(world)
+    too_new = world.rig.submit(client_session, commands.put("k", "", ttl_ms=1), 1000.0)
+    for outcome in (earlier, "malformed"):
+        while not world.in_flight:
+            world.rig.now += 1000
+            world.run()
+        world.rig.answer(world.in_flight.pop()[0], outcome)
+    following = world.rig.submit(client_session, commands.put("next", ""), 1000.0)
+    world.heal()
+    with pytest.raises(error, match="connection_lost" if error is Came else "older version"):
+        too_new.wait(0.0)
+    assert outcome_of(following).status is Status.OK

@@ -17,7 +17,7 @@ from quorate.engine._engine cimport *
 
 OUTCOMES = (
     "pending", "done", "no_leader", "not_leader", "overloaded", "transferring", "disk_full", "stalled", "replaced",
-    "refused", "stopped_before", "connection_lost", "expired", "stopped_after",
+    "refused", "stopped_before", "connection_lost", "expired", "stopped_after", "unreachable", "malformed",
 )  # fmt: skip
 
 
