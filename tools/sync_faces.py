@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "src" / "quorate"
-PACKAGES = ("api", "mapping", "recipes", "services")
+PACKAGES = ("api", "mapping", "recipes", "replicated", "services")
 CLIENT = PACKAGE / "api" / "aio_client.py"
 HEAD = '"""{subject} for threads. Generated from {source} by tools/sync_faces.py. Do not edit."""\n\n'
 EXTRA_IMPORTS = "import threading\nfrom threading import get_ident\n"

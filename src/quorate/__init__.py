@@ -36,6 +36,7 @@ from quorate.errors import (
     Overloaded,
     QuorateError,
     Rejected,
+    ReplicaStopped,
     RequestTimeout,
     RunEnded,
     SessionLost,
@@ -77,6 +78,8 @@ if TYPE_CHECKING:
     from quorate.recipes.election import Leader
     from quorate.recipes.group_view import Change, GroupMember
     from quorate.recipes.inspection import Claim
+    from quorate.replicated._sync.replica import Replica
+    from quorate.replicated.machine import command
     from quorate.services._sync.registration import Registration
     from quorate.services._sync.services import Services
     from quorate.services.instance import Instance
@@ -137,6 +140,8 @@ __all__ = [
     "RaftConfig",
     "Registration",
     "Rejected",
+    "Replica",
+    "ReplicaStopped",
     "RequestTimeout",
     "RunEnded",
     "Semaphore",
@@ -157,6 +162,7 @@ __all__ = [
     "Watch",
     "__version__",
     "aio",
+    "command",
     "connect",
     "local",
     "op",
@@ -194,6 +200,7 @@ _LATER: Final = {
     "RWLock": "recipes._sync.rwlock",
     "RaftConfig": "config",
     "Registration": "services._sync.registration",
+    "Replica": "replicated._sync.replica",
     "Semaphore": "recipes._sync.semaphore",
     "Services": "services._sync.services",
     "Session": "api._sync.session",
@@ -204,6 +211,7 @@ _LATER: Final = {
     "Transaction": "api.client",
     "Updates": "mapping._sync.live",
     "Watch": "api._sync.watch",
+    "command": "replicated.machine",
     "connect": "api.connect",
     "local": "api.node",
 }

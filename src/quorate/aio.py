@@ -28,6 +28,7 @@ from quorate.recipes.rwlock import AsyncTakeable as Takeable
 from quorate.recipes.semaphore import AsyncPermits as Permits
 from quorate.recipes.semaphore import AsyncSemaphore as Semaphore
 from quorate.recipes.sticky import AsyncStickyLock as StickyLock
+from quorate.replicated.replica import AsyncReplica as Replica
 from quorate.services.registration import AsyncRegistration as Registration
 from quorate.services.services import AsyncServices as Services
 
@@ -53,6 +54,7 @@ __all__ = [
     "Queue",
     "RWLock",
     "Registration",
+    "Replica",
     "Semaphore",
     "Services",
     "Session",

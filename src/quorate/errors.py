@@ -9,6 +9,7 @@ This module imports nothing else of Quorate. The tree is part of the public inte
     ├ Indeterminate    the operation may have happened               ← RequestTimeout, ConnectionLost
     ├ SessionLost      you no longer own anything of the session     ← LockLost
     ├ Compacted        the requested history no longer exists
+    ├ ReplicaStopped   this copy of a replicated object has stopped
     ├ InvalidArgument  (also ValueError)                             ← NoSuchRun, RunEnded
     ├ LimitExceeded
     ├ ConfigError
@@ -44,6 +45,7 @@ __all__ = [
     "Overloaded",
     "QuorateError",
     "Rejected",
+    "ReplicaStopped",
     "RequestTimeout",
     "RunEnded",
     "SessionLost",
@@ -154,6 +156,10 @@ class Compacted(QuorateError):
     ) -> None:
         super().__init__(message)
         self.first_available = first_available
+
+
+class ReplicaStopped(QuorateError):
+    """This copy of a replicated object cannot follow its log any further. A pending command may have been stored."""
 
 
 class InvalidArgument(QuorateError, ValueError):

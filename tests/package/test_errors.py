@@ -24,6 +24,7 @@ TREE = {
     "SessionLost": "QuorateError",
     "LockLost": "SessionLost",
     "Compacted": "QuorateError",
+    "ReplicaStopped": "QuorateError",
     "InvalidArgument": "QuorateError",
     "LimitExceeded": "QuorateError",
     "ConfigError": "QuorateError",

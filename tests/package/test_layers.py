@@ -23,6 +23,7 @@ LAYERS = [
     {"backends"},
     {"recipes"},
     {"mapping"},
+    {"replicated"},
     {"services"},
     {"api", "aio", "compat", "__init__"},
     {"app"},

@@ -38,6 +38,7 @@ if TYPE_CHECKING:  # each is imported by the method that makes it: few programs 
     from quorate.recipes.rwlock import AsyncRWLock
     from quorate.recipes.semaphore import AsyncSemaphore
     from quorate.recipes.sticky import AsyncStickyLock
+    from quorate.replicated.replica import AsyncReplica
     from quorate.services.services import AsyncServices
 
 __all__ = ["Client", "Transaction"]
@@ -365,6 +366,31 @@ class Client:
             from quorate.mapping.mapping import AsyncLiveMapping
 
         return await AsyncLiveMapping.open(self._core, self._runner, prefix, type, timeout)
+
+    @opening
+    async def replicated(
+        self,
+        name: Key,
+        cls: Callable[[], T],
+        *,
+        version: int = 1,
+        log_bytes: int = 512 * 1024,
+        timeout: float | None = None,
+    ) -> AsyncReplica[T]:
+        """Load a replicated object, or create it, and return this process's :class:`Replica`.
+
+        - ``cls``: a dataclass or msgspec.Struct with :func:`~quorate.command` methods, or a class with ``apply``,
+          ``snapshot`` and ``restore``. ``cls()`` is the initial state.
+        - ``version``: the version of this code, if it is higher than the ``since`` of all its commands.
+        - ``log_bytes``: a snapshot replaces the log when that has this size, and a quarter of the state's size.
+        - ``timeout``: seconds for each call, each linearizable read, and each request while loading.
+
+        Raises ReplicaStopped if this code cannot run the object, and Unsupported on ZooKeeper and Consul.
+        """
+        with lazy_import():
+            from quorate.replicated.replica import AsyncReplica
+
+        return await AsyncReplica._open(self._core, self._runner, name, cls, version, log_bytes, timeout)
 
     @property
     def services(self) -> AsyncServices:

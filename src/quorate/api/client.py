@@ -33,6 +33,7 @@ if TYPE_CHECKING:  # each is imported by the method that makes it: few programs 
     from quorate.recipes._sync.rwlock import RWLock
     from quorate.recipes._sync.semaphore import Semaphore
     from quorate.recipes._sync.sticky import StickyLock
+    from quorate.replicated._sync.replica import Replica
     from quorate.services._sync.services import Services
 
 __all__ = ["Client", "Transaction"]
@@ -343,6 +344,30 @@ class Client:
             from quorate.mapping._sync.mapping import LiveMapping
 
         return LiveMapping.open(self._core, self._runner, prefix, type, timeout)
+
+    def replicated(
+        self,
+        name: Key,
+        cls: Callable[[], T],
+        *,
+        version: int = 1,
+        log_bytes: int = 512 * 1024,
+        timeout: float | None = None,
+    ) -> Replica[T]:
+        """Load a replicated object, or create it, and return this process's :class:`Replica`.
+
+        - ``cls``: a dataclass or msgspec.Struct with :func:`~quorate.command` methods, or a class with ``apply``,
+          ``snapshot`` and ``restore``. ``cls()`` is the initial state.
+        - ``version``: the version of this code, if it is higher than the ``since`` of all its commands.
+        - ``log_bytes``: a snapshot replaces the log when that has this size, and a quarter of the state's size.
+        - ``timeout``: seconds for each call, each linearizable read, and each request while loading.
+
+        Raises ReplicaStopped if this code cannot run the object, and Unsupported on ZooKeeper and Consul.
+        """
+        with lazy_import():
+            from quorate.replicated._sync.replica import Replica
+
+        return Replica._open(self._core, self._runner, name, cls, version, log_bytes, timeout)
 
     @property
     def services(self) -> Services:

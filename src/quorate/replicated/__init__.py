@@ -1,0 +1,19 @@
+"""A user's object, with a copy in each process: ``client.replicated("stock", Stock)``.
+
+Commands are stored as keys, and their revisions order them. Each replica watches these keys and applies them. So the
+nodes know nothing of objects, and run no code of users. Read the files in this order::
+
+    replica.py     Replica, the public class
+    machine.py     the decorator `command`, and a user's class as a state machine of bytes
+    typed.py       the same for a class with commands; the only file that needs msgspec
+    classes.py     chooses between these two
+    records.py     the stored format
+    storage.py     the reads and transactions on the keys of an object
+    sender.py      gathers this process's commands into entries of the log
+    follower.py    loads the object and applies its log
+    snapshots.py   decides who writes a snapshot and when, and compares the state with those of others
+    hosts.py       what differs between threads and asyncio
+    _gate.pyx      keeps reads and commands apart
+
+Importing this package loads none of them.
+"""

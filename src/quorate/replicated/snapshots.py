@@ -1,0 +1,172 @@
+"""Keeps the log short, and finds replicas that differ.
+
+When the log is long enough, replicas race to write a *claim*. All see the winner's claim at the same place in the log,
+and encode their state there. The winner stores its state and trims the log, and the others compare theirs with it.
+
+A claim needs no lease. If no snapshot has followed it when the log has doubled, the next claim replaces it. So a dead
+writer is replaced, and a slow one gets twice the time with each attempt.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Final, final
+
+from quorate.backends.reply import Reply
+from quorate.client.flow import Flow
+from quorate.engine.slot import Slot
+from quorate.errors import AccessDenied, QuorateError, Rejected
+from quorate.mapping.spawner import Spawner
+from quorate.recipes.names import new_token
+from quorate.replicated import records
+from quorate.replicated.machine import Machine
+from quorate.replicated.records import Claim, Position, Record, Snapshot
+from quorate.replicated.storage import Storage, checksum_of
+
+__all__ = ["Snapshots"]
+
+STATE_PER_LOG: Final = 4
+"""The log may grow to the size of the state divided by this. Replaying it then costs less than decoding the state."""
+CAPTURE_SECONDS: Final = 300.0
+"""How long a writer waits for its replica to reach the claim and encode the state."""
+FULL_STORE_SECONDS: Final = 5.0
+"""The shortest time between two attempts of a replica to make room in a full store."""
+
+_log = logging.getLogger("quorate.replicated")
+
+
+@final
+class Snapshots:
+    """One replica's part in the snapshots of its object. ``log_bytes`` is the least log between two of them."""
+
+    def __init__(self, storage: Storage, spawner: Spawner, log_bytes: int) -> None:
+        self._storage = storage
+        self._spawner = spawner
+        self._log_bytes = log_bytes
+        self._latest = Snapshot()
+        self._claim_revision = 0
+        self._due_at = 0  # the value of Position.log_bytes at which to write a claim
+        self._room_at = 0.0  # when this replica may try again to make room
+        self._own_state: tuple[int, bytes] | None = None  # at the revision of another replica's claim
+        self.forget_jobs()
+
+    def forget_jobs(self) -> None:
+        """Begin without background work. A forked child has none of its parent's."""
+        self._may_write = Slot(True)  # taken while this replica writes a snapshot
+        self._may_compare = Slot(True)
+        self._own_claim = b""
+        self._captured: Reply[tuple[Snapshot, bytes] | None] = Reply()  # the state at that claim
+        self._stop_writing: Callable[[], None] = lambda: None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this replica neither writes nor compares a snapshot."""
+        return bool(self._may_write and self._may_compare)
+
+    def close(self) -> None:
+        """Give up the snapshot that this replica is writing."""
+        self._captured.set(None)
+        self._stop_writing()
+
+    def write_if_due(self, position: Position) -> None:
+        """Try to write the next snapshot if the log is long enough."""
+        if position.log_bytes >= self._due_at:
+            self._start_writing(position.log_bytes)
+
+    def make_room(self, position: Position) -> None:
+        """Trim the log early, because the store is full."""
+        if time.monotonic() >= self._room_at:
+            self._room_at = time.monotonic() + FULL_STORE_SECONDS
+            self._start_writing(position.log_bytes)
+
+    def on_claim(self, record: Record, position: Position, machine: Machine) -> None:
+        """Encode the state at a claim. The caller keeps it from changing."""
+        if record.revision == self._claim_revision:
+            return  # the keys were read again
+        claimed_at = records.from_json(Claim, record.value).log_bytes
+        self._claim_revision, self._own_state = record.revision, None
+        self._due_at = claimed_at + max(self._interval(), claimed_at - self._latest.log_bytes)
+        captured = self._captured
+        try:
+            if record.value == self._own_claim:
+                data = machine.snapshot()
+                machine.check_snapshot(data)  # after the trim, it is the only copy
+                snapshot = Snapshot(**vars(position), size=len(data), checksum=checksum_of(data))
+                snapshot.code, snapshot.commands = machine.code, sorted(machine.used)
+                captured.set((snapshot, data))
+            elif machine.code:
+                self._own_state = record.revision, machine.snapshot()
+        except Exception:
+            _log.exception(
+                "cannot take a snapshot of %s, so its log keeps growing; correct its class", self._storage.name
+            )
+        captured.set(None)
+
+    def on_snapshot(self, snapshot: Snapshot, machine: Machine) -> None:
+        """Take note of a stored snapshot, and compare it with the state that this replica had there."""
+        if snapshot == self._latest:
+            return
+        self._latest = snapshot
+        if snapshot.checksum and snapshot.revision > self._claim_revision:  # this replica has skipped the claim
+            self._claim_revision = snapshot.revision
+            self._captured.set(None)
+        self._due_at = snapshot.log_bytes + self._interval()
+        (revision, ours), self._own_state = self._own_state or (0, b""), None
+        is_comparable = revision == snapshot.revision and machine.code == snapshot.code
+        if is_comparable and checksum_of(ours) != snapshot.checksum and self._may_compare.take():
+            self._start(self._compare(snapshot, ours, machine), self._may_compare, "compare")
+
+    def on_load(self, snapshot: Snapshot, later: list[Record]) -> None:
+        """Forget a claim that a restored cluster has lost. ``later`` has the stored records after the snapshot."""
+        claims = [record.revision for record in later if record.key == records.WRITER]
+        stored = max(claims, default=snapshot.revision if snapshot.checksum else 0)
+        self._claim_revision = min(self._claim_revision, stored)
+
+    def _interval(self) -> int:
+        return max(self._log_bytes, self._latest.size // STATE_PER_LOG)
+
+    def _start_writing(self, log_bytes: int) -> None:
+        if self._may_write.take():
+            self._due_at = log_bytes + self._interval()  # in case the claim cannot be written
+            self._captured = Reply()
+            self._own_claim = records.to_json(Claim(new_token().decode(), log_bytes))
+            has_log = log_bytes > self._latest.log_bytes  # otherwise the last writer may have died before its trim
+            flow = self._write(self._claim_revision) if has_log else self._storage.trim()
+            self._stop_writing = self._start(flow, self._may_write, "write")
+
+    def _start(self, flow: Flow[None], turn: Slot[bool], verb: str) -> Callable[[], None]:
+        def job() -> Flow[None]:
+            try:
+                yield from flow
+            except (AccessDenied, Rejected):
+                pass  # the client may only read, or is closed
+            except QuorateError as error:
+                _log.warning("cannot %s a snapshot of %s; trying again later: %s", verb, self._storage.name, error)
+            finally:
+                turn.put(True)
+
+        return self._spawner.start(job, f"quorate {verb}s a snapshot of {self._storage.name}")
+
+    def _write(self, previous_claim: int) -> Flow[None]:
+        if not (yield from self._storage.claim(self._own_claim, previous_claim)):
+            return
+        captured = yield self._captured.within(CAPTURE_SECONDS)
+        self._captured = Reply()  # so that the encoded state is freed with this flow
+        if captured is not None:
+            yield from self._storage.write_snapshot(self._own_claim, *captured)
+            yield from self._storage.trim()
+
+    def _compare(self, snapshot: Snapshot, ours: bytes, machine: Machine) -> Flow[None]:
+        """Compare the decoded states. Different bytes prove nothing, because equal sets may have different orders."""
+        theirs = yield from self._storage.read_state(snapshot)
+        if theirs is not None and (fields := machine.compare(ours, theirs)):
+            _log.error(
+                "the replicas of %s differ in %s after command %d, so a command is not deterministic. Pass times and "
+                "random values as arguments, and change nothing inside read(). Then restart the replicas, which will "
+                "all load the same snapshot",
+                self._storage.name,
+                ", ".join(fields),
+                snapshot.index,
+            )
