@@ -6,12 +6,15 @@ test does: run, break and heal the cluster, propose commands, and check the outc
 
 from __future__ import annotations
 
+import functools
 import random
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, final
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar, cast, final
 
 from quorate.errors import InvalidArgument
 from quorate.raft import COMMAND, TransferLeadership
+from quorate.replicated.classes import machine_of
+from quorate.replicated.machine import commands_of
 from quorate.testing.history import History
 from quorate.testing.linearizability import check
 from quorate.testing.simulation.clients import Clients
@@ -22,11 +25,15 @@ from quorate.testing.simulation.node import SimNode
 from quorate.testing.simulation.profiles import Profile
 from quorate.testing.simulation.requests import Request, UnwatchedRequest
 from quorate.testing.simulation.rollbacks import RollbackCheckers
-from quorate.testing.simulation.state_machine import WRITE, Registers, StateMachine
+from quorate.testing.simulation.state_machine import WRITE, Registers
 from quorate.testing.simulation.transcript import format_seconds
+from quorate.testing.simulation.typed_machine import Raised, SimulatedObject
 from quorate.testing.simulation.world import SECOND, World
 
 __all__ = ["SimCluster"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 HEAL_SECONDS: Final = 30.0
 """Simulated seconds within which a healed cluster must have a leader, commit a write, and agree."""
@@ -63,7 +70,8 @@ class SimCluster(World):
 
     Args:
         machine: makes one state machine; called at each start of a node. The default, :class:`Registers`, comes with
-            simulated clients whose history is checked for linearizability.
+            simulated clients whose history is checked for linearizability. A class with :func:`quorate.command`
+            methods works too.
         nodes: how many voters there are at first.
         seed: decides everything that is random.
         profile: a :class:`Profile` or the name of one; ``mixed`` draws one by the seed.
@@ -79,7 +87,7 @@ class SimCluster(World):
 
     def __init__(
         self,
-        machine: Callable[[], StateMachine] = Registers,
+        machine: Callable[[], Any] = Registers,
         *,
         nodes: int = 3,
         seed: int,
@@ -90,6 +98,9 @@ class SimCluster(World):
     ) -> None:
         if not 1 <= nodes <= 15:
             raise InvalidArgument(f"invalid nodes={nodes!r}: expected 1 to 15 voters")
+        self._codec = machine_of(machine) if commands_of(machine) else None
+        if self._codec is not None:
+            machine = functools.partial(SimulatedObject, machine)
         super().__init__(
             machine, nodes=nodes, seed=seed, profile=profile, config=config or {}, mutation=mutation, trace=trace
         )
@@ -167,12 +178,12 @@ class SimCluster(World):
             _, kind, data = applied[index]
             if kind == COMMAND:
                 replayed.apply(index, data)
-        if self.clients is None:
+        if self.clients is None and self._codec is None:
             return
         expected = replayed.snapshot()
         last = max(applied, default=0)
         for node in self.nodes.values():
-            if node.up and node.applied == last and node.machine.snapshot() != expected:
+            if node.up and node.applied == last and self._differ(node.machine.snapshot(), expected):
                 raise self._failure(
                     "state machine safety", f"the state of node {node.id} differs from what its log produces"
                 )
@@ -180,7 +191,23 @@ class SimCluster(World):
         if verdict.linearizable is False:
             raise self._failure("linearizability", verdict.explain())
 
+    def _differ(self, ours: bytes, theirs: bytes) -> bool:
+        return ours != theirs and (self._codec is None or bool(self._codec.compare(ours, theirs)))
+
     # -- commands
+
+    def command(self, method: Callable[Concatenate[Any, P], Any], /, *arguments: P.args, **named: P.kwargs) -> bytes:
+        """Encode a call of a :func:`quorate.command` method, for :meth:`load`."""
+        if self._codec is None:
+            raise InvalidArgument("the simulated class has no method with @quorate.command; use propose(bytes)")
+        return self._codec.encode(method, arguments, named)[0]
+
+    def call(self, method: Callable[Concatenate[Any, P], R], /, *arguments: P.args, **named: P.kwargs) -> R:
+        """Like :meth:`propose`, for a :func:`quorate.command` method. Raises the exception of the command."""
+        result = self.propose(self.command(method, *arguments, **named))
+        if isinstance(result, Raised):
+            raise result.error
+        return cast(R, result)
 
     def load(self, make: Callable[[random.Random], bytes], rate: float = 10.0) -> SimCluster:
         """Propose ``make(random)`` about ``rate`` times a second, at any node, without waiting for results."""
@@ -228,9 +255,10 @@ class SimCluster(World):
             self._advance(0.01)
         raise self._failure("liveness", f"no leader within {within} simulated seconds")
 
-    def machines(self) -> list[StateMachine]:
-        """Return the state machines of the running nodes."""
-        return [node.machine for node in self.nodes.values() if node.up]
+    def machines(self) -> list[Any]:
+        """Return the state machines of the running nodes, as instances of the class that was given."""
+        running = [node.machine for node in self.nodes.values() if node.up]
+        return [machine.machine.state if isinstance(machine, SimulatedObject) else machine for machine in running]
 
     def crash(self, id: int) -> None:
         """Kill a node and lose its unsynced writes."""
