@@ -166,3 +166,11 @@ def test_node_from_an_older_copy_is_reported_and_catches_up(tmp_path: Path) -> N
     assert code == 0, report["problems"]
     assert report["converged"]
     assert '"what": "rollbacks"' in (tmp_path / "h.jsonl").read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+def test_replicated_object_is_linearizable(tmp_path: Path) -> None:
+    faults = "kill,pause,partition,power,rollback"
+    code, report = run(tmp_path, "--minutes", "0.2", "--seed", "2", "--faults", faults, "--workloads", "replicated")
+    assert code == 0, report["problems"]
+    assert report["loads"][0]["ok"] > 0

@@ -13,6 +13,7 @@ from quorate.testing.torture.workloads.pressure import Pressure
 from quorate.testing.torture.workloads.queues import Queues
 from quorate.testing.torture.workloads.registers import Registers
 from quorate.testing.torture.workloads.reminders import Reminders
+from quorate.testing.torture.workloads.replicated import Replicated
 
 __all__ = ["NEED_WORKERS", "WORKLOADS", "Problem", "Settings", "User", "Workload"]
 
@@ -20,7 +21,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     workload.name: workload
     for workload in (
         Registers, Counters, Inserts, Locks, Elections, Queues, Components, Reminders, Bank, PipelinedBank, Pressure,
-        Erasure,
+        Erasure, Replicated,
     )
 }  # fmt: skip
 NEED_WORKERS = frozenset(name for name, workload in WORKLOADS.items() if issubclass(workload, AppWorkload))
