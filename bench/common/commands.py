@@ -15,6 +15,7 @@ SUBJECTS = {
         "queues": ("coordination.queues:main", "the cost of a queue item while hundreds of consumers wait"),
         "sessions": ("coordination.sessions:main", "the cost of 10,000 idle sessions, and how punctually one expires"),
         "services": ("coordination.services:main", "reading settings, and picking among up to 10,000 instances"),
+        "replicated": ("coordination.replicated_objects:main", "replicated objects, next to puts and PySyncObj"),
         "growth": ("coordination.growth:main", "how costs grow with the size of a cluster and of its data"),
     },
     "Components": {
