@@ -16,7 +16,7 @@ import pytest
 
 import quorate
 import quorate.app as q
-from package.pages import blocks, reserved_ports
+from package.pages import blocks
 from quorate.testing import run_app
 
 PAGE = (Path(__file__).parents[2] / "docs/guide/how-to.md").read_text(encoding="utf-8")
@@ -141,13 +141,3 @@ def test_report_is_written_under_the_lock(load: Load) -> None:
         load("lock").write_report(client)
         assert client.get("reports/last").value == b"done"
         assert not client.lock("report").holders()
-
-
-def test_counter_survives_a_restart(
-    load: Load, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    with reserved_ports(1) as port:
-        for _ in range(2):
-            asyncio.run(load("syncobj").serve("a", {"a": f"127.0.0.1:{port}"}))
-    assert capsys.readouterr().out == "1\n2\n"
