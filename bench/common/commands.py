@@ -16,6 +16,7 @@ SUBJECTS = {
         "sessions": ("coordination.sessions:main", "the cost of 10,000 idle sessions, and how punctually one expires"),
         "expiry": ("coordination.expiry:main", "how long other requests wait while 100,000 keys expire"),
         "services": ("coordination.services:main", "reading settings, and picking among up to 10,000 instances"),
+        "replicated": ("coordination.replicated_objects:main", "replicated objects, next to puts and PySyncObj"),
         "growth": ("coordination.growth:main", "how costs grow with the size of a cluster and of its data"),
     },
     "Components": {
