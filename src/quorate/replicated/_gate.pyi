@@ -1,12 +1,13 @@
 from collections.abc import Callable
 from typing import Any, final
 
-from typing_extensions import disjoint_base
+from typing_extensions import Self, disjoint_base
 
 @disjoint_base
 class Gate:
     state: Any
     obstacle: Callable[[], object] | None
+    def __new__(cls) -> Self: ...
     @property
     def is_changing(self) -> bool: ...
     def __enter__(self) -> Any: ...

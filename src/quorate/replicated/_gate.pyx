@@ -32,7 +32,7 @@ cdef class Gate:
     cdef readonly bint is_changing
     cdef object lock, acquire, release
 
-    def __init__(self):
+    def __cinit__(self):
         self.make_lock()
 
     cdef make_lock(self):
