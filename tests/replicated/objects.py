@@ -101,4 +101,4 @@ def stored(client: quorate.Client, cls: Any = Stock) -> Any:
 def compact(client: quorate.Client, cls: Any = Stock) -> None:
     """Replace the whole log by a snapshot."""
     client.replicated("stock", cls, log_bytes=1, timeout=60).close()
-    assert client.count(prefix=f"{HOME}log/") == 0
+    assert client.count(prefix=f"{HOME}live/log/") == 0

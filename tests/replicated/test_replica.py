@@ -145,7 +145,7 @@ def test_replica_never_skips_an_unknown_command(threads: quorate.Client) -> None
 
     with threads.replicated("stock", Careless, version=2, log_bytes=1) as last:
         last.upgrade(2)  # after which a class may drop the commands that are no longer used
-        until(lambda: not threads.count(prefix=".quorate/replicated/stock/log/"))
+        until(lambda: not threads.count(prefix=".quorate/replicated/stock/live/log/"))
     assert stored(threads, PricedStock).counts == {"pen": 1}
 
 
@@ -290,7 +290,7 @@ def test_commands_of_one_pass_share_a_key_and_are_bounded(monkeypatch: pytest.Mo
                     replica.submit(Stock.note, "x" * 20_000)
                 futures.pop(0).cancel()
             assert [future.result() for future in futures] == [2, 3, 4, 5, 6]
-            assert await client.count(prefix=".quorate/replicated/stock/log/") == 2
+            assert await client.count(prefix=".quorate/replicated/stock/live/log/") == 2
 
     asyncio.run(main())
 

@@ -50,7 +50,7 @@ def test_full_store_refuses_commands_until_the_replica_has_trimmed_its_log(limit
         totals: list[int] = []
         with pytest.raises(quorate.LimitExceeded):
             totals.extend(replica.call(Stock.add, "pen") for _ in range(1000))
-        until(lambda: not client.count(prefix=f"{HOME}log/"))
+        until(lambda: not client.count(prefix=f"{HOME}live/log/"))
         assert replica.call(Stock.add, "pen") == len(totals) + 1 == stored(client).counts["pen"]
 
 
@@ -130,10 +130,10 @@ def test_log_is_kept_while_a_snapshot_would_not_restore_the_state(
         replica.call(cls.set_count, "pen", "many")
         until(lambda: "cannot take a snapshot" in caplog.text)
         assert stored(threads, cls) == latest(replica)
-        until(lambda: replica.call(cls.set_count, "pen", 1) or threads.get(f"{HOME}snapshot"))
+        until(lambda: replica.call(cls.set_count, "pen", 1) or threads.get(f"{HOME}live/snapshot"))
 
 
-@pytest.mark.parametrize("part", ["log/", "data/"])
+@pytest.mark.parametrize("part", ["live/log/", "data/"])
 def test_missing_key_is_noticed(threads: quorate.Client, part: str) -> None:
     with threads.replicated("stock", Stock) as replica:
         replica.call(Stock.add, "pen")
@@ -148,23 +148,23 @@ def test_format_1_is_read(threads: quorate.Client) -> None:
     """These bytes follow docs/internals/formats.md, and must never change."""
 
     def append(key: str, entry: bytes) -> None:
-        puts = quorate.op.put(HOME + key, entry), quorate.op.put(f"{HOME}tail", key.encode())
+        puts = quorate.op.put(HOME + key, entry), quorate.op.put(f"{HOME}live/tail", key.encode())
         threads.transaction().then(*puts).commit()
 
-    threads.put(f"{HOME}object", b'{"format":1,"id":"00112233aabbccdd","encoding":"msgpack","later":0}')
-    append("log/z", b"\x01\x01\0\0\0\x0a\0\0\0\x93\xa3add\xa3pen\x05")
-    revision = threads.put(f"{HOME}writer", b'{"token":"0123456789abcdef","log_bytes":147}')
-    append("log/y", b"\x02\x02\0\0\0")
+    threads.put(f"{HOME}live/object", b'{"format":1,"id":"00112233aabbccdd","encoding":"msgpack","later":0}')
+    append("live/log/z", b"\x01\x01\0\0\0\x0a\0\0\0\x93\xa3add\xa3pen\x05")
+    revision = threads.put(f"{HOME}live/writer", b'{"token":"0123456789abcdef","log_bytes":147}')
+    append("live/log/y", b"\x02\x02\0\0\0")
     state = b"\x81\xa6counts\x81\xa3pen\x05"
     threads.put(f"{HOME}data/{revision:016x}/0000000000000000", state[:4])
     threads.put(f"{HOME}data/{revision:016x}/0000000000000004", state[4:])
-    place = {"revision": revision, "entries": 1, "last_entry": "log/z", "log_bytes": 147, "index": 1, "version": 1}
+    place = {"revision": revision, "entries": 1, "last_entry": "live/log/z", "log_bytes": 147, "index": 1, "version": 1}
     content = {"size": 14, "checksum": xxhash.xxh3_64_hexdigest(state), "code": "", "commands": ["add"]}
-    threads.put(f"{HOME}snapshot", json.dumps(place | content).encode())
-    append("log/x", b"\x01\x02\0\0\0\x0a\0\0\0\x0c\0\0\0\x93\xa3add\xa3pen\x01\x93\xa5price\xa3pen\x63")
+    threads.put(f"{HOME}live/snapshot", json.dumps(place | content).encode())
+    append("live/log/x", b"\x01\x02\0\0\0\x0a\0\0\0\x0c\0\0\0\x93\xa3add\xa3pen\x01\x93\xa5price\xa3pen\x63")
     with threads.replicated("stock", PricedStock) as replica:
         assert (latest(replica), replica.index, replica.version) == (PricedStock({"pen": 6}, prices={"pen": 99}), 3, 2)
 
-    threads.put(f"{HOME}object", b'{"format":2}')
+    threads.put(f"{HOME}live/object", b'{"format":2}')
     with pytest.raises(quorate.Unsupported, match="upgrade Quorate"):
         stored(threads)

@@ -14,13 +14,14 @@ from typing import Final, NamedTuple, TypeVar
 
 FORMAT: Final = 1
 
-# The keys of an object. Their order matters: replicas watch those from LOG on, and read SNAPSHOT after the log.
+# The keys of an object. Their order matters: a loader has to read SNAPSHOT after the log.
 DATA: Final = b"data/"
-LOG: Final = b"log/"
-OBJECT: Final = b"object"
-SNAPSHOT: Final = b"snapshot"
-TAIL: Final = b"tail"
-WRITER: Final = b"writer"
+LIVE: Final = b"live/"  # what replicas watch; a node indexes the watches of a prefix, but not those of other ranges
+LOG: Final = LIVE + b"log/"
+OBJECT: Final = LIVE + b"object"
+SNAPSHOT: Final = LIVE + b"snapshot"
+TAIL: Final = LIVE + b"tail"
+WRITER: Final = LIVE + b"writer"
 
 ENTRY_OVERHEAD: Final = 128
 """The bytes that an entry counts beyond its value, for its key and for the time to replay it."""

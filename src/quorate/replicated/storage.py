@@ -17,7 +17,7 @@ from quorate.errors import LimitExceeded, QuorateError, Rejected, ReplicaStopped
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.names import Name, new_token
 from quorate.replicated import records
-from quorate.replicated.records import DATA, LOG, OBJECT, SNAPSHOT, TAIL, WRITER, Identity, Record, Snapshot
+from quorate.replicated.records import DATA, LIVE, LOG, OBJECT, SNAPSHOT, TAIL, WRITER, Identity, Record, Snapshot
 from quorate.store import commands
 from quorate.store.views import EventKind, Result
 
@@ -61,7 +61,7 @@ class Storage:
         self.timeout: Final = timeout
         self._context = context
         self._home = self.name.home
-        self._end = prefix_end(self._home)
+        self._live = self.name.span(LIVE)
         self._identity = b""  # the value of OBJECT
         self._created = 0  # its revision
         self._exists = b""  # the condition that it is unchanged
@@ -129,7 +129,7 @@ class Storage:
         """Return the latest snapshot and all records after it. Before the first snapshot, its checksum is empty."""
         tail = yield from self.read_tail()
         # The log may be trimmed between two pages. But SNAPSHOT is read last, so it covers every entry that is gone.
-        rows = yield from self._read(self._home + LOG, self._end, PAGE_ENTRIES)
+        rows = yield from self._read(*self._live, PAGE_ENTRIES)
         values = {row.key: row.value for row in rows}
         if values.get(OBJECT) != self._identity:
             raise self.deleted()
@@ -139,7 +139,7 @@ class Storage:
 
     def poll(self, after: int, seconds: float) -> Flow[Page | None]:
         """Wait for records after a revision. Return None if the caller has to use :meth:`read_log` instead."""
-        answer = yield from self.backend.events(self._home + LOG, self._end, after, False, seconds)
+        answer = yield from self.backend.events(*self._live, after, False, seconds)
         if answer.compacted:
             return None
         written, entries, skip = [], None, len(self._home)
