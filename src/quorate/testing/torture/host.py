@@ -66,7 +66,9 @@ def fake_clock_environment(cache_seconds: int = 0) -> dict[str, str]:
 
 def set_clock(home: Path, seconds: int) -> None:
     """Set how far the wall clock of a server with that environment is ahead."""
-    (home / "clock").write_text(f"{seconds:+d}\n", encoding="ascii")
+    (home / "clock").touch()
+    with (home / "clock").open("r+", encoding="ascii") as file:  # in place, because the disk may be full
+        file.write(f"{seconds:+012d}\n")
 
 
 def private_mounts() -> bool:

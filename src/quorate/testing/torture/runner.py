@@ -99,6 +99,7 @@ def run(options: Options, report: Report = lambda event, fields: None) -> list[d
             node.has_small_disk = host.mount_small_disk(node.home, options.seconds / 60)
             if node.has_small_disk:
                 stack.callback(host.unmount, node.home)
+                host.set_clock(node.home, 0)  # while there is room for its file
             else:
                 record.add(
                     "instead",
