@@ -44,6 +44,7 @@ _KINDS: Final = {
     "double_barrier": "a double barrier of {} parties",
     "queue": "a queue",
     "group": "a group",
+    "replicated": "a replicated object",
 }
 
 
