@@ -6,23 +6,30 @@ import heapq
 import threading
 from collections.abc import Sequence
 from random import Random
+from typing import Final
 
-from quorate._forks import after_fork
 from quorate.client.keys import Key
 from quorate.ring import Member, Ring
 from quorate.services.instance import Instance
 
 __all__ = ["Picker"]
 
-_lock = threading.Lock()
+WAIT_SECONDS: Final = 0.25
+"""Longest wait for another pick, which a signal handler or a finalizer may have interrupted."""
 
 
-def _renew_lock() -> None:
-    global _lock
-    _lock = threading.Lock()
+class _Rotation:
+    """A heap with the next turn of each instance, and the lock that guards it."""
 
-
-after_fork(_renew_lock)
+    def __init__(self, instances: Sequence[Instance]) -> None:
+        self.lock: Final = threading.Lock()
+        # The turn of an instance recurs every 1/weight. First turns are random, so that clients that learn of a change
+        # at the same time do not all start with the same instance.
+        generator = Random()  # the global generator belongs to the program, which may seed it
+        self.turns: Final = [
+            (generator.random() / instance.weight, number, instance) for number, instance in enumerate(instances)
+        ]
+        heapq.heapify(self.turns)
 
 
 class Picker:
@@ -30,21 +37,19 @@ class Picker:
 
     def __init__(self, instances: Sequence[Instance]) -> None:
         self._instances = instances
-        # The turn of an instance recurs every 1/weight. First turns are random, so that clients that learn of a change
-        # at the same time do not all start with the same instance.
-        generator = Random()  # the global generator belongs to the program, which may seed it
-        self._turns = [
-            (generator.random() / instance.weight, number, instance) for number, instance in enumerate(instances)
-        ]
-        heapq.heapify(self._turns)
+        self._rotation = _Rotation(instances)
         self._ring: Ring | None = None
         self._by_name: dict[str, Instance] = {}
 
     def next(self) -> Instance:
         """Return the next instance by weighted round robin."""
-        with _lock:
-            turn, number, instance = self._turns[0]
-            heapq.heapreplace(self._turns, (turn + 1.0 / instance.weight, number, instance))
+        while not (rotation := self._rotation).lock.acquire(timeout=WAIT_SECONDS):
+            self._rotation = _Rotation(self._instances)  # the interrupted pick keeps the old one
+        try:
+            turn, number, instance = rotation.turns[0]
+            heapq.heapreplace(rotation.turns, (turn + 1.0 / instance.weight, number, instance))
+        finally:
+            rotation.lock.release()
         return instance
 
     def least_outstanding(self) -> Instance:

@@ -27,7 +27,6 @@ import quorate
 import quorate.app as q
 from polling import until
 from quorate._forks import after_fork, resume_in_child
-from quorate.services import picking
 
 FORKS = {"python": os.fork, "libc": ctypes.PyDLL(None).fork}  # test_uwsgi.py has forks without the GIL
 STATES = {}
@@ -252,9 +251,8 @@ def live_views():
     with quorate.connect() as client, client.services.register("api", "127.0.0.1", 1):
         settings, ring = client.mapping("config/"), client.ring("ring")
         client.services.pick("api")
-        picking._lock.acquire()  # as if another thread were picking
-        in_child(follow)
-        picking._lock.release()
+        with client.services._caches["api"]._pickers[None]._rotation.lock:  # as if another thread were picking
+            in_child(follow)
         until(lambda: settings.get("rate") == 2)
         until(lambda: [instance.port for instance in client.services.discover("api")] == [1])
 
