@@ -73,6 +73,10 @@ class Sharing:
 
         Raises ConfigError or StorageError if it is our turn, and the node cannot start.
         """
+        self._run_or_wait()
+        self._node.warn_of_secret()
+
+    def _run_or_wait(self) -> None:
         with self._turn:
             if self.wanted:
                 return
@@ -133,7 +137,7 @@ class Sharing:
         deadline = time.monotonic() + START_SECONDS
         while True:
             try:
-                self._node.start()
+                self._node.start_without_logging()
                 break
             except ConfigError:
                 if time.monotonic() >= deadline:
@@ -160,6 +164,7 @@ class Sharing:
                     self._run()
                 # Log without the lock, for which a handler of the program may be waiting.
                 _log.info("process %d runs the shared node %s", os.getpid(), self._node.name)
+                self._node.warn_of_secret()
                 return
             except (QuorateError, OSError) as error:  # noqa: PERF203
                 self._give_back()

@@ -15,7 +15,7 @@ from quorate.errors import ConfigError
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret
 
-__all__ = ["VARIABLE", "secret_of", "warn_of_readers"]
+__all__ = ["VARIABLE", "read_secret", "secret_of", "warn_of_readers"]
 
 VARIABLE: Final = "QUORATE_SECRET"
 """The environment variable that is read if no secret is given."""
@@ -42,10 +42,10 @@ def warn_of_readers(path: str) -> None:
         )
 
 
-def secret_of(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str] | None = None) -> Secret | None:
+def read_secret(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str] | None = None) -> Secret | None:
     """Read the secret from the given file, or from that in QUORATE_SECRET. Return None without a file.
 
-    Raises ConfigError if the file cannot be used.
+    Raises ConfigError if the file cannot be used. Logs nothing.
     """
     if path is None:
         path = (os.environ if environ is None else environ).get(VARIABLE, "").strip().strip("\"'")
@@ -55,7 +55,13 @@ def secret_of(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str]
         raise ConfigError("invalid secret: expected the path of a file, not its content; save that in a file")
     from quorate.engine._engine import Secret
 
-    secret = Secret(path)
+    return Secret(path)
+
+
+def secret_of(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str] | None = None) -> Secret | None:
+    """Do the same as :func:`read_secret`, and log a warning for each mistake in the file or its mode."""
+    if (secret := read_secret(path, environ=environ)) is None:
+        return None
     warn_of_readers(secret.path)
     if secret.refused and not secret.is_cluster:
         logging.getLogger("quorate").warning(

@@ -21,7 +21,7 @@ from quorate._switches import check_switch
 from quorate.config import RaftConfig
 from quorate.engine._engine import ClientSession, PendingReply, RequestQueue, check_interpreter
 from quorate.engine.addresses import Address, listen_on, parse_address, unprotected
-from quorate.engine.secret import secret_of, warn_of_readers
+from quorate.engine.secret import read_secret, warn_of_readers
 from quorate.engine.shutdown import at_end
 from quorate.engine.slot import Turn
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, NotHappened, NotLeader, QuorateError
@@ -174,9 +174,20 @@ class NativeNode:
 
         Raises ConfigError (address taken, directory in use or a running member's copy), StorageError (damaged data).
         """
+        self.start_without_logging()
+        self.warn_of_secret()
+        return self
+
+    def warn_of_secret(self) -> None:
+        """Warn once if every user can read the secret. Hold no lock, because a log handler may be waiting for it."""
+        if (secret := self._secret) is not None:
+            warn_of_readers(secret.path)
+
+    def start_without_logging(self) -> None:
+        """Do the part of :meth:`start` that calls no code of the program."""
         with self._turn.taken():
             if self.running:
-                return self
+                return
             stops = self._stops
             if self._run is not None:
                 self._run.stop()
@@ -188,7 +199,6 @@ class NativeNode:
             self._started_at = time.monotonic()
             if self._stops != stops:  # a signal handler called stop() before there was a node to stop
                 self.stop()
-        return self
 
     def _start_thread(self) -> None:
         run = self._run
@@ -206,7 +216,7 @@ class NativeNode:
 
     def _open(self) -> Any:
         check_interpreter()
-        self._secret = None if self._listen is None else secret_of(self._secret_path)
+        self._secret = None if self._listen is None else read_secret(self._secret_path)
         if self._secret is not None and not self._secret.is_cluster:
             raise ConfigError(
                 f"{self._secret.path} contains a grant, which is for clients; a node needs the secret of the cluster"
