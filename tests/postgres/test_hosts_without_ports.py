@@ -197,7 +197,7 @@ def test_worker_that_vanishes_behind_a_proxy_is_not_waited_for(host):
     request = host.start_web()
     host.hub.unplug(host.machines[host.begin(request, "hold", "vanish")])
     until(lambda: len(host.attempts("vanish")) == 2, PATIENCE)
-    assert (host.folder / "0.log").read_bytes().count(b"is behind a proxy") == 1
+    until(lambda: (host.folder / "0.log").read_bytes().count(b"is behind a proxy") == 1, PATIENCE)
 
 
 @pytest.mark.parametrize("setup", ["dropped"])

@@ -28,6 +28,7 @@ from app.transport.test_connection_bounds import (
     test_unsent_bytes_of_all_connections_are_bounded,
     with_port,
 )
+from postgres.haproxy import haproxy
 from postgres.setups import connect, role_of
 from quorate import ConnectionLost, Moved, Unreachable
 from quorate._system import lease_clock
@@ -41,6 +42,7 @@ from quorate.app.transport import peers, routes
 from quorate.app.transport.machines import describe_machine
 from quorate.app.transport.stamps import Stamper
 from quorate.app.tunnel import line, service, signs, stream, table, tunnel
+from quorate.app.tunnel.keepalives import receives_keepalives
 from quorate.backends.postgres.schema import create_statement
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.postgres.database import Database
@@ -559,6 +561,20 @@ async def test_sign_survives_idle_timeouts_and_an_assumed_role(port, postgres, u
 )
 def test_proxy_is_told_from_nat(dialed, at_server, is_proxy):
     assert signs.has_remote_proxy(signs.Ends("10.0.0.1", 40000, *dialed), signs.Ends(*at_server)) is is_proxy
+
+
+def test_proxy_passes_no_keepalives_on(postgres, url):
+    with haproxy(server := f"127.0.0.1:{postgres.port}") as address:
+        assert not asyncio.run(receives_keepalives(parse_url(with_tables(url.replace(server, address)))))
+
+
+@with_port
+async def test_nat_that_looks_like_a_proxy_keeps_the_sign_of_life(port, monkeypatch):
+    monkeypatch.setattr(line, "has_remote_proxy", lambda own, at_server: True)
+    worker = TunnelPort(port.stack, False)
+    await worker.start()
+    seen = await port.watch_signs(worker.tunnel.id)
+    await until(lambda: seen[-1], "alive")
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

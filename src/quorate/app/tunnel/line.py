@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, final
 
 from quorate._untraced import starts_no_trace
 from quorate.app.core.forks import close_in_forks
+from quorate.app.tunnel.keepalives import receives_keepalives
 from quorate.app.tunnel.signs import FIND_ENDS, Ends, has_remote_proxy, life_sign_sql
 from quorate.app.tunnel.table import CHANNEL, EXCHANGE
 from quorate.client.waiting import wait_for
@@ -52,7 +53,8 @@ class TunnelConnection:
         self._process = process
         self._wake = wake
         self._fallback_fetch = fallback_fetch or self._database.fetch
-        self._warns_of_proxy = fallback_fetch is not None  # only workers have one
+        self._is_worker = fallback_fetch is not None
+        self._has_warned_of_proxy = False
         self._connecting: asyncio.Task[None] | None = None
         self._snapshot = _EMPTY_SNAPSHOT
         self._connection: PooledConnection | None = None
@@ -83,13 +85,16 @@ class TunnelConnection:
     async def _connect(self) -> None:
         while self._connection is None or self._connection.driver.is_closed():
             try:
-                await wait_for(self._listen(), self._database.url.timeout)
+                connection, suspects_proxy = await wait_for(self._listen(), self._database.url.timeout)
+                if suspects_proxy and self._is_worker:
+                    await self._show_sign_unless_proxy(connection)
             except Exception as error:  # noqa: PERF203
                 _log.debug("the tunnel polls, because it cannot listen: %r", error)
                 await asyncio.sleep(RETRY_SECONDS)
 
     @starts_no_trace
-    async def _listen(self) -> None:
+    async def _listen(self) -> tuple[PooledConnection, bool]:
+        """Return a new connection, and whether it shows no sign of life yet because it may lead to a proxy."""
         pool = self._database.pool
         connection = self._connection = await pool.acquire()
         try:
@@ -100,19 +105,34 @@ class TunnelConnection:
                 await connection.driver.add_listener(CHANNEL + self._process, lambda *_: self._wake())
                 connection.is_listening = True
                 self._wake()  # rows may have arrived before LISTEN
-                await self._show_sign_of_life(connection)
+                if await _looks_like_proxy(connection):
+                    return connection, True
+                await connection.driver.execute(life_sign_sql(self._process))
+            return connection, False
         finally:
             pool.release(connection, is_reusable=True)  # the next exchange notices a broken connection
 
-    async def _show_sign_of_life(self, connection: PooledConnection) -> None:
-        client, server = map(connection.transport.get_extra_info, ("sockname", "peername"))
-        own = Ends(*client[:2], *server[:2]) if isinstance(server, tuple) else Ends()
-        if not has_remote_proxy(own, Ends(*await connection.driver.fetchrow(FIND_ENDS))):
-            await connection.driver.execute(life_sign_sql(self._process))
-        elif self._warns_of_proxy:
-            self._warns_of_proxy = False
+    @starts_no_trace
+    async def _show_sign_unless_proxy(self, listening: PooledConnection) -> None:
+        """Tell a proxy from NAT. That takes seconds, in which the tunnel already uses its connection."""
+        pool, url = self._database.pool, self._database.url
+        if await receives_keepalives(url):
+            connection = await pool.acquire()
+            try:
+                if connection is listening:
+                    await connection.driver.execute(life_sign_sql(self._process), timeout=url.timeout)
+            finally:
+                pool.release(connection, is_reusable=True)
+        elif not self._has_warned_of_proxy:
+            self._has_warned_of_proxy = True
             _log.warning(
                 "%s is behind a proxy, so the tunnel shows no sign of life, and a task that freezes this worker for "
                 "longer than its lease may run again: list the servers themselves in the URL, or use process=True",
-                self._database.url.shown,
+                url.shown,
             )
+
+
+async def _looks_like_proxy(connection: PooledConnection) -> bool:
+    client, server = map(connection.transport.get_extra_info, ("sockname", "peername"))
+    own = Ends(*client[:2], *server[:2]) if isinstance(server, tuple) else Ends()
+    return has_remote_proxy(own, Ends(*await connection.driver.fetchrow(FIND_ENDS)))

@@ -49,7 +49,7 @@ def has_remote_proxy(own: Ends, at_server: Ends) -> bool:
     """Return whether a proxy on another machine answers the server's keepalives, even after this machine is gone.
 
     NAT changes addresses too, but passes keepalives on. In doubt this returns False, because a false sign only delays
-    work, while a missing one repeats it.
+    work, while a missing one repeats it. Only ``keepalives.py`` can tell a proxy from NAT that changes both ports.
     """
     if own.server_host is None or own.server_host == own.client_host:
         return False  # a proxy on this machine vanishes with it
