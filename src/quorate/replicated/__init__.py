@@ -5,8 +5,9 @@ nodes know nothing of objects, and run no code of users. Read the files in this 
 
     replica.py     Replica, the public class
     machine.py     the decorator `command`, and a user's class as a state machine of bytes
-    typed.py       the same for a class with commands; the only file that needs msgspec
+    typed.py       the same for a class with commands; it needs msgspec
     classes.py     chooses between these two
+    comparison.py  compares two states of a class with commands
     records.py     the stored format
     storage.py     the reads and transactions on the keys of an object
     sender.py      gathers this process's commands into entries of the log

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import dataclasses
 import functools
 import inspect
 import operator
@@ -17,6 +16,7 @@ from msgspec.msgpack import Decoder, encode
 from msgspec.structs import astuple
 
 from quorate.errors import InvalidArgument
+from quorate.replicated.comparison import check_round_trip, differing_fields, fields_of
 from quorate.replicated.machine import Failure, Machine, commands_of, failure_of
 
 __all__ = ["TypedMachine"]
@@ -84,6 +84,11 @@ class TypedMachine(Machine):
                 f"cannot replicate {cls.__name__}: {error}; expected a dataclass or msgspec.Struct with a default for "
                 "each field, and fields and named parameters of types that msgspec supports"
             ) from error
+        if fields := differing_fields(self.state, self._decode_state(encode(cls()))):
+            raise InvalidArgument(
+                f"cannot replicate {cls.__name__}: the default of {', '.join(fields)} changes, so replicas would "
+                "differ; use a constant, and set the value by a command"
+            )
         self._by_array = {command.array: command for command in commands}
         self._by_method = {
             vars(base)[command.name]: command
@@ -92,7 +97,7 @@ class TypedMachine(Machine):
             if command.name in vars(base)
         }
         self.version = max(self._versions.values())
-        self.code = xxhash.xxh3_64_hexdigest(encode([sorted(_fields_of(self.state)), sorted(self._versions.items())]))
+        self.code = xxhash.xxh3_64_hexdigest(encode([sorted(fields_of(self.state)), sorted(self._versions.items())]))
 
     def encode(self, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, int]:
         command = self._by_method.get(method)
@@ -139,12 +144,7 @@ class TypedMachine(Machine):
         return encode(self.state)
 
     def check_snapshot(self, data: bytes) -> None:
-        decoded = self._decode_state(data)
-        for name in getattr(self.state, "__dict__", {}).keys() - getattr(decoded, "__dict__", {}).keys():
-            if not isinstance(getattr(type(decoded), name, None), functools.cached_property):
-                raise InvalidArgument(f"the attribute {name} would be lost; make it a field of {self._class_name}")
-        if fields := _differing_fields(self.state, decoded):
-            raise InvalidArgument(f"decoding changes the values of {', '.join(fields)}; correct their annotations")
+        check_round_trip(self.state, self._decode_state(data))
 
     def restore(self, data: bytes, used: list[str]) -> None:
         # Such a command would have stopped this replica. Its effects may be in fields that decoding would drop.
@@ -153,29 +153,4 @@ class TypedMachine(Machine):
         self.state, self.used = self._decode_state(data), set(used)
 
     def compare(self, ours: bytes, theirs: bytes) -> list[str]:
-        return _differing_fields(self._decode_state(ours), self._decode_state(theirs))
-
-
-def _fields_of(value: Any) -> list[str]:
-    if dataclasses.is_dataclass(value):
-        return [field.name for field in dataclasses.fields(value)]
-    if isinstance(value, msgspec.Struct):
-        return list(value.__struct_fields__)
-    return [attribute.name for attribute in getattr(value, "__attrs_attrs__", ())]
-
-
-def _differing_fields(left: Any, right: Any) -> list[str]:
-    return [name for name in _fields_of(left) if not _is_same(getattr(left, name, None), getattr(right, name, None))]
-
-
-def _is_same(left: Any, right: Any) -> bool:
-    """Like ``==``, but also true for two NaNs, and for objects without ``__eq__`` that have the same fields."""
-    if left == right:
-        return True
-    if isinstance(left, dict) and isinstance(right, dict):
-        return left.keys() == right.keys() and all(_is_same(value, right[key]) for key, value in left.items())
-    if isinstance(left, (list, tuple)) and isinstance(right, (list, tuple)):
-        return len(left) == len(right) and all(map(_is_same, left, right))
-    if type(left) is type(right) and _fields_of(left):
-        return not _differing_fields(left, right)
-    return bool(left != left and right != right)
+        return differing_fields(self._decode_state(ours), self._decode_state(theirs))
