@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 import quorate
 from api.faces import url_of
 from polling import until
+from quorate.client.rollback import HistoryMark
 from quorate.testing import ProcessCluster
 from quorate.testing.processes import reserve_port
 from replicated.objects import Stock, compact, latest, stored
@@ -70,6 +72,38 @@ def test_rollback_stops_only_the_replicas_that_have_applied_lost_commands(tmp_pa
             pass
         assert stored(client).counts == latest(unchanged).counts == {"pen": 1}
         assert unchanged.call(Stock.add, "pen") == 2
+
+
+@pytest.mark.parametrize("is_noticed", [True, False])
+def test_snapshot_of_a_new_history_does_not_hide_a_rollback(tmp_path: Path, is_noticed: bool) -> None:
+    with (
+        quorate.Node("a", data_dir=tmp_path / "a") as node,
+        node.client() as client,
+        client.replicated("stock", Stock, timeout=60) as replica,
+    ):
+        node.stop()
+        shutil.copytree(tmp_path / "a", tmp_path / "copy")
+        node.start()
+        replica.call(Stock.note, "lost" * (1 if is_noticed else 1000))  # the new log will be shorter than the long note
+        for _ in range(30):
+            client.put("other", b"")
+
+        follower, may_load = replica._follower, threading.Event()
+        read_log = follower.storage.read_log
+        follower.storage.read_log = lambda: may_load.wait(60) and read_log()  # as if its process were paused
+        node.stop()
+        shutil.rmtree(tmp_path / "a")
+        (tmp_path / "copy").rename(tmp_path / "a")
+        node.start()
+        with client.replicated("stock", Stock, timeout=60) as writer:
+            for _ in range(2):
+                writer.call(Stock.add, "pen")
+        compact(client)
+        if not is_noticed:
+            follower._mark = HistoryMark(None)
+        may_load.set()
+        with pytest.raises(quorate.ReplicaStopped, match="went back in time"):
+            latest(replica)
 
 
 def test_backup_contains_the_object(tmp_path: Path) -> None:

@@ -232,21 +232,31 @@ class Follower:
 
     def _load(self) -> Flow[None]:
         """Catch up by reading keys. The phase stays LOADING if the snapshot is replaced meanwhile."""
-        self._mark = HistoryMark(self.storage.backend)
+        mark = HistoryMark(self.storage.backend)
         self._was_suspended, self._has_leader = False, True  # the read fails without a leader
         snapshot, page = yield from self.storage.read_log()
         if not _continues(snapshot, page):
             raise self.storage.stopped("keys of its log were added or deleted by another program; restore a backup")
         if snapshot.entries > self.position.entries:
+            if not self._may_skip_to(snapshot):
+                raise self._went_back()
             data = yield from self.storage.read_state(snapshot)
             if data is None:
                 return
             yield from self._change(self._restore, snapshot, data)
         news = self._not_applied(snapshot, page.records)
+        self._mark = mark  # only now is this history known to include the replica's entries
         self._snapshots.on_snapshot(snapshot, self.machine)
         self._snapshots.on_load(snapshot, page.records)
         yield from self._apply_page(page._replace(records=news))
         self._enter(Phase.FOLLOWING)
+
+    def _may_skip_to(self, snapshot: Snapshot) -> bool:
+        """Return whether to trust that a later snapshot includes this replica's entries, whose keys are trimmed."""
+        here = self.position
+        if here.entries and self._mark.is_lost:
+            return False
+        return snapshot.index >= here.index and snapshot.log_bytes > here.log_bytes and snapshot.version >= here.version
 
     def _not_applied(self, snapshot: Snapshot, later: list[Record]) -> list[Record]:
         """Return the records after this replica's last entry. Revisions cannot tell, because a restore changes them."""
@@ -259,8 +269,8 @@ class Follower:
 
     def _went_back(self) -> ReplicaStopped:
         return self.storage.stopped(
-            f"the cluster went back in time, and lacks some of the {self.position.index} commands that were applied "
-            "here; open a new replica to continue without them"
+            f"the cluster went back in time, and may lack some of the {self.position.index} commands that were "
+            "applied here; open a new replica to continue without them"
         )
 
     def _apply_page(self, page: Page) -> Flow[None]:
