@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,6 +23,14 @@ def test_log_stays_bounded(client: Any) -> None:
             total = [replica.call(Stock.add, "pen") for _ in range(5)][-1]
         assert client.count() < 25
     assert total == 100
+
+
+def test_log_stays_bounded_if_short_programs_close_only_their_clients(tmp_path: Path) -> None:
+    with quorate.Node("a", data_dir=tmp_path) as node:
+        for total in range(1, 61):
+            with node.client() as client:
+                assert client.count() < 30
+                assert client.replicated("stock", Stock, log_bytes=1000, timeout=60).call(Stock.add, "pen") == total
 
 
 def test_state_may_exceed_the_largest_value(threads: quorate.Client) -> None:

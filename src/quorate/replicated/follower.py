@@ -49,7 +49,7 @@ POLL_SECONDS: Final = 5.0
 RETRY_SECONDS: Final = 0.1
 """The pause before the keys are read again after an error."""
 CHECK_SECONDS: Final = 0.002
-"""How often the rare waits check their condition: those of close(), and of a read in a forked child."""
+"""How often the rare waits check their condition: those of open() and close(), and of a read in a forked child."""
 
 _LET_CALLERS_RUN: Final = Pause(0.0)
 
@@ -103,9 +103,11 @@ class Follower:
         try:
             while self.phase is Phase.LOADING:
                 yield from self._load()
+            self._snapshots.take_over(self.position)
             _followers.add(self)
             name = f"quorate replicates {self.storage.name}"
             self._cleanups.append(self._host.spawner.start(self._follow, name, after_fork=True))
+            yield from self._wait_until_idle(self.storage.timeout)
         except BaseException:
             self._close()
             raise
@@ -157,14 +159,17 @@ class Follower:
 
     def close(self) -> Flow[None]:
         """End the replica. It first finishes its snapshot, or programs that run briefly would never trim the log."""
-        deadline = time.monotonic() + (0.0 if self._gate.is_held() else self.storage.timeout)
         try:
-            while self._error is None and time.monotonic() < deadline:
-                if self._sender.is_idle and self._snapshots.is_idle:
-                    break
-                yield Pause(CHECK_SECONDS)
+            yield from self._wait_until_idle(0.0 if self._gate.is_held() else self.storage.timeout)
         finally:
             self._close()
+
+    def _wait_until_idle(self, seconds: float) -> Flow[None]:
+        deadline = time.monotonic() + seconds
+        while self._error is None and time.monotonic() < deadline:
+            if self._sender.is_idle and self._snapshots.is_idle:
+                return
+            yield Pause(CHECK_SECONDS)
 
     def _require(self, version: int) -> Flow[None]:
         if self.position.version < version:
@@ -247,7 +252,7 @@ class Follower:
         news = self._not_applied(snapshot, page.records)
         self._mark = mark  # only now is this history known to include the replica's entries
         self._snapshots.on_snapshot(snapshot, self.machine)
-        self._snapshots.on_load(snapshot, page.records)
+        self._snapshots.on_load(snapshot, page)
         yield from self._apply_page(page._replace(records=news))
         self._enter(Phase.FOLLOWING)
 

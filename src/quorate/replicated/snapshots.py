@@ -10,6 +10,7 @@ writer is replaced, and a slow one gets twice the time with each attempt.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable
 from typing import Final, final
@@ -23,7 +24,7 @@ from quorate.recipes.names import new_token
 from quorate.replicated import records
 from quorate.replicated.machine import Machine
 from quorate.replicated.records import Claim, Position, Record, Snapshot
-from quorate.replicated.storage import Storage, checksum_of
+from quorate.replicated.storage import Page, Storage, checksum_of
 
 __all__ = ["Snapshots"]
 
@@ -48,6 +49,8 @@ class Snapshots:
         self._latest = Snapshot()
         self._claim_revision = 0
         self._due_at = 0  # the value of Position.log_bytes at which to write a claim
+        self._take_over_at = math.inf  # the same for a replica that is being opened, if a claim has no snapshot
+        self._is_trimmed = True  # at the last load
         self._room_at = 0.0  # when this replica may try again to make room
         self._own_state: tuple[int, bytes] | None = None  # at the revision of another replica's claim
         self.forget_jobs()
@@ -75,6 +78,16 @@ class Snapshots:
         if position.log_bytes >= self._due_at:
             self._start_writing(position.log_bytes)
 
+    def take_over(self, position: Position) -> None:
+        """Begin the work that an earlier writer has left. For a replica that is being opened, and waits for it.
+
+        Short programs may all exit before their snapshots are stored. So this comes before the next claim is due.
+        """
+        if position.log_bytes >= self._take_over_at:
+            self._start_writing(position.log_bytes)
+        elif not self._is_trimmed and self._may_write.take():
+            self._stop_writing = self._start(self._storage.trim(), self._may_write, "write")
+
     def make_room(self, position: Position) -> None:
         """Trim the log early, because the store is full."""
         if time.monotonic() >= self._room_at:
@@ -88,6 +101,7 @@ class Snapshots:
         claimed_at = records.from_json(Claim, record.value).log_bytes
         self._claim_revision, self._own_state = record.revision, None
         self._due_at = claimed_at + max(self._interval(), claimed_at - self._latest.log_bytes)
+        self._take_over_at = (claimed_at + self._due_at) // 2
         captured = self._captured
         try:
             if record.value == self._own_claim:
@@ -118,9 +132,10 @@ class Snapshots:
         if is_comparable and checksum_of(ours) != snapshot.checksum and self._may_compare.take():
             self._start(self._compare(snapshot, ours, machine), self._may_compare, "compare")
 
-    def on_load(self, snapshot: Snapshot, later: list[Record]) -> None:
+    def on_load(self, snapshot: Snapshot, later: Page) -> None:
         """Forget a claim that a restored cluster has lost. ``later`` has the stored records after the snapshot."""
-        claims = [record.revision for record in later if record.key == records.WRITER]
+        self._is_trimmed = later.is_trimmed
+        claims = [record.revision for record in later.records if record.key == records.WRITER]
         stored = max(claims, default=snapshot.revision if snapshot.checksum else 0)
         self._claim_revision = min(self._claim_revision, stored)
 

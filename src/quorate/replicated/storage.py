@@ -44,6 +44,7 @@ class Page(NamedTuple):
     records: list[Record]
     revision: int
     entries: int | None
+    is_trimmed: bool = True  # false if the read has met entries that a snapshot includes
 
 
 def checksum_of(data: bytes) -> str:
@@ -135,7 +136,9 @@ class Storage:
             raise self.deleted()
         snapshot = records.from_json(Snapshot, values[SNAPSHOT]) if SNAPSHOT in values else Snapshot(self._created)
         later = sorted(row for row in rows if snapshot.revision < row.revision <= tail.revision)
-        return snapshot, Page(later, max(tail.revision, snapshot.revision), max(tail.version, snapshot.entries))
+        is_trimmed = not any(row.revision <= snapshot.revision and row.key.startswith(LOG) for row in rows)
+        revision, entries = max(tail.revision, snapshot.revision), max(tail.version, snapshot.entries)
+        return snapshot, Page(later, revision, entries, is_trimmed)
 
     def poll(self, after: int, seconds: float) -> Flow[Page | None]:
         """Wait for records after a revision. Return None if the caller has to use :meth:`read_log` instead."""
