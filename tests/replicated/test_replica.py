@@ -223,6 +223,26 @@ def test_slow_callback_gets_the_latest_index_and_holds_up_nothing(threads: quora
         until(lambda: indexes == [1, 10])
 
 
+def test_slow_coroutine_gets_the_latest_index_and_never_overlaps() -> None:
+    async def main() -> None:
+        indexes, may_return = asyncio.Queue[int](), asyncio.Event()
+
+        async def report(index: int) -> None:
+            indexes.put_nowait(index)
+            await may_return.wait()
+
+        async with quorate.aio.local() as client, client.replicated("stock", Stock) as replica:
+            replica.on_change(report)
+            await replica.call(Stock.add, "pen")
+            assert await indexes.get() == 1
+            for _ in range(9):
+                await replica.call(Stock.add, "pen")
+            may_return.set()
+            assert await indexes.get() == 10
+
+    asyncio.run(main())
+
+
 def test_dropped_replica_follows_until_its_client_is_closed() -> None:
     indexes: list[int] = []
     with quorate.local() as client:
@@ -274,6 +294,23 @@ def test_task_that_reads_holds_up_commands_but_not_other_tasks() -> None:
                 assert total.value == 2
             with pytest.raises(InvalidArgument, match="async with"), replica.read(consistency="linearizable"):
                 pass
+
+    asyncio.run(main())
+
+
+def test_reader_may_await_another_task_that_reads() -> None:
+    async def main() -> None:
+        async def read() -> int:
+            async with replica.read() as total:
+                return total.value
+
+        async with quorate.aio.local() as client, client.replicated("total", Total, timeout=60) as replica:
+            call = replica.submit(Total.add, 1)
+            async with replica.read():
+                while replica._gate.on_idle is None:  # until the command waits for this block
+                    await client.count()
+                assert await asyncio.wait_for(asyncio.gather(read(), read()), 20) == [0, 0]
+            assert await call == 1
 
     asyncio.run(main())
 

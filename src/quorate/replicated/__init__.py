@@ -13,6 +13,7 @@ nodes know nothing of objects, and run no code of users. Read the files in this 
     sender.py      gathers this process's commands into entries of the log
     follower.py    loads the object and applies its log
     snapshots.py   decides who writes a snapshot and when, and compares the state with those of others
+    listener.py    calls a callback after changes
     hosts.py       what differs between threads and asyncio
     _gate.pyx      keeps reads and commands apart
 

@@ -6,6 +6,7 @@ They are compiled so that a read costs little more than its lock, and so that Ct
 
 import asyncio
 import threading
+import time
 
 cimport cython
 from libcpp.algorithm cimport find
@@ -22,6 +23,7 @@ cdef extern from "Python.h":
     size_t current_context()
 
 cdef double YIELD_SECONDS = 0.001
+cdef double YIELD_SECONDS_MAX = 1.0
 
 
 cdef class Gate:
@@ -110,8 +112,12 @@ cdef class TaskGate(Gate):
             on_idle()
 
     async def __aenter__(self):
-        while self.on_idle is not None and not self.is_held():  # overlapping reads must not keep commands out forever
-            await asyncio.sleep(YIELD_SECONDS)
+        # A waiting command goes first, or overlapping reads could keep it out forever. But the reader that holds it up
+        # may be awaiting this task, so the wait has a limit.
+        if self.on_idle is not None and not self.is_held():
+            deadline = time.monotonic() + YIELD_SECONDS_MAX
+            while self.on_idle is not None and time.monotonic() < deadline:
+                await asyncio.sleep(YIELD_SECONDS)
         return self.__enter__()
 
     async def __aexit__(self, kind, value, trace):

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, final
@@ -11,9 +9,10 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, final
 from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import InvalidArgument
-from quorate.recipes.context import Notifier, TaskRunner
+from quorate.recipes.context import TaskRunner
 from quorate.replicated.follower import Follower
 from quorate.replicated.hosts import TaskFuture, TaskHost, TaskReading
+from quorate.replicated.listener import Listener
 from quorate.replicated.storage import Context, Storage
 
 __all__ = ["AsyncReplica"]
@@ -21,35 +20,6 @@ __all__ = ["AsyncReplica"]
 S = TypeVar("S")
 R = TypeVar("R")
 P = ParamSpec("P")
-
-
-@final
-class _Listener:
-    """Passes the latest index to a callback. At most one call is queued, however slow the callback is."""
-
-    def __init__(self, follower: Follower, notifier: Notifier, callback: Callable[[int], Any]) -> None:
-        self._follower = follower
-        self._notify = notifier.in_order()
-        self._callback = callback
-        self._reported = follower.position.index
-        self._queued_by: int | None = None  # a process id, because a forked child does not inherit the queued call
-
-    def __call__(self) -> None:
-        if self._follower.position.index > self._reported and self._queued_by != os.getpid():
-            self._queued_by = os.getpid()
-            self._notify(self._report)
-
-    def _report(self) -> Any:
-        self._queued_by = None
-        index = self._follower.position.index
-        if index <= self._reported or self not in self._follower.listeners:
-            return None
-        self._reported = index
-        return self._callback(index)
-
-    def remove(self) -> None:
-        with contextlib.suppress(ValueError):
-            self._follower.listeners.remove(self)
 
 
 @final
@@ -157,11 +127,11 @@ class AsyncReplica(Generic[S]):
         """Call ``callback(index)`` after commands were applied. Return a function that removes the callback.
 
         One call may stand for several commands. The calls come in order, in a thread of their own, or in the event loop
-        with asyncio. A callback may use the replica.
+        with asyncio, and never overlap. A callback may use the replica.
         """
         if not callable(callback):
             raise InvalidArgument(f"invalid callback {callback!r}: expected a function that takes the index")
-        listener = _Listener(self._follower, self._host.runner, callback)
+        listener = Listener(self._follower, self._host.runner, callback)
         self._follower.listeners.append(listener)
         return listener.remove
 

@@ -11,7 +11,8 @@ from quorate.errors import InvalidArgument
 from quorate.recipes.context import ThreadRunner
 from quorate.replicated.follower import Follower
 from quorate.replicated.hosts import ThreadFuture, ThreadHost, ThreadReading
-from quorate.replicated.replica import P, R, S, _Listener
+from quorate.replicated.listener import Listener
+from quorate.replicated.replica import P, R, S
 from quorate.replicated.storage import Context, Storage
 
 __all__ = ["Replica"]
@@ -121,11 +122,11 @@ class Replica(Generic[S]):
         """Call ``callback(index)`` after commands were applied. Return a function that removes the callback.
 
         One call may stand for several commands. The calls come in order, in a thread of their own, or in the event loop
-        with asyncio. A callback may use the replica.
+        with asyncio, and never overlap. A callback may use the replica.
         """
         if not callable(callback):
             raise InvalidArgument(f"invalid callback {callback!r}: expected a function that takes the index")
-        listener = _Listener(self._follower, self._host.runner, callback)
+        listener = Listener(self._follower, self._host.runner, callback)
         self._follower.listeners.append(listener)
         return listener.remove
 
