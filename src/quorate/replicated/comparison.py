@@ -102,8 +102,9 @@ def _check_attributes(originals: list[Any], copies: list[Any]) -> None:
     for name in set(chain.from_iterable(map(vars, originals))).difference(fields_of(originals[0])):
         if name == "__orig_class__" or isinstance(getattr(kind, name, None), functools.cached_property):
             continue
-        for original, copy in zip(originals, copies, strict=True):
-            left, right = getattr(original, name, dataclasses.MISSING), getattr(copy, name, dataclasses.MISSING)
+        lefts, rights = ([getattr(value, name, dataclasses.MISSING) for value in side] for side in (originals, copies))
+        pairs = {(id(left), id(right)): (left, right) for left, right in zip(lefts, rights, strict=True)}
+        for left, right in pairs.values():  # each only once, because many children may refer to one large parent
             is_opaque = callable(left) or type(left).__eq__ is object.__eq__  # such as a lock
             if not (type(left) is type(right) if is_opaque else _is_same(left, right)):
                 raise InvalidArgument(f"the attribute {name} would be lost; make it a field of {kind.__name__}")
