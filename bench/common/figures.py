@@ -28,6 +28,8 @@ FIGURES = {
         "-m bench peers --peers quorate etcd zookeeper --rows put-10k put-100k put-1m contend-512 --no-floor"
     ],
     "through": ["-m bench through --members 1 --rounds 100"],
+    "expiry": ["-m bench expiry"],
+    "replicated": ["-m bench replicated"],
     "gil": ["-m bench gil --out bench/results"],
     "growth": ["-m bench growth --out bench/results"],
     "size": [
