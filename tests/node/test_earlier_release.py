@@ -11,6 +11,7 @@ from cli.running import PATIENCE
 from node.served import SHORT_LOGS, Served
 from polling import until
 from quorate.errors import Unsupported
+from recipes.test_full_lease import ENDINGS, check_process
 
 OLD_PYTHON = os.environ.get("QUORATE_8FF98B20_PYTHON")
 
@@ -94,3 +95,13 @@ def test_upgraded_member_gets_the_ttl_by_a_snapshot_and_keeps_it_over_a_restart(
         until(lambda: client.get("short") is None)
         assert client.get("long")
         assert cluster.command("status", "--verify").exit_code == 0
+
+
+def test_earlier_nodes_keep_a_full_lease_until_it_has_passed(tmp_path):
+    with Served(tmp_path) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
+        cluster.start("abc", OLD_PYTHON)
+        cluster.settle("abc")
+        for ending in ENDINGS:
+            opening = f"client = quorate.connect({cluster.url!r}, timeout=30).namespace('{ending}/')"
+            check_process(opening, ending, client.namespace(f"{ending}/"))
+        assert all(client.lock(f"{ending}/full").acquire(PATIENCE) for ending in ENDINGS)
