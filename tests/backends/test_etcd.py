@@ -9,6 +9,7 @@ import pytest
 import quorate
 from backends.servers import ETCD
 from backends.setups import PATIENCE, ask, cluster_of, put_directly
+from cli.running import Command
 from quorate.backends.etcd.members import Members
 from quorate.backends.etcd.wire import MemberConnection
 from quorate.backends.reply import failed
@@ -66,6 +67,15 @@ def test_full_database_can_be_read_and_emptied():
             assert late.delete_range(prefix="key") == 198
             with pytest.raises(Rejected, match="disarm its alarm"):
                 late.put("key", b"")
+
+
+def test_lock_command_reports_a_full_database_instead_of_waiting(tmp_path):
+    with cluster_of(ETCD, settings={"quota-backend-bytes": 1 << 20}) as cluster, connect(cluster.url) as client:
+        with pytest.raises(Rejected, match="space exceeded"):
+            all(client.put("large", bytes(100_000)) for _ in range(1000))
+        with Command("lock", "--url", cluster.url, "nightly", "true", cwd=tmp_path) as command:
+            assert command.process.wait(PATIENCE) == 2
+            command.line("disarm its alarm")
 
 
 def test_refused_login_is_not_repeated_for_each_call(deployments, monkeypatch):

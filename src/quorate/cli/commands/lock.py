@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import os
 import socket
 import sys
@@ -34,7 +33,7 @@ from quorate.client.flow import run, seconds
 from quorate.client.keys import name_of
 from quorate.client.urls import VARIABLE
 from quorate.errors import InvalidArgument, NotHappened, QuorateError, Rejected, SessionLost
-from quorate.recipes.endless import wait_limit
+from quorate.recipes.endless import LONG_SECONDS, wait_limit
 from quorate.recipes.inspection import Claim, claims
 from quorate.recipes.options import lease_of
 
@@ -154,7 +153,7 @@ class LockedRun:
         self.command = command
         self.acquire = acquire
         self.url = url
-        self.timeout = 0.0 if nonblock else math.inf if timeout is None else wait_limit(timeout)
+        self.timeout = 0.0 if nonblock else LONG_SECONDS if timeout is None else wait_limit(timeout)
         self.conflict_exit_code = conflict_exit_code
         self.lease = lease
         name_of(os.fsencode(name), b"")  # check the name before connecting
