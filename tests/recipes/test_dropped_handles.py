@@ -51,3 +51,18 @@ def test_dropped_client_warns_of_its_membership_and_keeps_its_lock(
     until(lambda: gc.collect() >= 0 and "'of-nobody' was released because its client" in caplog.text)
     with one_node.client() as other:
         assert other.lock("of a dropped client").force_release("the test ends") == 1
+
+
+def test_session_ends_with_a_dropped_client_whose_callback_refers_to_it(
+    one_node: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    def start() -> None:
+        client = one_node.client()
+        session = client.session(2, label="in a cycle")
+        client.put("in a cycle", b"", session=session)
+        client.on_state(lambda state: session.alive)
+
+    start()
+    until(lambda: gc.collect() >= 0 and "'in a cycle' was released" in caplog.text)
+    with one_node.client() as other:
+        until(lambda: other.get("in a cycle") is None)

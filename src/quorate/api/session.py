@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import weakref
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, final
@@ -11,18 +10,12 @@ from typing import Any, final
 from quorate._old_names import keep_thread_classes
 from quorate._switches import warn_if_boolean
 from quorate.api.core import Core
-from quorate.client import full_leases
 from quorate.client.backend import ClientSession
 from quorate.recipes.context import TaskRunner
-from quorate.recipes.dropped import warn_dropped
+from quorate.recipes.dropped import warn_when_session_dropped
 from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["AsyncSession"]
-
-
-def _warn_if_alive(core: Core, client_session: ClientSession, label: str) -> None:
-    if client_session.held() and not full_leases.has(client_session):
-        warn_dropped(core, f"the session {label!r}" if label else "a session")
 
 
 class SessionProperties:
@@ -77,8 +70,7 @@ class AsyncSession(SessionProperties):
     def __init__(self, core: Core, client_session: ClientSession, runner: TaskRunner, label: str = "") -> None:
         super().__init__(core, client_session)
         self._runner = runner
-        self._finalizer = weakref.finalize(self, _warn_if_alive, core, client_session, label)
-        self._finalizer.atexit = False
+        self._finalizer = warn_when_session_dropped(core, self, client_session, label)
 
     def on_lost(self, callback: Callable[[], Any]) -> Callable[[], None]:
         """Call ``callback`` once when the session is lost, or at once if it is lost already.

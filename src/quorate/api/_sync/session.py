@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, final
 
 from quorate.api.core import Core
-from quorate.api.session import SessionProperties, _warn_if_alive
+from quorate.api.session import SessionProperties
 from quorate.client.backend import ClientSession
 from quorate.recipes.context import ThreadRunner
+from quorate.recipes.dropped import warn_when_session_dropped
 from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["Session"]
@@ -27,8 +27,7 @@ class Session(SessionProperties):
     def __init__(self, core: Core, client_session: ClientSession, runner: ThreadRunner, label: str = "") -> None:
         super().__init__(core, client_session)
         self._runner = runner
-        self._finalizer = weakref.finalize(self, _warn_if_alive, core, client_session, label)
-        self._finalizer.atexit = False
+        self._finalizer = warn_when_session_dropped(core, self, client_session, label)
 
     def on_lost(self, callback: Callable[[], Any]) -> Callable[[], None]:
         """Call ``callback`` once when the session is lost, or at once if it is lost already.
