@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 
 import quorate
+import quorate.aio
 from api.faces import url_of
 from node.clusters import free_sockets
 from recipes.waiting import until
@@ -92,3 +94,27 @@ def test_loss_is_reported_before_the_keys_are_freed(client: Any) -> None:
         assert lost.wait(30)
         assert client.get("key")
     until(lambda: not client.get("key"), 15)
+
+
+def test_end_of_the_event_loop_releases_no_term_whose_work_was_not_stopped(one_node: Any) -> None:
+    loop_has_ended = threading.Event()
+
+    async def main() -> Any:
+        client, started = await quorate.aio.connect(url_of(one_node)), asyncio.Event()
+
+        async def work(term: Any) -> None:
+            client._core.backend.background.call(loop_has_ended.wait, 30)  # so on_deposed comes too late
+            started.set()
+            await asyncio.Event().wait()
+
+        client.election("full-loop", full_lease=True).candidate(on_elected=work)
+        await started.wait()
+        return client
+
+    client = asyncio.run(main())
+    loop_has_ended.set()
+    with one_node.client() as other:
+        with pytest.raises(quorate.NotHappened):
+            other.election("full-loop").campaign(timeout=0.5)
+        asyncio.run(client.close())
+        other.election("full-loop").campaign(timeout=30).resign()

@@ -144,9 +144,10 @@ class Candidacy(Generic[T]):
             yield from self._request(lambda: self.holders is not holders)
 
     def close(self) -> Flow[None]:
-        """End the candidacy, and wait for the release of its term."""
+        """End the candidacy at once, and return a flow that waits for the release of its term."""
         self._is_closing = True
-        yield from self._request(lambda: self._state is State.CLOSED)
+        self.wake()
+        return self._request(lambda: self._state is State.CLOSED)
 
     def wake(self) -> None:
         """Let all waiting flows check their conditions."""
@@ -218,6 +219,9 @@ class Candidacy(Generic[T]):
                 return
             if not self._is_closing:
                 has_failed = not (yield from self._lead(holders))
+            if self._options.full_lease and self._caller.is_closed() and not holders.is_resigning:
+                # The program exits, and on_deposed may not have stopped what the term stands for.
+                yield from self._until(lambda: self._is_closing)
             with contextlib.suppress(QuorateError):  # it was lost, or its release goes on in the background
                 yield from PermitHolders.release(holders, acquisition, None)
         finally:
