@@ -15,6 +15,7 @@ import quorate
 import quorate.aio
 from api.faces import FACES, WAYS, ExternalService, client_of, url_of
 from quorate.testing import ProcessCluster
+from quorate.testing.processes import reserve_port
 from recipes.waiting import ThreadCall, queue_of, until
 
 PERMITS = ("lock", "limited", "full", "multi", "sticky", "rwlock", "semaphore", "election")
@@ -115,6 +116,17 @@ def test_distributed_lock_waits_until_it_is_canceled(one_node: Any) -> None:
 
     with one_node.client() as other:
         asyncio.run(main(other))
+
+
+def test_iteration_of_a_queue_reports_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.recipes._sync.queue.POLL_SECONDS", 0.1)
+    with (
+        reserve_port() as unused,
+        quorate.connect(f"quorate://127.0.0.1:{unused.getsockname()[1]}", timeout=0.1) as client,
+    ):
+        iteration = ThreadCall(lambda: next(client.queue("jobs")))
+        with pytest.raises(quorate.NoQuorum):
+            iteration.result()
 
 
 def test_mistakes_end_an_endless_wait(threads: quorate.Client) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from types import TracebackType
 from typing import Any, final
@@ -10,7 +9,7 @@ from typing import Any, final
 from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key, Value, value_of
 from quorate.recipes.context import RecipeContext, TaskRunner
-from quorate.recipes.work_queue import ACKNOWLEDGED, RETURNED, Delivery, WorkQueue, values_of
+from quorate.recipes.work_queue import ACKNOWLEDGED, POLL_SECONDS, RETURNED, Delivery, WorkQueue, values_of
 
 __all__ = ["AsyncItem", "AsyncQueue"]
 
@@ -170,7 +169,7 @@ class AsyncQueue(TaskQueue):
 
     async def __anext__(self) -> AsyncItem:
         while True:
-            item = await self.get(math.inf)
+            item = await self.get(POLL_SECONDS)
             if item is not None:
                 return item
 

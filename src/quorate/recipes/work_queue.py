@@ -58,7 +58,7 @@ from quorate.recipes.options import lease_of
 from quorate.store import commands
 from quorate.store.views import EventKind, WatchEvent
 
-__all__ = ["Delivery", "WorkQueue", "values_of"]
+__all__ = ["POLL_SECONDS", "Delivery", "WorkQueue", "values_of"]
 
 CHUNK_ITEMS: Final = 60
 """Items that are put in one transaction: each has two keys, and a transaction has up to 128 operations."""
@@ -72,7 +72,7 @@ CLAIM_ATTEMPTS: Final = 2
 COUNTS: Final = 4
 """Attempts to count while other consumers acknowledge items."""
 POLL_SECONDS: Final = 30.0
-"""The long-poll timeout of a wait for items."""
+"""The long-poll timeout of a wait for items, and of one step of an iteration."""
 TURN_SECONDS: Final = 0.25
 """How long a consumer leaves a free item to each consumer ahead of it."""
 BEHIND_SECONDS: Final = 10.0

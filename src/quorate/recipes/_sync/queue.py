@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from types import TracebackType
 from typing import final
@@ -10,7 +9,7 @@ from typing import final
 from quorate.client.keys import Key, Value, value_of
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.queue import ItemView, ThreadQueue
-from quorate.recipes.work_queue import ACKNOWLEDGED, RETURNED, WorkQueue, values_of
+from quorate.recipes.work_queue import ACKNOWLEDGED, POLL_SECONDS, RETURNED, WorkQueue, values_of
 
 __all__ = ["Item", "Queue"]
 
@@ -113,7 +112,7 @@ class Queue(ThreadQueue):
 
     def __next__(self) -> Item:
         while True:
-            item = self.get(math.inf)
+            item = self.get(POLL_SECONDS)
             if item is not None:
                 return item
 
