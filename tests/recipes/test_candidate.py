@@ -148,6 +148,27 @@ def test_running_coroutine_is_canceled_before_on_deposed(one_node: Any) -> None:
     assert asyncio.run(main()) == ["canceled", b"me"]
 
 
+def test_canceled_close_of_a_client_ends_all_of_its_candidates(one_node: Any) -> None:
+    async def main() -> None:
+        stopping, may_stop = asyncio.Event(), asyncio.Event()
+
+        async def stop() -> None:
+            stopping.set()
+            await may_stop.wait()
+
+        async with quorate.aio.connect(url_of(one_node)) as client:
+            candidates = [client.election(f"closing {name}").candidate(on_deposed=stop) for name in "ab"]
+            for candidate in candidates:
+                assert await candidate.wait(30)
+            closing = asyncio.ensure_future(client.close())
+            await stopping.wait()
+            closing.cancel()
+            may_stop.set()
+            await asyncio.to_thread(until, lambda: all("closed" in repr(candidate) for candidate in candidates))
+
+    asyncio.run(main())
+
+
 PROGRAM = """
 import math, os, signal, sys
 import quorate

@@ -729,8 +729,9 @@ class Client:
         It first closes its candidates, and waits for releases in the background, at most for the client's timeout.
         """
         if self._owns:
-            for close in self._core.closers.copy():
-                await self._runner.run(close())
+            closings = [close() for close in self._core.closers.copy()]  # all begin before the first wait
+            for closing in closings:
+                await self._runner.run(closing)
             if self._services is not None:
                 self._services._end()
             await self._runner.call(self._core.close)  # it may stop a node, which takes a moment
