@@ -296,7 +296,7 @@ def test_uncontended_lock_leaves_no_garbage_and_wakes_no_thread(
     lock = threads.lock("x", background_release=background_release)
     with lock:
         pass
-    wake_ups = []
+    wake_ups, timers = [], set(background._fresh)
     monkeypatch.setattr(background, "_soon", wake_ups.append)
     gc.collect()
     gc.set_debug(gc.DEBUG_SAVEALL)
@@ -311,5 +311,5 @@ def test_uncontended_lock_leaves_no_garbage_and_wakes_no_thread(
         gc.garbage.clear()
     assert not garbage & {"Acquisition", "GrantWatcher", "Grant", "_Release"}
     assert wake_ups == []
-    assert len(background._fresh) <= 1
+    assert set(background._fresh) <= timers
     assert len(threads._core.releases._releases) <= 1

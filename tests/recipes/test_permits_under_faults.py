@@ -161,14 +161,15 @@ def candidate(client: FlowClient, random: Any) -> PermitHolders:
 )
 def test_holders_exclude_each_other(make: Any, capacity: int) -> None:
     granted = lost = 0
-    for seed in range(SEEDS):
+    seeds = effort(100)  # only about one run in three loses a permit
+    for seed in range(seeds):
         with seeded(seed), FlowRig() as rig:
             run = HolderRun(rig, seed, capacity, make)
             run.go(400)
             granted += run.granted
             lost += run.lost
-    assert granted > SEEDS * 5, "runs with few grants prove little"
-    assert lost > SEEDS // 10, "runs with few losses prove little"
+    assert granted > seeds * 5, "runs with few grants prove little"
+    assert lost > seeds // 10, "runs with few losses prove little"
 
 
 def test_observers_get_the_last_leader() -> None:

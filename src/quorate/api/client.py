@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import builtins
+import functools
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, final, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, final, overload
 
 from quorate.api import op
 from quorate.api._sync.session import Session
 from quorate.api._sync.watch import Watch
 from quorate.api.core import Committed, Core, Found, TransactionParts
+from quorate.client._requests import read_key
 from quorate.client.backend import Member, State
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Future
 from quorate.client.keys import Fence, Key, Value
 from quorate.engine.fork_delay import lazy_import
 from quorate.recipes.context import ThreadRunner
+from quorate.recipes.options import permit_options
 from quorate.store import KeyValue
+from quorate.store.views import PermitKind
 
 if TYPE_CHECKING:  # each is imported by the method that makes it: few programs need them all
     from quorate.mapping._sync.mapping import LiveMapping
@@ -41,6 +45,42 @@ __all__ = ["Client", "Transaction"]
 T = TypeVar("T")
 Consistency = Literal["linearizable", "local"]
 
+_MUTEX: Final = PermitKind.MUTEX
+
+# Servers create these recipes for each request, and repeating a lazy import would cost nearly as much as a put.
+
+
+@functools.cache
+def _lock_class() -> type[Lock]:
+    with lazy_import():
+        from quorate.recipes._sync.lock import Lock
+
+    return Lock
+
+
+@functools.cache
+def _rwlock_class() -> type[RWLock]:
+    with lazy_import():
+        from quorate.recipes._sync.rwlock import RWLock
+
+    return RWLock
+
+
+@functools.cache
+def _semaphore_class() -> type[Semaphore]:
+    with lazy_import():
+        from quorate.recipes._sync.semaphore import Semaphore
+
+    return Semaphore
+
+
+@functools.cache
+def _election_class() -> type[Election]:
+    with lazy_import():
+        from quorate.recipes._sync.election import Election
+
+    return Election
+
 
 @final
 class Transaction(TransactionParts):
@@ -56,7 +96,7 @@ class Transaction(TransactionParts):
     """
 
     def __init__(self, core: Core, runner: ThreadRunner) -> None:
-        super().__init__()
+        TransactionParts.__init__(self)
         self._core = core
         self._runner = runner
 
@@ -140,8 +180,8 @@ class Client:
         the key replaces its time to live, and one without ``ttl`` removes it. Raises Unsupported on other services, and
         until all members support it.
         """
-        if if_fence is None and session is None and ttl is None:
-            command = self._core.put_command(key, value)
+        if session is None and ttl is None:
+            command = self._core.put_command(key, value, if_fence)
             return self._runner.write(self._core.backend, command, self._core.seconds(timeout))
         operation = op.put(key, value, ttl=ttl)
         return self._runner.run(self._core.write(operation, timeout, if_fence, session and session._client_session))
@@ -199,6 +239,10 @@ class Client:
         ...     bool(first), bool(second), second.revision == first.revision
         (True, False, True)
         """
+        if session is None and ttl is None:
+            flow = self._core.compare_and_set(key, value, mod_revision, timeout, if_fence)
+            result = self._runner.run(flow)
+            return op.swap_of(result)
         operation = op.compare_and_set(key, value, mod_revision, ttl=ttl)
         return self._runner.run(self._core.write(operation, timeout, if_fence, session and session._client_session))
 
@@ -286,9 +330,8 @@ class Client:
         of the nearest node without a round trip: it may be slightly old, but never older than what this client saw
         before.
         """
-        reader = self._core.nearby(consistency)
-        if reader is not None:
-            return self._core.read(reader, key)
+        if consistency == "local" and (reader := self._core.backend.copy()) is not None:
+            return read_key(reader, key, self._core.prefix)
         return self._runner.run(self._core.get(key, consistency, timeout))
 
     def range(
@@ -417,13 +460,11 @@ class Client:
           finds the lock released, and :meth:`close` waits for the release. If it shows that the lock had been lost,
           ``on_lost`` is called.
         """
-        with lazy_import():
-            from quorate.recipes._sync.lock import Lock
-
-        return Lock(
-            self._core, self._runner, name, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
+        options = permit_options(
+            self._core, _MUTEX, "the lock", name, lease=lease, timeout=timeout, reentrant=reentrant, max_hold=max_hold,
             on_suspect=on_suspect, on_lost=on_lost, full_lease=full_lease, background_release=background_release,
         )  # fmt: skip
+        return _lock_class()(options, self._runner)
 
     def multi_lock(
         self,
@@ -516,10 +557,7 @@ class Client:
         - ``on_lost(reason)``: called when the lock is no longer held.
         - ``full_lease``: if this process dies, others wait until the lease has passed, even on the same host.
         """
-        with lazy_import():
-            from quorate.recipes._sync.rwlock import RWLock
-
-        return RWLock(
+        return _rwlock_class()(
             self._core,
             self._runner,
             name,
@@ -544,10 +582,7 @@ class Client:
         """Return a semaphore with this many units: see :class:`Semaphore`. The other options are those of
         :meth:`rwlock`.
         """
-        with lazy_import():
-            from quorate.recipes._sync.semaphore import Semaphore
-
-        return Semaphore(
+        return _semaphore_class()(
             self._core, self._runner, name, permits, lease=lease, timeout=timeout, on_suspect=on_suspect,
             on_lost=on_lost, full_lease=full_lease,
         )  # fmt: skip
@@ -563,10 +598,7 @@ class Client:
         full_lease: bool = False,
     ) -> Election:
         """Return an election: see :class:`Election`. The options are those of :meth:`rwlock`."""
-        with lazy_import():
-            from quorate.recipes._sync.election import Election
-
-        return Election(
+        return _election_class()(
             self._core,
             self._runner,
             name,

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 from quorate._switches import check_switch
 from quorate.api import limits
-from quorate.api.op import Operation, delete_range
+from quorate.api.op import Operation, delete_range, number_of
 from quorate.client import full_leases
 from quorate.client.backend import Backend, ClientSession, Member
 from quorate.client.capabilities import QUORATE
@@ -21,6 +21,7 @@ from quorate.client.flow import Flow, Pause, seconds
 from quorate.client.keys import Fence, Key, Value, fence_of, key_of, range_of, value_of
 from quorate.client.outcomes import checked, error_of
 from quorate.engine.addresses import parse_address
+from quorate.engine.slot import Slot
 from quorate.errors import (
     Indeterminate,
     InvalidArgument,
@@ -34,7 +35,7 @@ from quorate.errors import (
 from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX, VALUE_BYTES_MAX
 from quorate.recipes.endless import is_endless, outlast
 from quorate.recipes.release_queue import ReleaseQueue
-from quorate.store import KeyValue, Reader, commands
+from quorate.store import KeyValue, commands
 from quorate.store._store import decode_parts
 from quorate.store.views import Result, ResultFlag
 
@@ -49,6 +50,10 @@ DELETE_KEYS: Final = 500
 """Keys of a large range that are deleted in one step."""
 
 CONSISTENCIES: Final = ("linearizable", "local")
+
+# Operations on a ResultFlag run in Python, and those on an int do not.
+_SHORT: Final = int(ResultFlag.SHORT)
+_SUCCEEDED: Final = int(ResultFlag.SUCCEEDED)
 
 
 class Found(list[KeyValue]):
@@ -125,7 +130,7 @@ def pairs_of(pairs: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> Iterator[t
 class Core:
     """A backend and a namespace; most methods return a flow."""
 
-    __slots__ = ("backend", "closers", "departures", "prefix", "releases", "timeout")
+    __slots__ = ("backend", "closers", "departures", "prefix", "releases", "spare_sessions", "timeout")
 
     def __init__(
         self, backend: Backend, prefix: bytes = b"", timeout: float = TIMEOUT, releases: ReleaseQueue | None = None
@@ -134,12 +139,14 @@ class Core:
         self.prefix = prefix
         self.timeout = timeout
         self.releases = releases or ReleaseQueue(timeout)
+        self.spare_sessions: dict[tuple[float, bool], Slot[ClientSession]] = {}
         self.departures: dict[bytes, tuple[list[bytes], list[bytes]]] = {}
         self.closers: set[Callable[[], Flow[None]]] = set()
 
     def inside(self, prefix: Key) -> Core:
         """Return a core for a namespace inside this one."""
         core = Core(self.backend, key_of(prefix, self.prefix), self.timeout, self.releases)
+        core.spare_sessions = self.spare_sessions
         core.departures = self.departures
         core.closers = self.closers
         return core
@@ -161,13 +168,24 @@ class Core:
 
     # Writing
 
-    def put_command(self, key: Key, value: Value) -> bytes:
-        """Return the command of a plain put."""
+    def put_command(self, key: Key, value: Value, if_fence: Fence | None) -> bytes:
+        """Return the command of a put without a session or a time to live."""
         if type(key) is str and key.isascii() and type(value) is bytes:  # the usual case, without three more calls
             name = self.prefix + key.encode()
             if key and len(name) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX:
-                return commands.put(name, value)
-        return commands.put(key_of(key, self.prefix), value_of(value))
+                if if_fence is None:
+                    return commands.put(name, value)
+                return commands.put(name, value, fence=fence_of(if_fence, self.prefix))
+        return commands.put(key_of(key, self.prefix), value_of(value), fence=fence_of(if_fence, self.prefix))
+
+    def compare_and_set(
+        self, key: Key, value: Value, mod_revision: int, timeout: float | None, if_fence: Fence | None
+    ) -> Flow[Result]:
+        """Compare and set without a session or a time to live. The result is not checked."""
+        fence = None if if_fence is None else fence_of(if_fence, self.prefix)
+        expected = number_of(mod_revision, "mod_revision")
+        command = commands.compare_and_set(key_of(key, self.prefix), value_of(value), expected, fence=fence)
+        return self.backend.write(command, self.seconds(timeout), None)
 
     def write(
         self,
@@ -287,18 +305,20 @@ class Core:
         result = yield from self.transact(
             [condition.encoded(prefix) for condition in parts._when],
             [operation.part(prefix) for operation in parts._then],
-            [operation.part(prefix) for operation in parts._otherwise],
+            [operation.part(prefix) for operation in parts._otherwise] if parts._otherwise else [],
             timeout,
             if_fence,
             client_session,
             reserve,
         )
-        if ResultFlag.SHORT in result.flags:
-            return Committed(result.succeeded, result.revision, None)
-        branch = parts._then if result.succeeded else parts._otherwise
+        flags = int(result.flags)
+        succeeded = flags & _SUCCEEDED != 0
+        if flags & _SHORT:
+            return Committed(succeeded, result.revision, None)
+        branch = parts._then if succeeded else parts._otherwise
         answers = decode_parts(result.body, len(prefix))
-        results = tuple(part.part_outcome(one) for part, (_, one) in zip(branch, answers, strict=True))
-        return Committed(result.succeeded, result.revision, results)
+        results = [part.part_outcome(one) for part, (_, one) in zip(branch, answers, strict=True)]
+        return Committed(succeeded, result.revision, tuple(results))
 
     def transact(
         self,
@@ -311,28 +331,20 @@ class Core:
         reserve: bool = False,
     ) -> Flow[Result]:
         """Commit a transaction whose parts are encoded already."""
-        head: dict[str, Any] = {} if client_session is None else {"session": client_session.session}
+        session = 0 if client_session is None else client_session.session
         left = self.seconds(timeout)
+        uses_reserve = False
         if reserve and self.backend.capabilities is QUORATE:
             # An older member would refuse the flag again and again, which holds up the session's other commands.
             deadline = time.monotonic() + left
             status = yield from self.backend.status(left)
             left = max(deadline - time.monotonic(), 0.0)
-            if status.get("store", {}).get("version", 1) >= 4:
-                head["reserve"] = True
-        command = commands.transaction(conditions, then, otherwise, fence=fence_of(if_fence, self.prefix), **head)
+            uses_reserve = status.get("store", {}).get("version", 1) >= 4
+        fence = None if if_fence is None else fence_of(if_fence, self.prefix)
+        command = commands.transaction(conditions, then, otherwise, session=session, fence=fence, reserve=uses_reserve)
         return checked((yield from self._send(command, left, client_session)))
 
     # Reading
-
-    def nearby(self, consistency: str) -> Reader | None:
-        """Return the copy in this process for a local read, if there is one. Reading it needs no flow."""
-        return self.backend.copy() if consistency == "local" else None
-
-    def read(self, reader: Reader, key: Key) -> KeyValue | None:
-        """Read a key from a local copy."""
-        row = reader.get(key_of(key, self.prefix))
-        return row.without(len(self.prefix)) if self.prefix and row is not None else row
 
     def get(self, key: Key, consistency: str, timeout: float | None) -> Flow[KeyValue | None]:
         """Return a key, or None."""

@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar, final
 
 from quorate._switches import check_switch
 from quorate.client.keys import Key, Value, key_of, range_of, value_of
+from quorate.client.outcomes import checked
 from quorate.errors import InvalidArgument, LimitExceeded
 from quorate.store import KeyValue, commands
 from quorate.store.views import Result, Status
@@ -41,6 +42,7 @@ __all__ = [
 
 T = TypeVar("T")
 _INT64 = 1 << 63
+_COMPARE_FAILED = Status.COMPARE_FAILED  # looking up a member is slow before Python 3.12
 _TTL_MAX_SECONDS = 10**9  # KEY_TTL_MAX_MS in csrc/command.h
 
 
@@ -240,7 +242,7 @@ def compare_and_set(
         check_switch("owned", owned)
     content = value_of(value)
     key_of(key)
-    expected = _number(mod_revision, "mod_revision")
+    expected = number_of(mod_revision, "mod_revision")
     if ttl is not None:
         _ttl_ms(ttl, owned)
 
@@ -249,12 +251,14 @@ def compare_and_set(
             head["ttl_ms"] = _ttl_ms(ttl, owned)
         return commands.compare_and_set(key_of(key, prefix), content, expected, owned=owned, **head)
 
-    def outcome(result: Result) -> Swap:
-        if result.status is Status.COMPARE_FAILED:
-            return Swap(False, result.number)
-        return Swap(True, result.revision)
+    return Operation("compare_and_set", (key, content, mod_revision), command, swap_of, None)
 
-    return Operation("compare_and_set", (key, content, mod_revision), command, outcome, None)
+
+def swap_of(result: Result) -> Swap:
+    """Return the outcome of a compare-and-set, or raise the error of its result."""
+    if checked(result).status is _COMPARE_FAILED:
+        return Swap(False, result.number)
+    return Swap(True, result.revision)
 
 
 def get(key: Key) -> Operation[KeyValue | None]:
@@ -336,7 +340,7 @@ class _Target:
     def _compare(self, relation: str, operand: object) -> Condition:
         if self._target == "value":
             return Condition(self._key, "value", relation, value_of(operand))  # type: ignore[arg-type]
-        return Condition(self._key, self._target, relation, _number(operand, self._target))
+        return Condition(self._key, self._target, relation, number_of(operand, self._target))
 
     def __eq__(self, operand: object) -> Condition:  # type: ignore[override]
         return self._compare("==", operand)
@@ -385,7 +389,8 @@ def session(key: Key) -> _Target:
 
 def exists(key: Key) -> Condition:
     """The condition that a key exists."""
-    return version(key) > 0
+    key_of(key)
+    return Condition(key, "version", ">", 0)
 
 
 def missing(key: Key) -> Condition:
@@ -393,7 +398,8 @@ def missing(key: Key) -> Condition:
     return Condition(key, "version", "==", 0)
 
 
-def _number(operand: object, field: str) -> int:
+def number_of(operand: object, field: str) -> int:
+    """Return a revision, version or session that a key is compared with. Raises InvalidArgument."""
     if isinstance(operand, bool) or not isinstance(operand, int) or not 0 <= operand < 2 * _INT64:
         raise InvalidArgument(f"invalid value {operand!r} for {field}: expected an integer from 0 to 2**64 - 1")
     return operand

@@ -25,12 +25,13 @@ from quorate.store._csrc cimport KEY_BYTES_MAX, RESULT_HEAD
 
 from quorate._forks import after_fork
 from quorate.client.flow import Pause
+from quorate.client.keys import key_of
 from quorate.client.outcomes import invalid_answer, revision_of
 from quorate.engine.messages import key_query
 from quorate.engine.shutdown import is_over
 from quorate.errors import InvalidArgument, QuorateError, SessionLost
 from quorate.store._store import decode_key
-from quorate.store.views import Result
+from quorate.store.views import Result, ResultFlag, Status
 
 
 cdef extern from "Python.h":
@@ -51,6 +52,10 @@ VALUE_BYTES = VALUE_BYTES_DEFAULT
 
 # The queries for an empty key. They end with the length of the key.
 cdef bytes LOCAL_QUERY = key_query(b"", local=True), LINEARIZABLE_QUERY = key_query(b"")
+
+cdef dict STATUSES = {int(status): status for status in Status}
+cdef list FLAGS = [ResultFlag(flags) for flags in range(32)]
+cdef object new_object = object.__new__
 
 cdef unsigned long generation = 0  # how often the process was forked
 
@@ -80,9 +85,31 @@ cdef bytes query_for(bytes key, bint local):
     return query
 
 
+def read_key(reader, key, bytes prefix not None, /):
+    """Return a key of a namespace from the copy of the store in this process, or None. Raises InvalidArgument."""
+    if type(key) is str and key.isascii() and 0 < len(key) <= KEY_BYTES_MAX - len(prefix):
+        row = reader.get(prefix + (<str> key).encode() if prefix else key)
+    else:
+        row = reader.get(key_of(key, prefix))
+    return row.without(len(prefix)) if prefix and row is not None else row
+
+
 cdef object decode_result(object answer):
+    """Return the same as ``Result.decode``, which is needed only for results that this version does not know."""
+    cdef bytes data = answer[1] or b""
+    cdef const uint8_t *head = <const uint8_t *> PyBytes_AS_STRING(data)
+    cdef dict fields
+    if len(data) >= RESULT_HEAD and head[0] in STATUSES and head[1] < len(FLAGS):
+        result = new_object(Result)
+        fields = result.__dict__
+        fields["status"] = STATUSES[head[0]]
+        fields["flags"] = FLAGS[head[1]]
+        fields["revision"] = load_le64(head + 2)
+        fields["number"] = load_le64(head + 10)
+        fields["body"] = data[RESULT_HEAD:]
+        return result
     try:
-        return Result.decode(answer[1] or b"")
+        return Result.decode(data)
     except InvalidArgument as error:
         raise invalid_answer(error) from None
 

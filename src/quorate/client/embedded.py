@@ -109,10 +109,10 @@ class EmbeddedBackend(NativeBackend):
             self._asked.pop(token, None)
 
     def copy(self) -> Reader | None:
-        """See :class:`~quorate.client.backend.Backend`."""
-        self._check_open()
-        reader: Reader = self._engine().reader
-        return reader if reader is self._reader else None
+        """See :class:`~quorate.client.backend.Backend`. After None, :meth:`get` waits for the copy or raises."""
+        run = self.node._run
+        is_usable = run is not None and run.reader is self._reader and run.alive and run.failed is None
+        return self._reader if is_usable and not self._closed else None
 
     def _fresh_reader(self, local: bool, timeout: float) -> Flow[Reader]:
         """Return a reader of the node's copy, once the copy is new enough."""

@@ -72,14 +72,7 @@ def run(flow: Flow[T], take_step: Callable[[Step], Any] | None = None) -> T:
     >>> run(twice())
     2
     """
-    try:
-        return _run(flow, take_step or _take_step)
-    except QuorateError:
-        rest_if_over()
-        raise
-
-
-def _run(flow: Flow[T], take_step: Callable[[Step], Any]) -> T:
+    take_step = take_step or _take_step
     try:
         step = next(flow)
         while True:
@@ -92,6 +85,9 @@ def _run(flow: Flow[T], take_step: Callable[[Step], Any]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
+    except QuorateError:
+        rest_if_over()
+        raise
 
 
 def _take_step(step: Step) -> Any:
@@ -149,7 +145,8 @@ class Future(Generic[T]):
     @property
     def done(self) -> bool:
         """Whether :meth:`result` returns at once."""
-        return self._ended or any(not isinstance(step, Pause) and step.done for step in self._steps[:])
+        steps = self._steps[:]
+        return self._ended or (bool(steps) and not isinstance(steps[0], Pause) and steps[0].done)
 
     def result(self) -> T:
         """Wait for the result and return it, or raise the error. The timeout is the one given to ``submit``."""

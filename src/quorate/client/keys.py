@@ -93,7 +93,7 @@ def range_of(start: Key, end: Key, prefix: Key | None, namespace: bytes) -> tupl
 
 def name_of(name: Key, prefix: bytes, of: str = "lock") -> bytes:
     """Return the bytes of the name of a lock, or of another recipe, inside a namespace."""
-    raw = _raw(name, f"{of} name")
+    raw = name.encode() if type(name) is str and name.isascii() else _raw(name, f"{of} name")
     if not raw or len(prefix) + len(raw) > PERMIT_NAME_MAX:
         raise InvalidArgument(
             f"invalid {of} name: {len(raw)} bytes, expected 1 to {PERMIT_NAME_MAX} including the namespace"

@@ -428,6 +428,9 @@ class NativeBackend(BaseBackend):
 
     def pooled(self, ttl: float) -> ClientSession:
         """See :class:`~quorate.client.backend.Backend`."""
+        pooled = self._pools.get(ttl)
+        if pooled is not None and pooled[1].state == "open" and pooled[1].held() and not self._closed:
+            return pooled[1]  # its engine runs in this process, so there is no need to ask for it
         self._check_open()
         return self._shared_session(ttl, ttl)
 

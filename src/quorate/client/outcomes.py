@@ -157,8 +157,7 @@ def _describe_limit(result: Result) -> LimitExceeded:
 
 def checked(result: Result) -> Result:
     """Return the result if it is expected, or raise its exception."""
-    error = error_of(result)
-    if error is not None:
+    if result.status not in EXPECTED and (error := error_of(result)) is not None:
         raise error
     return result
 

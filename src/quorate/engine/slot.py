@@ -12,43 +12,14 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Final, Generic, TypeVar, final
+from typing import Final, final
+
+from quorate.engine._slot import Slot
 
 __all__ = ["Slot", "Turn"]
 
-T = TypeVar("T")
-
 POLL_SECONDS: Final = 0.1
 """How often a thread that waits for its turn calls ``waits``."""
-
-
-@final
-class Slot(Generic[T]):
-    """Holds values until they are taken. No method waits. Signal handlers and ``__del__`` may call all of them.
-
-    >>> slot = Slot("ticket")
-    >>> bool(slot), slot.take(), slot.take(), bool(slot)
-    (True, 'ticket', None, False)
-    """
-
-    __slots__ = ("_values",)
-
-    def __init__(self, *values: T) -> None:
-        self._values = list(values)
-
-    def put(self, value: T) -> None:
-        """Add a value for one caller of :meth:`take`."""
-        self._values.append(value)
-
-    def take(self) -> T | None:
-        """Return a value that no other caller gets, or None if there is none."""
-        try:
-            return self._values.pop()
-        except IndexError:
-            return None
-
-    def __bool__(self) -> bool:
-        return bool(self._values)
 
 
 @final

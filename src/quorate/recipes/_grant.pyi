@@ -8,6 +8,10 @@ from quorate.client.backend import ClientSession
 
 STATES: tuple[str, ...]
 
+def process_id() -> int: ...
+def is_ok(result: bytes | None, /) -> bool: ...
+def granted_token(result: bytes | None, /) -> int: ...
+
 @final
 class Grant:
     over: str | None
@@ -32,7 +36,9 @@ class Grant:
 
 @disjoint_base
 class HeldFlag:
-    sole_grant: Grant | None
+    @property
+    def sole_grant(self) -> Grant | None: ...
+    def _update_flag(self, by_owner: dict[object, Any], /) -> None: ...
 
 @disjoint_base
 class HeldView:

@@ -7,11 +7,18 @@ Nothing here relies on the GIL, sends anything or waits. How a grant is obtained
 """
 
 cimport cython
-from libc.stdint cimport uint32_t, uint64_t
+from cpython.bytes cimport PyBytes_AS_STRING
+from cpython.dict cimport PyDict_Values
+from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
+from quorate._csrc cimport load_le64
+from quorate._forks cimport own_pid
 from quorate.engine._engine cimport ClientSession
+from quorate.store._csrc cimport RESULT_HEAD
 
 import time
+
+from quorate.store.views import ResultFlag, Status
 
 
 cdef extern from *:
@@ -28,6 +35,26 @@ cdef extern from *:
     bint change_state(uint32_t *at, uint32_t before, uint32_t after) noexcept nogil
     void store_owner(uint64_t *at, uint64_t owner) noexcept nogil
     uint64_t load_owner(const uint64_t *at) noexcept nogil
+
+
+cdef uint8_t OK = Status.OK, GRANTED = ResultFlag.GRANTED
+
+
+def process_id():
+    """Return ``os.getpid()`` without a system call."""
+    return own_pid
+
+
+def is_ok(bytes result, /):
+    """Return whether an encoded result has the status OK."""
+    return result is not None and len(result) >= RESULT_HEAD and result[0] == OK
+
+
+def granted_token(bytes result, /):
+    """Return the token if an encoded result grants a permit, or else 0."""
+    if result is None or len(result) < RESULT_HEAD or result[0] != OK or not result[1] & GRANTED:
+        return 0
+    return load_le64(<const uint8_t *> PyBytes_AS_STRING(result) + 10)
 
 
 @cython.final
@@ -100,10 +127,16 @@ cdef class HeldFlag:
         with cython.critical_section(self):
             return self.grant
 
-    @sole_grant.setter
-    def sole_grant(self, Grant grant):
-        with cython.critical_section(self):
-            self.grant = grant
+    def _update_flag(self, dict by_owner not None, /):
+        """Show the grant of the only acquisition. The last of several callers has seen what all of them did."""
+        cdef Grant grant
+        while True:
+            held = PyDict_Values(by_owner)
+            grant = held[0].grant if len(held) == 1 else None
+            with cython.critical_section(self):
+                _previous, self.grant = self.grant, grant  # released after the critical section
+            if held == PyDict_Values(by_owner):
+                return
 
 
 cdef class HeldView:

@@ -11,7 +11,6 @@ import contextlib
 import functools
 import logging
 import math
-import os
 import threading
 import weakref
 from collections.abc import Callable
@@ -24,7 +23,7 @@ from quorate.client.outcomes import KINDS
 from quorate.engine.slot import Slot
 from quorate.errors import LockLost, NodeFailed, NotHappened, QuorateError, Rejected
 from quorate.recipes import permits
-from quorate.recipes._grant import Grant, HeldFlag
+from quorate.recipes._grant import Grant, HeldFlag, process_id
 from quorate.recipes.context import Notifier
 from quorate.recipes.dropped import warn_dropped
 from quorate.recipes.endless import outlast
@@ -59,7 +58,7 @@ class Acquisition:
         """The handles by which the owner acquired it and has not released it, one for each time. Empty while it is
         released. Changed by single steps that are atomic."""
         self.finalizer: weakref.finalize[Any, Any] | None = None
-        """Calls :meth:`drop` when the handle is collected. Detached by the release: `weak_values.py` says why."""
+        """Calls :meth:`drop` when the handle is collected. Detached by the release: `weak_values.pyx` says why."""
         self._notifier = notifier
         self._watcher: Slot[GrantWatcher] = Slot()  # taken by the call that ends the acquisition
         self._unreported: Final = Slot(True)  # for the caller that reports the loss
@@ -200,17 +199,18 @@ class PermitHolders(HeldFlag):
     `threading`, because signal handlers come here too: see `engine/slot.py`.
     """
 
+    __slots__ = ("_held", "_process", "_turn", "handle", "last_grant", "lost", "options")
+
     def __init__(self, options: PermitOptions) -> None:
         self.options: Final = options
         self.last_grant: Grant | None = None
-        self.lost: Final[weakref.WeakKeyDictionary[object, Grant]] = weakref.WeakKeyDictionary()
+        self.lost: Final[dict[weakref.ref[object], Grant]] = {}
         """Lost grants that were released since, by owner: their tokens stay visible."""
-        self.handle: Callable[[], object] = lambda: None
+        self.handle: Callable[[], object] | None = None
         """A weak reference to the handle, if collecting it releases the permit."""
         self._held: dict[object, Acquisition] = {}
         self._turn = Slot(True)  # for the one request of a handle without owners
-        self._spare_sessions: Slot[ClientSession] = Slot()  # sessions for max_hold that are not in use
-        self._process = os.getpid()
+        self._process = process_id()
 
     @property
     def label(self) -> str:
@@ -218,21 +218,20 @@ class PermitHolders(HeldFlag):
         return self.options.label
 
     def _begin_in_child(self) -> None:
-        """Hold nothing in a forked child: the permits, sessions and requests of before belong to the parent."""
-        if self._process != os.getpid():
+        """Hold nothing in a forked child: the permits and requests of before belong to the parent."""
+        if self._process != process_id():
             self._held = {}
             self.lost.clear()
             self.last_grant = None
             self._turn = Slot(True)
-            self._spare_sessions = Slot()
-            self._update_flag()
-            self._process = os.getpid()
+            self._update_flag(self._held)
+            self._process = process_id()
 
     # Who holds
 
     def of(self, owner: object) -> Acquisition | None:
         """Return what this owner holds, or else the only acquisition that there is."""
-        if self._process != os.getpid():
+        if self._process != process_id():
             return None
         acquisition = self._held.get(owner)
         if acquisition is None:
@@ -248,22 +247,13 @@ class PermitHolders(HeldFlag):
 
     def known_grant(self, owner: object) -> Grant | None:
         """Return the grant whose token this owner sees: first a lost one that it has released."""
-        lost = self.lost.get(owner) if owner is not None else None
+        lost = self.lost.get(weakref.ref(owner)) if owner is not None else None
         return lost or self.grant(owner)
 
     def depth(self, owner: object) -> int:
         """Return how often this owner acquired the permit by this handle and has not released it."""
-        self._begin_in_child()
         acquisition = self._held.get(owner)
-        return 0 if acquisition is None else acquisition.levels.count(self)
-
-    def _update_flag(self) -> None:
-        """Show the grant of the only holder. The last of several callers has seen what all of them did."""
-        while True:
-            held = list(self._held.values())
-            self.sole_grant = held[0].grant if len(held) == 1 else None
-            if held == list(self._held.values()):
-                return
+        return 0 if acquisition is None or self._process != process_id() else acquisition.levels.count(self)
 
     # Acquiring
 
@@ -273,10 +263,12 @@ class PermitHolders(HeldFlag):
         if owner is None and not self._turn.take():
             raise Rejected(f"cannot acquire {self.label}: this object waits for it already; use one for each holder")
         try:
-            mine = self._held.get(owner) or self._by_another_handle(owner)
+            mine = self._held.get(owner)
+            if mine is None and self.options.reentrant:
+                mine = self._by_another_handle(owner)
             if mine is not None:
                 return self._acquire_again(owner, mine)
-            limit = wait_seconds(timeout, self.options.timeout)
+            limit = self.options.timeout if timeout is None else wait_seconds(timeout, self.options.timeout)
             if limit == math.inf:
                 return (yield from outlast(functools.partial(self._acquire, notifier, owner)))
             return (yield from self._acquire(notifier, owner, limit))
@@ -295,14 +287,14 @@ class PermitHolders(HeldFlag):
             if granted:
                 if options.max_hold is not None and acquisition.client_session is not None:
                     acquisition.client_session.limit(options.max_hold)
-                if self.lost:
-                    self.lost.pop(owner, None)
+                if self.lost and owner is not None:
+                    self.lost.pop(weakref.ref(owner), None)
                 self.last_grant = acquisition.grant
                 self._held[owner] = acquisition
-                self._update_flag()
+                self._update_flag(self._held)
                 if options.reentrant:
                     _reentrant[id(options.context.backend), options.name, id(owner)] = acquisition
-                if (handle := self.handle()) is not None and not options.full_lease:
+                if self.handle is not None and (handle := self.handle()) is not None and not options.full_lease:
                     acquisition.finalizer = weakref.finalize(handle, _drop, weakref.ref(acquisition))
                     acquisition.finalizer.atexit = False
                 _remember_task(owner)
@@ -314,9 +306,7 @@ class PermitHolders(HeldFlag):
         return granted
 
     def _by_another_handle(self, owner: object) -> Acquisition | None:
-        """Return what this owner holds by another handle of the same lock, if both are reentrant."""
-        if not self.options.reentrant:
-            return None
+        """Return what this owner holds by another reentrant handle of the same lock."""
         acquisition = _reentrant.get((id(self.options.context.backend), self.options.name, id(owner)))
         is_held = acquisition and acquisition.levels and acquisition.grant is not None and acquisition.grant.held()
         return acquisition if is_held else None
@@ -332,13 +322,17 @@ class PermitHolders(HeldFlag):
         mine.levels.append(self)
         if owner not in self._held:
             self._held[owner] = mine
-            self._update_flag()
+            self._update_flag(self._held)
         return True
+
+    def _spare_sessions(self) -> Slot[ClientSession]:
+        options = self.options
+        return options.context.spare_sessions.setdefault((options.lease, bool(options.full_lease)), Slot())
 
     def _own_session(self) -> Flow[ClientSession]:
         """Return a session for this acquisition alone: limiting its renewals must not end what others hold."""
-        while (client_session := self._spare_sessions.take()) is not None:
-            if client_session.held():
+        while (client_session := self._spare_sessions().take()) is not None:
+            if client_session.held():  # not if it has ended, or belongs to the parent process
                 return client_session
         context = self.options.context
         open_session = context.backend.open_full_lease if self.options.full_lease else context.backend.open_session
@@ -348,7 +342,7 @@ class PermitHolders(HeldFlag):
         client_session, acquisition.client_session = acquisition.client_session, None
         if client_session is not None and client_session.held():
             client_session.limit(None)
-            self._spare_sessions.put(client_session)
+            self._spare_sessions().put(client_session)
 
     # Releasing
 
@@ -358,18 +352,21 @@ class PermitHolders(HeldFlag):
         An owner may release its own acquisition, one of the task that started it, and one of a thread or task that has
         ended.
         """
-        if self._process != os.getpid() and self._held:
+        if self._process != process_id() and self._held:
             raise NodeFailed(
                 f"{self.label} belongs to the parent process, which has to release it",
                 outcome=NotHappened("nothing was sent"),
             )
+        acquisition = self._held.get(owner)
+        if token is None and acquisition is not None and acquisition.levels:
+            return acquisition
         held = [acquisition for acquisition in list(self._held.values()) if acquisition.levels]
         if token is not None:
             acquisition = next(
                 (candidate for candidate in held if candidate.grant and candidate.grant.token == token), None
             )
         else:
-            acquisition = self._held.get(owner) or self._of_parent_task(owner)
+            acquisition = acquisition or self._of_parent_task(owner)
             acquisition = acquisition or next((candidate for candidate in held if _has_ended(candidate.owner)), None)
         if acquisition is not None and acquisition.levels:
             return acquisition
@@ -414,11 +411,14 @@ class PermitHolders(HeldFlag):
     def keep_token(self, acquisition: Acquisition) -> None:
         """Let the owner of a lost permit see its token after the release."""
         if acquisition.owner is not None and acquisition.grant is not None:
-            self.lost[acquisition.owner] = acquisition.grant
+            for reference in self.lost.copy():
+                if reference() is None:
+                    self.lost.pop(reference, None)
+            self.lost[weakref.ref(acquisition.owner)] = acquisition.grant
 
     def undo(self, owner: object, depth: int) -> None:
         """An acquisition was interrupted after its flow had ended: restore the ``depth`` that it had before."""
-        acquisition = self._held.get(owner) if self._process == os.getpid() else None
+        acquisition = self._held.get(owner) if self._process == process_id() else None
         if acquisition is None:
             return
         while acquisition.levels.count(self) > depth:
@@ -445,7 +445,7 @@ class PermitHolders(HeldFlag):
             acquisition.finalizer.detach()
         if self._held.get(acquisition.owner) is acquisition:
             self._held.pop(acquisition.owner, None)
-            self._update_flag()
+            self._update_flag(self._held)
 
     def refusal(self) -> Flow[QuorateError]:
         """Return the error for a permit that was not granted in time. It names the holders."""
@@ -470,8 +470,9 @@ def _remember_task(owner: object) -> None:
     """Let the tasks that this one starts release what it acquires."""
     tasks = _acquiring_tasks.get()
     if isinstance(owner, asyncio.Future) and not (tasks and tasks[-1]() is owner):
-        running = (reference for reference in tasks if (task := reference()) is not None and not task.done())
-        _acquiring_tasks.set((*running, weakref.ref(owner)))
+        if tasks:
+            tasks = tuple(reference for reference in tasks if (task := reference()) is not None and not task.done())
+        _acquiring_tasks.set((*tasks, weakref.ref(owner)))
 
 
 def _has_ended(owner: object) -> bool:

@@ -14,12 +14,13 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, final
 
-from quorate.client.backend import Backend
+from quorate.client.backend import Backend, ClientSession
 from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinished
 from quorate.client.flow import Flow, Future, Pause, Step, run, wait_for
 from quorate.client.outcomes import check_repeatable, checked, revision_of
 from quorate.client.runner import AsyncRunner, in_thread
 from quorate.engine.shutdown import rest_if_over
+from quorate.engine.slot import Slot
 from quorate.errors import QuorateError, RequestTimeout, SessionLost
 from quorate.recipes.release_queue import ReleaseQueue
 
@@ -62,6 +63,10 @@ class RecipeContext(Protocol):
     @property
     def releases(self) -> ReleaseQueue:
         """The releases that the client has sent without waiting for their answers."""
+
+    @property
+    def spare_sessions(self) -> dict[tuple[float, bool], Slot[ClientSession]]:
+        """Idle sessions of locks with ``max_hold``, by ``lease`` and ``full_lease``: as many as were used at once."""
 
     @property
     def departures(self) -> dict[bytes, tuple[list[bytes], list[bytes]]]:
@@ -149,7 +154,8 @@ class TaskRunner:
 
     def run(self, flow: Flow[T]) -> Coroutine[Any, Any, T]:
         """Return the result of a flow. Canceling the task raises CancelledError inside the flow."""
-        self.attach()
+        if self._loop is None or self._loop.is_closed():
+            self.attach()
         return self._waker.run(flow)
 
     def notify(self, callback: Callable[..., Any], *arguments: Any) -> None:

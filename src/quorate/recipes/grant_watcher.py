@@ -1,13 +1,20 @@
-"""Watches a granted permit while it is held, and reports its loss."""
+"""Watches a granted permit while it is held, and reports its loss.
+
+Most permits are released within moments. So the grants of a session share one listener and one timer, and only a grant
+that lasts gets tasks of its own.
+"""
 
 from __future__ import annotations
 
+import math
 import time
+import weakref
 from collections.abc import Callable
 from typing import Final, final
 
 from quorate._forks import after_fork
-from quorate.client.background import BackgroundTask
+from quorate.client.backend import ClientSession
+from quorate.client.background import BackgroundTask, run_callback
 from quorate.client.flow import Flow, Pause
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, NotHappened, QuorateError
@@ -16,7 +23,7 @@ from quorate.recipes.context import RecipeContext
 from quorate.recipes.weak_values import WeakValues
 from quorate.store.views import Acquisition, EventKind
 
-__all__ = ["GrantWatcher", "revocation", "supersede"]
+__all__ = ["GrantWatcher", "newest_watcher", "revocation"]
 
 YOUNG_SECONDS: Final = 0.5
 """A grant is watched for a forced release only after this time, so short critical sections do not pay for it."""
@@ -30,6 +37,8 @@ SUSPECT_SHARE: Final = 0.4
 _watchers: Final[WeakValues[tuple[int, bytes], GrantWatcher]] = WeakValues()
 """The watcher of the newest grant of each name in this process, by backend and name."""
 after_fork(_watchers.clear)
+_by_session: Final[WeakValues[weakref.ref[ClientSession], _SessionWatchers]] = WeakValues()
+"""The backend keeps each value alive, as a listener of the session."""
 
 
 def revocation(standing: Acquisition) -> str:
@@ -38,11 +47,32 @@ def revocation(standing: Acquisition) -> str:
     return f"released by an operator: {reason or 'no reason given'}"
 
 
-def supersede(context: RecipeContext, name: bytes, token: int) -> Flow[None]:
-    """Tell the previous holder in this process of its loss, before the holder of this newer token begins."""
-    watcher = _watchers.get((id(context.backend), name))
-    if watcher is not None:
-        yield from watcher.superseded(token)
+def newest_watcher(context: RecipeContext, name: bytes) -> GrantWatcher | None:
+    """Return the watcher of the last grant of a name to this client, unless it was collected."""
+    return _watchers.get((id(context.backend), name))
+
+
+@final
+class _SessionWatchers:
+    """The watchers of one session. While it has none, it keeps neither the session nor the client alive."""
+
+    def __init__(self) -> None:
+        # Sets in the order of the grants, changed by single steps that are atomic.
+        self.active: Final[dict[GrantWatcher, None]] = {}
+        self.unscheduled: Final[dict[GrantWatcher, None]] = {}  # those that have no timer of their own yet
+        self.schedules_at = -math.inf  # a timer calls schedule() at this time, unless the time has passed
+
+    def session_changed(self, state: str) -> None:
+        """Pass an event of the session on."""
+        for watcher in self.active.copy():
+            run_callback(watcher.session_changed, state)
+
+    def schedule(self) -> None:
+        """Set a timer for each new grant that is still held."""
+        self.schedules_at = -math.inf  # first, so that a watcher which the loop misses sets the next timer
+        for watcher in self.unscheduled.copy():
+            self.unscheduled.pop(watcher, None)
+            watcher.schedule()
 
 
 @final
@@ -72,29 +102,39 @@ class GrantWatcher:
         self._is_late = False  # a renewal is overdue
         self._trusted = Slot(True)  # taken by the caller that reports a doubt; full while there is none
         self._tasks: dict[str, BackgroundTask] = {}  # in the background, by purpose; canceled at the end
-        self._listening: Slot[Callable[[], None]] = Slot()  # holds the function that ends the session's callbacks
+        self._peers = _by_session.get(weakref.ref(grant.client_session)) or self._listen()
+
+    def _listen(self) -> _SessionWatchers:
+        """Listen to the session from now on. If two threads do this at once, each listener serves its own watchers."""
+        peers, client_session = _SessionWatchers(), self._grant.client_session
+        self._context.backend.on_session_event(client_session, peers.session_changed)
+        _by_session[weakref.ref(client_session)] = peers
+        return peers
 
     def start(self) -> GrantWatcher:
         """Begin to watch. The callbacks may be called before this returns."""
-        grant, backend = self._grant, self._context.backend
-        self._listening.put(backend.on_session_event(grant.client_session, self._session_changed))
-        if not self._watching:
-            self._stop_listening()  # the session was lost before the line above returned
-        if grant.client_session.state == "lost":  # before anybody listened
-            self._session_changed("lost")
+        grant, backend, peers = self._grant, self._context.backend, self._peers
+        peers.active[self] = None
+        if grant.client_session.state == "lost":  # before this watcher listened
+            self.session_changed("lost")
         elif self._on_wait is not None:
             self._begin()
         else:
-            self._keep("begin", backend.background.at(grant.since + YOUNG_SECONDS, self._begin))
+            peers.unscheduled[self] = None
+            now = time.monotonic()  # read after the line above: a timer that is not due yet will find this watcher
+            if not now < peers.schedules_at <= now + YOUNG_SECONDS:
+                backend.background.at(now + YOUNG_SECONDS, peers.schedule)
+                peers.schedules_at = now + YOUNG_SECONDS
+        if not self._watching:
+            self._stop()  # the watch has ended meanwhile
         _watchers[id(backend), grant.name] = self
         return self
 
     def end(self) -> bool:
         """Stop watching because the permit is being released. Return whether it was watched until now. Never waits."""
-        if not self._watching.take():
-            return False
+        was_watching = self._watching.take() is not None
         self._stop()
-        return True
+        return was_watching
 
     def lost(self, reason: str) -> None:
         """Report the loss, unless the watch has ended."""
@@ -126,22 +166,20 @@ class GrantWatcher:
             reason = revocation(standing) if standing is not None and is_revoked else "its session has ended"
         self.lost(reason)
 
-    def _stop_listening(self) -> None:
-        # The function refers to this watcher. Keeping it would leave a reference cycle behind each acquisition.
-        if (stop := self._listening.take()) is not None:
-            stop()
-
     def _stop(self) -> None:
-        self._stop_listening()
-        for task in list(self._tasks.values()):
-            task.cancel()
+        self._peers.active.pop(self, None)
+        self._peers.unscheduled.pop(self, None)
+        if self._tasks:
+            for task in list(self._tasks.values()):
+                task.cancel()
 
     def _keep(self, purpose: str, task: BackgroundTask) -> None:
         self._tasks[purpose] = task
         if not self._watching:
             task.cancel()  # the watch has ended meanwhile
 
-    def _session_changed(self, state: str) -> None:
+    def session_changed(self, state: str) -> None:
+        """Handle an event of the grant's session."""
         if state == "lost":
             self.lost(self._grant.client_session.loss or "its session was lost")
         elif state in ("suspended", "connected"):
@@ -155,6 +193,10 @@ class GrantWatcher:
             self._on_suspect()
 
     # In the background thread of the client
+
+    def schedule(self) -> None:
+        """Begin to follow the history of the permit when the grant is no longer young."""
+        self._keep("begin", self._context.backend.background.at(self._grant.since + YOUNG_SECONDS, self._begin))
 
     def _begin(self) -> None:
         if not self._watching:

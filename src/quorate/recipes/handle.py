@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import threading
 import weakref
+from collections.abc import Awaitable
 from types import TracebackType
 from typing import Any, Final, Protocol, TypeVar, final
 
@@ -82,6 +83,8 @@ class Handle(HeldView):
     exit stack that another task closes, a fixture. It still releases what was acquired on entering it.
     """
 
+    __slots__ = ("_blocks", "_holders", "_options", "_runner")
+
     _holders: Holders[Any]
     _releases_when_collected = False
 
@@ -103,12 +106,12 @@ class Handle(HeldView):
         A newer block was granted the lock later, so only the newest can still hold it. Taking the oldest releases no
         lock that protects work under way. Raises Rejected if there is nothing to leave.
         """
-        blocks = list(self._blocks)
-        own = [block for block in blocks if block.owner is owner]
-        if own:
-            return own[-1]
+        blocks = self._blocks[::-1]
+        for block in blocks:
+            if block.owner is owner:
+                return block
         if blocks and not self._holders.depth(owner):
-            return blocks[0]
+            return blocks[-1]
         # It was acquired by a call, and an exit stack was told to release it.
         return Block(owner, self._holders.find(owner))
 
@@ -118,8 +121,10 @@ class Handle(HeldView):
             del self._blocks[0]
 
     def _forget(self, block: Block) -> None:
-        with contextlib.suppress(ValueError):
+        try:
             self._blocks.remove(block)
+        except ValueError:
+            return  # it was never remembered, or is forgotten already
 
     def _releases(self, owner: object) -> bool:
         """Return whether this owner may release the permit without its token."""
@@ -177,7 +182,8 @@ class ThreadHandle(SafeExit, Handle):
         depth = self._holders.depth(owner)
         block = Block(owner)
         try:
-            self._acquire_or_raise()
+            if not self._runner.run(self._holders.acquire(self._runner, owner, None)):
+                raise self._runner.run(self._holders.refusal())
             block.held = self._holders.of(owner)
             if block.held is not None:  # else a signal handler has released it
                 self._remember(block)
@@ -218,14 +224,10 @@ class CancelScope:
 
     MESSAGE: Final = "lock lost inside the block"
 
-    def __init__(self) -> None:
-        self._task = asyncio.current_task()
-        self._cancellations_before = self._cancellations()
+    def __init__(self, task: Any) -> None:
+        self._task = task
+        self._cancellations_before = task.cancelling() if hasattr(task, "cancelling") else 0  # from Python 3.11 on
         self.reason: str | None = None
-
-    def _cancellations(self) -> int:
-        count = getattr(self._task, "cancelling", None)  # from Python 3.11 on
-        return 0 if count is None else count()
 
     def cancel(self, reason: str) -> None:
         """Cancel the body. Call this in the event loop, while the task is in the block."""
@@ -255,7 +257,7 @@ class TaskHandle(Handle):
     """The handle of a permit for asyncio."""
 
     def __init__(self, holders: Holders[Any], runner: TaskRunner) -> None:
-        super().__init__(holders)
+        Handle.__init__(self, holders)
         self._runner = runner
 
     def _owner(self) -> object:
@@ -264,8 +266,10 @@ class TaskHandle(Handle):
         except RuntimeError:  # outside of an event loop
             return None
 
-    async def _acquire(self, timeout: float | None = None) -> bool:
-        owner = self._owner()
+    def _acquire(self, timeout: float | None = None) -> Awaitable[bool]:
+        return self._acquire_for(self._owner(), timeout)
+
+    async def _acquire_for(self, owner: object, timeout: float | None) -> bool:
         depth = self._holders.depth(owner)
         try:
             return await self._runner.run(self._holders.acquire(self._runner, owner, timeout))
@@ -295,17 +299,19 @@ class TaskHandle(Handle):
             raise
 
     async def __aenter__(self: TaskSelf) -> TaskSelf:
-        await self._acquire_or_raise()
-        self._enter_scope()
+        owner = self._owner()
+        if not await self._acquire_for(owner, None):
+            raise await self._runner.run(self._holders.refusal())
+        self._enter_scope(owner)
         return self
 
-    def _enter_scope(self) -> None:
-        owner = self._owner()
+    def _enter_scope(self, owner: object = None) -> None:
+        """Begin a block. ``owner`` is the current task, or None for a handle that any task may use."""
         held = self._holders.of(owner)
         if held is not None:
             self._remember(Block(owner, held))
             if held.scope is None:
-                held.enter(CancelScope())
+                held.enter(CancelScope(owner or asyncio.current_task()))
 
     async def __aexit__(
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
@@ -323,7 +329,7 @@ class TaskHandle(Handle):
         if held is None:
             return  # this block was nested in another one of the same owner
         scope = held.exit()
-        left = value if scope is None else await scope.exit(value)
+        left = value if scope is None or scope.reason is None else await scope.exit(value)
         try:
             await self._release_last(owner, held)
         except QuorateError as error:

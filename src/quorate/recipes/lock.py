@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, final
+from typing import final
 
 from quorate._old_names import keep_thread_classes
-from quorate.client.keys import Key
 from quorate.errors import Rejected
 from quorate.recipes.acquisition import PermitHolders
-from quorate.recipes.context import RecipeContext, TaskRunner
+from quorate.recipes.context import TaskRunner
 from quorate.recipes.handle import Handle, TaskHandle
 from quorate.recipes.inspection import AsyncInspection
-from quorate.recipes.options import permit_options
-from quorate.store.views import PermitKind
+from quorate.recipes.options import PermitOptions
 
 __all__ = ["AsyncLock", "AsyncLockable"]
 
@@ -98,9 +96,9 @@ class AsyncLock(LockView, AsyncInspection, AsyncLockable):
     True True
     """
 
-    def __init__(self, context: RecipeContext, runner: TaskRunner, name: Key, **options: Any) -> None:
-        self._options = permit_options(context, PermitKind.MUTEX, "the lock", name, **options)
-        super().__init__(PermitHolders(self._options), runner)
+    def __init__(self, options: PermitOptions, runner: TaskRunner) -> None:
+        self._options = options
+        TaskHandle.__init__(self, PermitHolders(options), runner)
 
 
 keep_thread_classes(__name__)

@@ -1,4 +1,4 @@
-"""The options of permits in one frozen object, and the checks of arguments that recipes share."""
+"""The options of permits in one object, and the checks of arguments that recipes share."""
 
 from __future__ import annotations
 
@@ -11,15 +11,18 @@ from quorate.client.flow import seconds
 from quorate.client.keys import Key, name_of
 from quorate.errors import InvalidArgument
 from quorate.recipes.context import RecipeContext
-from quorate.recipes.endless import wait_limit
+from quorate.recipes.endless import LONG_SECONDS, wait_limit
 from quorate.store.views import PermitKind
 
 __all__ = ["PermitOptions", "callback_of", "count_of", "lease_of", "permit_options", "wait_seconds"]
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class PermitOptions:
-    """Which permit a handle acquires, how much of it, and on which terms. Made by :func:`permit_options`."""
+    """Which permit a handle acquires, how much of it, and on which terms. Made by :func:`permit_options`.
+
+    Treat it as read-only. It is not frozen because that makes it several times as slow to create.
+    """
 
     context: RecipeContext
     kind: PermitKind
@@ -32,10 +35,10 @@ class PermitOptions:
     on_suspect: Callable[[], Any] | None = None
     on_lost: Callable[[str], Any] | None = None
     capacity: int = 1
-    units: int = 1
-    value: bytes = b""  # visible to others while the permit is held
     background_release: bool = False
     full_lease: bool = False
+    units: int = 1
+    value: bytes = b""  # visible to others while the permit is held
 
     @property
     def shown_name(self) -> str:
@@ -77,14 +80,14 @@ def permit_options(
         noun,
         name_of(name, context.prefix),
         lease_of(lease),
-        wait_seconds(timeout, context.timeout),
+        context.timeout if timeout is None else wait_seconds(timeout, context.timeout),
         bool(reentrant),
         None if max_hold is None else lease_of(max_hold, "max_hold"),
-        callback_of(on_suspect, "on_suspect"),
-        callback_of(on_lost, "on_lost"),
+        None if on_suspect is None else callback_of(on_suspect, "on_suspect"),
+        None if on_lost is None else callback_of(on_lost, "on_lost"),
         capacity,
-        background_release=bool(background_release),
-        full_lease=full_lease,
+        bool(background_release),
+        full_lease,
     )
 
 
@@ -97,6 +100,8 @@ def lease_of(lease: float, argument: str = "lease") -> float:
     Traceback (most recent call last):
     quorate.errors.InvalidArgument: invalid lease 0: expected a number of seconds above 0
     """
+    if type(lease) is float and 0.0 < lease <= LONG_SECONDS:  # the usual case saves a call
+        return lease
     try:
         limit = 0.0 if isinstance(lease, bool) else seconds(lease)
     except InvalidArgument:

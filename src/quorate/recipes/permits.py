@@ -29,9 +29,9 @@ from quorate.errors import (
     RequestTimeout,
     SessionLost,
 )
-from quorate.recipes._grant import Grant
+from quorate.recipes._grant import Grant, granted_token, is_ok
 from quorate.recipes.context import RecipeContext
-from quorate.recipes.grant_watcher import revocation, supersede
+from quorate.recipes.grant_watcher import newest_watcher, revocation
 from quorate.recipes.options import PermitOptions
 from quorate.recipes.undo import undo
 from quorate.store import commands
@@ -67,7 +67,8 @@ def acquire(options: PermitOptions, timeout: float, client_session: ClientSessio
             session = context.backend.pooled_full_lease(options.lease)
         else:
             session = context.backend.pooled(options.lease)
-        yield from context.releases.wait_for_other_session(options.name, session, deadline)
+        if context.releases.is_used:
+            yield from context.releases.wait_for_other_session(options.name, session, deadline)
         try:
             grant = yield from _request(options, session, wait, deadline)
             if grant is not None:
@@ -100,20 +101,21 @@ def _request(options: PermitOptions, client_session: ClientSession, wait: bool, 
     )  # fmt: skip
     queued = False
     try:
-        _, encoded = yield client_session.submit(command, max(deadline - time.monotonic(), 0.0))
-        result = Result.decode(encoded)
-        if result.status is Status.WOULD_BLOCK:
-            return None
-        checked(result)
-        queued = True
-        token = result.number
-        if not result.granted:
+        left = deadline - time.monotonic()
+        _, encoded = yield client_session.submit(command, left if left > 0.0 else 0.0)
+        token = granted_token(encoded)
+        queued = token > 0
+        if not token:
+            result = checked(Result.decode(encoded))
+            if result.status is Status.WOULD_BLOCK:
+                return None
+            queued = True
             token = yield from _wait_for_grant(options, client_session, acquisition, result.revision, deadline)
             if not token:
                 withdraw(context, client_session, acquisition)
                 return None
-        if options.units == options.capacity:
-            yield from supersede(context, name, token)
+        if options.units == options.capacity and (previous := newest_watcher(context, name)) is not None:
+            yield from previous.superseded(token)
         if options.full_lease:
             yield from full_leases.catch_up(context.backend, client_session, context.timeout)
         if not client_session.held():
@@ -185,6 +187,8 @@ def release(options: PermitOptions, grant: Grant, timeout: float, *, lingers: bo
     except BaseException:
         withdraw(options.context, client_session, grant.acquisition)
         raise
+    if is_ok(encoded):
+        return
     result = Result.decode(encoded)
     if result.status is Status.NOT_HELD:
         grant.over = before or "its session has ended"

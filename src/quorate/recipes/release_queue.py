@@ -52,7 +52,7 @@ class ReleaseQueue:
 
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
-        self._is_used = False
+        self.is_used = False  # whether a release was ever submitted
         self._reset()
 
     def _reset(self) -> None:
@@ -62,12 +62,13 @@ class ReleaseQueue:
 
     def submit(self, name: bytes, client_session: ClientSession, flow: Flow[None], background: BackgroundLoop) -> None:
         """Start a flow that sends one release and handles its answer. Raises the error if it cannot be sent."""
-        if not self._is_used:
-            self._is_used = True
+        if not self.is_used:
+            self.is_used = True
             _drain_at_exit(self)
         release = self._latest[name] = _Release(client_session, Future(flow))
         self._releases.append(release)
-        self._set_timer(background)
+        if self._timer_is_off:
+            self._set_timer(background)
         while (oldest := self._releases[:1]) and oldest[0] is not release and oldest[0].future.done:
             self._finish(oldest[0])
 

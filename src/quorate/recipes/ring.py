@@ -295,7 +295,7 @@ class LiveRingView:
 
     def _close(self) -> None:
         self._follower.close()
-        self._finalizer.detach()  # `weak_values.py` says why
+        self._finalizer.detach()  # `weak_values.pyx` says why
 
     def __repr__(self) -> str:
         return f"<LiveRing {self._follower}>"

@@ -298,7 +298,7 @@ class TaskRetaking(TaskHandle):
             await self._acquire_or_raise()
         held = self._holders.of(_current_task())
         if held is not None:
-            held.enter(CancelScope())
+            held.enter(CancelScope(asyncio.current_task()))
         return self
 
 

@@ -145,7 +145,7 @@ class Delivery:
 
     def _ended(self, end: str) -> None:
         self.end = end
-        self._finalizer.detach()  # `weak_values.py` says why
+        self._finalizer.detach()  # `weak_values.pyx` says why
 
     def __repr__(self) -> str:
         state = self.end or ("held" if self.held() else "not certainly held")

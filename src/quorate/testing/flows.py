@@ -137,6 +137,7 @@ class FlowClient:
         self.prefix: Final = prefix
         self.timeout: Final = timeout
         self.releases: Final = ReleaseQueue(timeout)
+        self.spare_sessions: Final[dict[tuple[float, bool], Any]] = {}
         self.departures: Final[dict[bytes, tuple[list[bytes], list[bytes]]]] = {}
         self.closers: Final[set[Callable[[], Flow[None]]]] = set()
         self.lanes: list[RigSession] = []

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, final
+from typing import final
 
-from quorate.client.keys import Key
 from quorate.recipes._sync.inspection import Inspection
 from quorate.recipes.acquisition import PermitHolders
-from quorate.recipes.context import RecipeContext, ThreadRunner
+from quorate.recipes.context import ThreadRunner
 from quorate.recipes.handle import ThreadHandle
 from quorate.recipes.lock import LockView
-from quorate.recipes.options import permit_options
-from quorate.store.views import PermitKind
+from quorate.recipes.options import PermitOptions
 
 __all__ = ["Lock", "Lockable"]
 
@@ -64,6 +62,6 @@ class Lock(LockView, Inspection, Lockable):
     True True
     """
 
-    def __init__(self, context: RecipeContext, runner: ThreadRunner, name: Key, **options: Any) -> None:
-        self._options = permit_options(context, PermitKind.MUTEX, "the lock", name, **options)
-        super().__init__(PermitHolders(self._options), runner)
+    def __init__(self, options: PermitOptions, runner: ThreadRunner) -> None:
+        self._options = options
+        ThreadHandle.__init__(self, PermitHolders(options), runner)

@@ -1,0 +1,13 @@
+from typing import Generic, TypeVar, final
+
+_K = TypeVar("_K")
+_V = TypeVar("_V")
+
+SWEEP_MIN: int
+
+@final
+class WeakValues(Generic[_K, _V]):
+    def get(self, key: _K) -> _V | None: ...
+    def values(self) -> list[_V]: ...
+    def clear(self) -> None: ...
+    def __setitem__(self, key: _K, value: _V, /) -> None: ...
