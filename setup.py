@@ -78,7 +78,7 @@ CORES = os.cpu_count() or 1
 NOINLINE = "src/quorate/noinline.hpp"
 FOR_TESTS = ["src/quorate/testing/_session_rig.pyx"]
 """Modules that only our own tests use. A release build leaves them out."""
-WITHOUT_O3 = {"_core", "_requests", "_grant", "_client", "_engine", "_node", "_slot", "weak_values"}
+WITHOUT_O3 = {"_core", "_requests", "_grant", "_client", "_engine", "_node", "_keys", "_slot", "weak_values"}
 """Modules that spend their time in Python's API or in system calls, so that -O3 would only make the build longer."""
 
 build = os.environ.get("QUORATE_BUILD", "release")

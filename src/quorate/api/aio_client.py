@@ -16,7 +16,7 @@ from quorate.api import op
 from quorate.api.core import Committed, Core, Found, TransactionParts
 from quorate.api.session import AsyncSession
 from quorate.api.watch import AsyncWatch
-from quorate.client._requests import read_key
+from quorate.client._keys import read_key
 from quorate.client.backend import Member, State
 from quorate.client.capabilities import Capabilities
 from quorate.client.keys import Fence, Key, Value
@@ -134,7 +134,8 @@ class Transaction(TransactionParts):
         services, and clusters with a member of an older version, have no reserve.
         """
         client_session = session and session._client_session
-        return await self._runner.run(self._core.commit(self, timeout, if_fence, client_session, reserve))
+        result = await self._runner.run(self._core.commit(self, timeout, if_fence, client_session, reserve))
+        return self._committed(result, self._core.prefix)
 
 
 @final

@@ -12,7 +12,7 @@ from quorate.api import op
 from quorate.api._sync.session import Session
 from quorate.api._sync.watch import Watch
 from quorate.api.core import Committed, Core, Found, TransactionParts
-from quorate.client._requests import read_key
+from quorate.client._keys import read_key
 from quorate.client.backend import Member, State
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Future
@@ -129,7 +129,8 @@ class Transaction(TransactionParts):
         services, and clusters with a member of an older version, have no reserve.
         """
         client_session = session and session._client_session
-        return self._runner.run(self._core.commit(self, timeout, if_fence, client_session, reserve))
+        result = self._runner.run(self._core.commit(self, timeout, if_fence, client_session, reserve))
+        return self._committed(result, self._core.prefix)
 
 
 @final

@@ -32,7 +32,7 @@ from quorate.errors import (
     Rejected,
     RequestTimeout,
 )
-from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX, VALUE_BYTES_MAX
+from quorate.limits import LABEL_BYTES_MAX
 from quorate.recipes.endless import is_endless, outlast
 from quorate.recipes.release_queue import ReleaseQueue
 from quorate.store import KeyValue, commands
@@ -112,6 +112,17 @@ class TransactionParts:
                 raise InvalidArgument(f"invalid {kind.__name__.lower()} {part!r}: write {hint}")
             to.append(part)
 
+    def _committed(self, result: Result, prefix: bytes) -> Committed:
+        """Return the outcome of this transaction, or raise the error of its result."""
+        flags = int(checked(result).flags)
+        succeeded = flags & _SUCCEEDED != 0
+        if flags & _SHORT:
+            return Committed(succeeded, result.revision, None)
+        branch = self._then if succeeded else self._otherwise
+        answers = decode_parts(result.body, len(prefix))
+        results = [part.part_outcome(one) for part, (_, one) in zip(branch, answers, strict=True)]
+        return Committed(succeeded, result.revision, tuple(results))
+
     def __repr__(self) -> str:
         return f"{type(self).__name__}(when={self._when}, then={self._then}, otherwise={self._otherwise})"
 
@@ -170,19 +181,15 @@ class Core:
 
     def put_command(self, key: Key, value: Value, if_fence: Fence | None) -> bytes:
         """Return the command of a put without a session or a time to live."""
-        if type(key) is str and key.isascii() and type(value) is bytes:  # the usual case, without three more calls
-            name = self.prefix + key.encode()
-            if key and len(name) <= KEY_BYTES_MAX and len(value) <= VALUE_BYTES_MAX:
-                if if_fence is None:
-                    return commands.put(name, value)
-                return commands.put(name, value, fence=fence_of(if_fence, self.prefix))
+        if if_fence is None:  # a keyword argument would make the most frequent command slower
+            return commands.put(key_of(key, self.prefix), value_of(value))
         return commands.put(key_of(key, self.prefix), value_of(value), fence=fence_of(if_fence, self.prefix))
 
     def compare_and_set(
         self, key: Key, value: Value, mod_revision: int, timeout: float | None, if_fence: Fence | None
     ) -> Flow[Result]:
         """Compare and set without a session or a time to live. The result is not checked."""
-        fence = None if if_fence is None else fence_of(if_fence, self.prefix)
+        fence = fence_of(if_fence, self.prefix)
         expected = number_of(mod_revision, "mod_revision")
         command = commands.compare_and_set(key_of(key, self.prefix), value_of(value), expected, fence=fence)
         return self.backend.write(command, self.seconds(timeout), None)
@@ -297,28 +304,18 @@ class Core:
         if_fence: Fence | None,
         client_session: ClientSession | None,
         reserve: bool = False,
-    ) -> Flow[Committed]:
-        """Commit a transaction."""
+    ) -> Flow[Result]:
+        """Commit a transaction. The result may be a refusal."""
+        prefix = self.prefix
+        conditions = [condition.encoded(prefix) for condition in parts._when]
+        then = [operation.part(prefix) for operation in parts._then]
+        otherwise = [operation.part(prefix) for operation in parts._otherwise] if parts._otherwise else []
         if reserve:
             check_switch("reserve", reserve)
-        prefix = self.prefix
-        result = yield from self.transact(
-            [condition.encoded(prefix) for condition in parts._when],
-            [operation.part(prefix) for operation in parts._then],
-            [operation.part(prefix) for operation in parts._otherwise] if parts._otherwise else [],
-            timeout,
-            if_fence,
-            client_session,
-            reserve,
-        )
-        flags = int(result.flags)
-        succeeded = flags & _SUCCEEDED != 0
-        if flags & _SHORT:
-            return Committed(succeeded, result.revision, None)
-        branch = parts._then if succeeded else parts._otherwise
-        answers = decode_parts(result.body, len(prefix))
-        results = [part.part_outcome(one) for part, (_, one) in zip(branch, answers, strict=True)]
-        return Committed(succeeded, result.revision, tuple(results))
+        if reserve or client_session is not None:
+            return self.transact(conditions, then, otherwise, timeout, if_fence, client_session, reserve)
+        command = commands.transaction(conditions, then, otherwise, fence=fence_of(if_fence, prefix))
+        return self.backend.write(command, self.seconds(timeout), None)
 
     def transact(
         self,
@@ -340,7 +337,7 @@ class Core:
             status = yield from self.backend.status(left)
             left = max(deadline - time.monotonic(), 0.0)
             uses_reserve = status.get("store", {}).get("version", 1) >= 4
-        fence = None if if_fence is None else fence_of(if_fence, self.prefix)
+        fence = fence_of(if_fence, self.prefix)
         command = commands.transaction(conditions, then, otherwise, session=session, fence=fence, reserve=uses_reserve)
         return checked((yield from self._send(command, left, client_session)))
 

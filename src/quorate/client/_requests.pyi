@@ -7,7 +7,7 @@ from typing_extensions import disjoint_base
 from quorate.client import backend
 from quorate.client.flow import Flow, Step
 from quorate.engine._engine import ClientSession, Completions
-from quorate.store import KeyValue, Reader
+from quorate.store import KeyValue
 from quorate.store.views import Result
 
 _T = TypeVar("_T")
@@ -18,7 +18,6 @@ class _Writable(Protocol):
 
 VALUE_BYTES: int
 
-def read_key(reader: Reader, key: str | bytes, prefix: bytes, /) -> KeyValue | None: ...
 def rest_if_over_in_loop() -> Coroutine[Any, Any, None]: ...
 
 @disjoint_base

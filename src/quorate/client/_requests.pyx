@@ -25,7 +25,6 @@ from quorate.store._csrc cimport KEY_BYTES_MAX, RESULT_HEAD
 
 from quorate._forks import after_fork
 from quorate.client.flow import Pause
-from quorate.client.keys import key_of
 from quorate.client.outcomes import invalid_answer, revision_of
 from quorate.engine.messages import key_query
 from quorate.engine.shutdown import is_over
@@ -83,15 +82,6 @@ cdef bytes query_for(bytes key, bint local):
     store_le16(<uint8_t *> start + len(head) - 2, len(key))
     memcpy(start + len(head), PyBytes_AS_STRING(key), len(key))
     return query
-
-
-def read_key(reader, key, bytes prefix not None, /):
-    """Return a key of a namespace from the copy of the store in this process, or None. Raises InvalidArgument."""
-    if type(key) is str and key.isascii() and 0 < len(key) <= KEY_BYTES_MAX - len(prefix):
-        row = reader.get(prefix + (<str> key).encode() if prefix else key)
-    else:
-        row = reader.get(key_of(key, prefix))
-    return row.without(len(prefix)) if prefix and row is not None else row
 
 
 cdef object decode_result(object answer):
@@ -152,7 +142,8 @@ cdef class BaseBackend:
         """See :class:`~quorate.client.backend.Backend`."""
         cdef double seconds_left = timeout
         cdef uint64_t sent_at
-        self._check_open()
+        if self._closed:
+            self._check_open()  # raises
         if len(command) > VALUE_BYTES_DEFAULT:
             too_large = yield from self._too_large(command, timeout)
             if too_large is not None:

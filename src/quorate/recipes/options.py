@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, fields
+from operator import attrgetter
+from typing import Any, Final
 
 from quorate._switches import check_switch
 from quorate.client.flow import seconds
@@ -40,6 +41,12 @@ class PermitOptions:
     units: int = 1
     value: bytes = b""  # visible to others while the permit is held
 
+    def claiming(self, noun: str, units: int) -> PermitOptions:
+        """Return a copy for one holder. This is several times as fast as ``dataclasses.replace``."""
+        options = PermitOptions(*_values_of(self))
+        options.noun, options.units = noun, units
+        return options
+
     @property
     def shown_name(self) -> str:
         """The name as the user gave it."""
@@ -49,6 +56,9 @@ class PermitOptions:
     def label(self) -> str:
         """What messages call this permit, with its name."""
         return f"{self.noun} {self.shown_name!r}"
+
+
+_values_of: Final = attrgetter(*(field.name for field in fields(PermitOptions)))
 
 
 def permit_options(

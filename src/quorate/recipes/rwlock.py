@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import threading
 import weakref
-from dataclasses import replace
 from typing import Any, Final, final
 
 from quorate._old_names import keep_thread_classes
@@ -81,8 +80,8 @@ class SideHolders(PermitHolders):
 
 def _side(options: PermitOptions, *, writes: bool) -> SideHolders:
     if writes:
-        return SideHolders(replace(options, noun="the write lock", units=RWLOCK_CAPACITY))
-    return SideHolders(replace(options, noun="the read lock"))
+        return SideHolders(options.claiming("the write lock", RWLOCK_CAPACITY))
+    return SideHolders(options.claiming("the read lock", 1))
 
 
 def _rwlock_options(context: RecipeContext, name: Key, options: dict[str, Any]) -> PermitOptions:

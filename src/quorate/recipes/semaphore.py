@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any, final
 
 from quorate._old_names import keep_thread_classes
@@ -23,7 +22,7 @@ def _with_units(options: PermitOptions, units: int) -> PermitOptions:
     if count_of(units, "number of units") > options.capacity:
         raise InvalidArgument(f"invalid number of units {units}: {options.label} has only {options.capacity}")
     noun = "1 unit of the semaphore" if units == 1 else f"{units} units of the semaphore"
-    return replace(options, units=units, noun=noun)
+    return options.claiming(noun, units)
 
 
 @final
