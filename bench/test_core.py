@@ -1,4 +1,4 @@
-"""The README's micro-benchmarks: three operations of the compiled core, next to a peer or plain Python.
+"""The README's micro-benchmarks: five operations of the compiled core, next to a peer or plain Python.
 
     pytest -q bench/test_core.py --benchmark-columns=median,iqr
 
@@ -7,6 +7,8 @@ Every time in the output is the processor time of one operation, including the P
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import time
 from collections.abc import Callable
 from typing import Any
@@ -14,12 +16,15 @@ from typing import Any
 import pytest
 from uhashring import HashRing
 
+import quorate
+import quorate.aio
 from quorate.raft import RaftLog
 from quorate.ring import Ring
 from quorate.ring.reference import ReferenceRing
 
 NODES = [f"node-{number:04d}" for number in range(100)]
 VNODES = 160
+TASKS = 64
 OPERATIONS = len(NODES) * VNODES
 """In each round of every benchmark. A single operation would take less time than reading the clock."""
 KEYS = [f"user:{number:011d}" for number in range(OPERATIONS)]
@@ -51,8 +56,8 @@ def clock_per_operation() -> float:
     return time.thread_time() / OPERATIONS
 
 
-def measure(benchmark: Any, one_round: Callable[[], Any]) -> Any:
-    return benchmark.pedantic(one_round, rounds=15, warmup_rounds=1)
+def measure(benchmark: Any, one_round: Callable[[], Any], rounds: int = 15) -> Any:
+    return benchmark.pedantic(one_round, rounds=rounds, warmup_rounds=1)
 
 
 @pytest.mark.benchmark(group="look up one key in a ring of 100 nodes", timer=clock_per_operation)
@@ -81,3 +86,29 @@ def test_log_append(benchmark: Any, log_class: type[RaftLog | ListLog]) -> None:
         return index
 
     assert measure(benchmark, fill) == OPERATIONS
+
+
+@pytest.mark.benchmark(group="get one key from a node in this process", timer=clock_per_operation)
+@pytest.mark.parametrize("library", ["Quorate"])
+def test_local_read(benchmark: Any, library: str) -> None:
+    with quorate.local() as client:
+        client.put_many(zip(KEYS, PAYLOADS, strict=True), timeout=60)
+        rows = measure(benchmark, lambda: [client.get(key, consistency="local") for key in KEYS])
+    assert [row.value for row in rows] == PAYLOADS
+
+
+@pytest.mark.benchmark(group="acquire and release a new lock there, in one of 64 tasks", timer=clock_per_operation)
+@pytest.mark.parametrize("library", ["Quorate"])
+def test_lock(benchmark: Any, library: str) -> None:
+    orders = itertools.count()
+
+    async def repeat(client: quorate.aio.Client) -> None:
+        for _ in range(OPERATIONS // TASKS):
+            async with client.lock(f"order/{next(orders)}") as lock:
+                assert lock.held
+
+    async def one_round() -> None:
+        async with quorate.aio.local() as client:
+            await asyncio.gather(*(repeat(client) for _ in range(TASKS)))
+
+    measure(benchmark, lambda: asyncio.run(one_round()), rounds=3)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import statistics
 import threading
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
@@ -100,6 +102,33 @@ async def flood_with_tasks(put: Callable[[str, bytes], Awaitable[Any]], window: 
 
     await asyncio.gather(*(work(key(number)) for number in range(window)))
     return Samples(times, time.perf_counter() - start)
+
+
+async def lock_with_tasks(make_lock: Callable[[str], Any], tasks: int, seconds: float) -> Samples:
+    """Let each task create, acquire and release locks with ever new names."""
+    orders = itertools.count()
+
+    async def use(*_: object) -> None:
+        async with make_lock(f"order-{next(orders)}"):
+            pass
+
+    return await flood_with_tasks(use, tasks, seconds)
+
+
+def lock_with_threads(use: Callable[[str], object], threads: int, seconds: float) -> Samples:
+    """Let each thread call ``use`` with ever new names of locks, for a library without asyncio."""
+    starts: list[float] = []
+    ready = threading.Barrier(threads, lambda: starts.append(time.perf_counter()), TIMEOUT)
+
+    def work(thread: int) -> list[float]:
+        use(f"first-{thread}")  # opens a connection and a session
+        ready.wait()
+        left = starts[0] + seconds - time.perf_counter()
+        return repeat_for(lambda number: use(f"order-{thread}-{number}"), left).times
+
+    with ThreadPoolExecutor(threads) as pool:
+        times = list(itertools.chain.from_iterable(pool.map(work, range(threads))))
+        return Samples(times, time.perf_counter() - starts[0])
 
 
 def flood_with_callbacks(

@@ -59,7 +59,7 @@ def test_readme_has_the_command_and_the_results_of_the_micro_benchmarks():
     [block] = re.findall(r"<!-- command: micro-benchmarks -->\n```sh\n(.*?)```", readme, re.S)
     assert FIGURES["FIGURES"]["core"] == [f"-m {block.splitlines()[-1]}"]
     stale, count = re.subn(r"\| [\d,]+ ns", "| 0 ns", readme)
-    assert (count, FIGURES["with_current_figures"](stale)) == (8, readme)
+    assert (count, FIGURES["with_current_figures"](stale)) == (10, readme)
 
 
 def test_micro_benchmarks_in_another_unit_are_converted():

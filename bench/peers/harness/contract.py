@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from common.workloads import Samples, contend_with_threads
+from common.workloads import Samples, contend_with_threads, lock_with_threads
 
 LEASE_SECONDS = 2.0
 """The lease of a lock, in the systems that allow one this short."""
@@ -84,6 +84,10 @@ class Client(ABC):
     def lock_in_asyncio(self, name: str, seconds: float) -> Samples:
         """Acquire and release the library's asyncio lock in a loop."""
         raise NotImplementedError
+
+    def flood_locks(self, tasks: int, seconds: float) -> Samples:
+        """Create, acquire and release locks with ever new names: in tasks, or else in as many threads."""
+        return lock_with_threads(lambda name: self.lock(name).enter_and_exit(), tasks, seconds)
 
     def contend(self, name: str, contenders: int, seconds: float) -> Samples:
         """Time the hand-overs of a lock between threads, or between tasks if the library needs asyncio."""

@@ -108,6 +108,8 @@ ROWS = [
     Row("lock-background", LOCKS, "`background_release=True`", _command("background_lock"), "lock", Phase.LATENCY,
         variant_of="lock"),
     Row("lock-aio", LOCKS, "in asyncio", _command("lock_in_asyncio"), "lock-aio", Phase.LATENCY),
+    Row("lock-64", LOCKS, "64 tasks (or threads), locks/s", _command("flood_locks", tasks=64), "lock",
+        Phase.THROUGHPUT, "rate"),
     Row("contend-2", LOCKS, "hand-over, 2 contenders", _command("contend", 0.5, contenders=2), "contend",
         Phase.CONTENTION),
     Row("contend-8", LOCKS, "hand-over, 8", _command("contend", 0.5, contenders=8), "contend", Phase.CONTENTION),

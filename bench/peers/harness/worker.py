@@ -55,6 +55,9 @@ class Worker:
     def lock_in_asyncio(self, seconds: float) -> Samples:
         return self.client.lock_in_asyncio("asyncio", seconds)
 
+    def flood_locks(self, tasks: int, seconds: float) -> Samples:
+        return self.client.flood_locks(tasks, seconds)
+
     def contend(self, contenders: int, seconds: float) -> Samples:
         return self.client.contend(f"contended-{contenders}", contenders, seconds)
 

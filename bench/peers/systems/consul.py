@@ -17,7 +17,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from common.workloads import TIMEOUT, Samples, flood_with_tasks
+from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_with_threads
 from peers.harness.contract import ATTEMPT_SECONDS, Client, Layout, Lock, Peer, find_program, missing_program
 
 SERVER = "consul-1.8"
@@ -135,6 +135,17 @@ class ConsulClient(Client):
 
     def lock(self, name: str) -> Lock:
         return ConsulLock(self, name)
+
+    def flood_locks(self, tasks: int, seconds: float) -> Samples:
+        own = threading.local()
+
+        def use(name: str) -> None:
+            if not hasattr(own, "lock"):
+                own.lock = ConsulLock(self, name)  # each thread keeps its connection and its session
+            own.lock.path = f"/v1/kv/locks/{name}"
+            own.lock.enter_and_exit()
+
+        return lock_with_threads(use, tasks, seconds)
 
 
 class Consul(Peer):

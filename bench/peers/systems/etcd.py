@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from importlib import metadata
 from typing import Any
 
-from common.workloads import TIMEOUT, Samples, contend_with_tasks, flood_with_tasks, lock_and_release
+from common.workloads import TIMEOUT, Samples, contend_with_tasks, flood_with_tasks, lock_and_release, lock_with_tasks
 from peers.harness.contract import (
     ATTEMPT_SECONDS,
     LEASE_SECONDS,
@@ -100,6 +100,12 @@ class EtcdClient(Client):
 
     def lock(self, name: str) -> Lock:
         return EtcdLock(self, name)
+
+    def flood_locks(self, tasks: int, seconds: float) -> Samples:
+        samples: Samples = self.run_in_loop(
+            lock_with_tasks(lambda name: self.aetcd.lock(name.encode(), int(LEASE_SECONDS)), tasks, seconds)
+        )
+        return samples
 
     def lock_in_asyncio(self, name: str, seconds: float) -> Samples:
         samples: Samples = self.run_in_loop(

@@ -13,7 +13,7 @@ from typing import Any
 import quorate
 import quorate.aio
 from common.nodes import NAMES, asyncio_client, serve_command, url_of
-from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_and_release
+from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_and_release, lock_with_tasks
 from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer
 from quorate.raft import BUILD
 
@@ -71,6 +71,11 @@ class QuorateClient(Client):
             return QuorateLock(self.client.lock(name, **options))
         except TypeError:  # an older build, with --before
             raise NotImplementedError from None
+
+    def flood_locks(self, tasks: int, seconds: float) -> Samples:
+        return self._in_asyncio(
+            lambda client: lock_with_tasks(lambda name: client.lock(name, lease=LEASE_SECONDS), tasks, seconds)
+        )
 
     def lock_in_asyncio(self, name: str, seconds: float) -> Samples:
         return self._in_asyncio(lambda client: lock_and_release(client.lock(name, lease=LEASE_SECONDS), seconds))

@@ -12,7 +12,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from importlib import metadata
 
-from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_and_release
+from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_and_release, lock_with_tasks
 from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer, missing_module, missing_program
 
 SINGLE = "one server has no local reads and no failover"
@@ -53,6 +53,15 @@ class RedisClient(Client):
 
             async with redis.asyncio.Redis(host="127.0.0.1", port=self.port, max_connections=window) as client:
                 return await flood_with_tasks(client.set, window, seconds)
+
+        return asyncio.run(run())
+
+    def flood_locks(self, tasks: int, seconds: float) -> Samples:
+        async def run() -> Samples:
+            import redis.asyncio
+
+            async with redis.asyncio.Redis(host="127.0.0.1", port=self.port, max_connections=tasks) as client:
+                return await lock_with_tasks(lambda name: client.lock(name, timeout=LEASE_SECONDS), tasks, seconds)
 
         return asyncio.run(run())
 

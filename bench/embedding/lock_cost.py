@@ -1,0 +1,220 @@
+"""What locks, conditional writes and local reads cost the thread that calls them, on an embedded node.
+
+Each lock is a new object with a new name, as in a web server. The operations take turns, and a ratio is the median of
+the ratios within each round. Run this with the Python of an earlier release to compare.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import functools
+import gc
+import itertools
+import os
+import statistics
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import quorate
+import quorate.aio
+from common.nodes import asyncio_client
+from common.output import machine, table
+from common.workloads import TIMEOUT, VALUE, key, p99
+from peers.harness.members import Deployment
+from peers.systems.redis import Redis
+from quorate import op
+
+TASKS = 64
+TURN = 20 * TASKS
+"""Operations in one turn."""
+LOCKS_PER_SECOND = 2000
+KEYS = [key(number) for number in range(TURN)]
+
+Work = Callable[[str], Awaitable[Any]]
+Times = dict[str, list[float]]
+"""The seconds of each operation in each round."""
+
+_orders = itertools.count()
+
+
+def new_names() -> list[str]:
+    return [f"order/{next(_orders)}" for _ in range(TURN)]
+
+
+@contextlib.contextmanager
+def embedded_node(**options: Any) -> Iterator[quorate.Node]:
+    with quorate.Node("a", members={"a": "127.0.0.1:0"}, **options) as node:
+        node.wait_ready(TIMEOUT)
+        yield node
+
+
+async def use_lock(client: Any, name: str) -> None:
+    async with client.lock(name):
+        pass
+
+
+async def use_semaphore(client: quorate.aio.Client, name: str) -> None:
+    async with client.semaphore(name, 2).acquire():
+        pass
+
+
+@contextlib.asynccontextmanager
+async def redis_locks() -> AsyncIterator[dict[str, Work]]:
+    """Start Redis and yield its lock, if the server and the library are installed."""
+    if Redis().missing():
+        yield {}
+        return
+    import redis.asyncio
+
+    with tempfile.TemporaryDirectory() as folder, Deployment(Redis(), Path(folder) / "redis") as deployment:
+        async with redis.asyncio.Redis(host="127.0.0.1", port=deployment.layout.ports[0][0]) as client:
+            yield {"lock of redis-py": functools.partial(use_lock, client)}
+
+
+async def turn_of_tasks(work: Work, names: list[str]) -> float:
+    """Return the processor time of one operation."""
+
+    async def repeat(own_names: list[str]) -> None:
+        for name in own_names:
+            await work(name)
+
+    start = time.thread_time()
+    await asyncio.gather(*(repeat(names[task::TASKS]) for task in range(TASKS)))
+    return (time.thread_time() - start) / len(names)
+
+
+async def in_asyncio(node: quorate.Node, rounds: int) -> Times:
+    async with asyncio_client(node) as client, client.lock("fence") as held, redis_locks() as others:
+        fence = "fence", held.token
+        writes: dict[str, Work] = {
+            "put": lambda name: client.put(name, VALUE),
+            "put with `if_fence=`": lambda name: client.put(name, VALUE, if_fence=fence),
+            "transaction": lambda name: client.transaction().when(op.exists(name)).then(op.put(name, VALUE)).commit(),
+        }
+        with_new_names: dict[str, Work] = {
+            "`compare_and_set`": lambda name: client.compare_and_set(name, VALUE, 0),
+            "lock": functools.partial(use_lock, client),
+            "semaphore": functools.partial(use_semaphore, client),
+            **others,
+        }
+        times: Times = {}
+        for _ in range(rounds):
+            for title, work in (writes | with_new_names).items():
+                times.setdefault(title, []).append(await turn_of_tasks(work, KEYS if title in writes else new_names()))
+        return times
+
+
+def in_thread(node: quorate.Node, rounds: int, clock: Callable[[], float], *, background_release: bool) -> Times:
+    times: Times = {"put": [], "lock": []}
+    with node.client() as client:
+        for _ in range(rounds):
+            names = new_names()[:200]
+            start = clock()
+            for name in KEYS[: len(names)]:
+                client.put(name, VALUE)
+            middle = clock()
+            for name in names:
+                with client.lock(name, background_release=background_release):
+                    pass
+            times["lock"].append((clock() - middle) / len(names))
+            times["put"].append((middle - start) / len(names))
+    return times
+
+
+def local_reads(node: quorate.Node, rounds: int) -> Times:
+    rows, names = dict.fromkeys(KEYS, VALUE), KEYS * 10
+
+    def look_up(name: str) -> bytes | None:
+        return rows.get(name)
+
+    plain, local = [], []
+    with node.client() as client:
+        client.put_many(rows)
+        for _ in range(rounds):
+            start = time.thread_time()
+            for name in names:
+                look_up(name)
+            middle = time.thread_time()
+            for name in names:
+                client.get(name, consistency="local")
+            local.append((time.thread_time() - middle) / len(names))
+            plain.append((middle - start) / len(names))
+    return {"a function that looks into a dict": plain, "local `get`": local}
+
+
+def print_times(title: str, times: Times) -> None:
+    first = next(iter(times.values()))
+    rows = []
+    for name, seconds in times.items():
+        ratio = statistics.median(own / unit for own, unit in zip(seconds, first, strict=True))
+        rows.append([name, f"{1e6 * statistics.median(seconds):.2f}", f"{ratio:.2f}"])
+    print(table([title, "µs", "over the first row"], rows), end="\n\n", flush=True)
+
+
+async def loop_delays(node: quorate.Node, seconds: float) -> list[float]:
+    """Start a task for each lock at a fixed rate. Return how long a ready callback waits for the loop meanwhile."""
+    loop = asyncio.get_running_loop()
+    delays: list[float] = []
+    running: set[asyncio.Task[None]] = set()
+    async with asyncio_client(node) as client:
+        await use_lock(client, "first")
+        start, started = time.perf_counter(), 0
+        while (elapsed := time.perf_counter() - start) < seconds:
+            while started < elapsed * LOCKS_PER_SECOND:
+                task = loop.create_task(use_lock(client, f"order/{next(_orders)}"))
+                running.add(task)
+                task.add_done_callback(running.discard)
+                started += 1
+            loop.call_soon(lambda ready_at: delays.append(time.perf_counter() - ready_at), time.perf_counter())
+            await asyncio.sleep(0.001)
+        await asyncio.gather(*running)
+    return delays
+
+
+async def memory(node: quorate.Node, names: int) -> list[list[str]]:
+    """Return the process's memory, and the garbage in cycles, after each fifth of the names."""
+    rows, used = [], 0
+    async with asyncio_client(node) as client:
+        await use_lock(client, "first")
+        gc.collect()
+        gc.disable()
+        for fifth in range(1, 6):
+            while used < names * fifth // 5:
+                await turn_of_tasks(functools.partial(use_lock, client), new_names())
+                used += TURN
+            resident = int(Path("/proc/self/statm").read_text("ascii").split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            rows.append([f"{used:,}", f"{resident / 2**20:.0f}", f"{gc.collect():,}"])
+        gc.enable()
+    return rows
+
+
+def main() -> None:
+    parts = ["processor", "elapsed", "loop", "memory"]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=parts, default=parts)
+    parser.add_argument("--rounds", type=int, default=11)
+    parser.add_argument("--seconds", type=float, default=3.0, help="how long the loop's delay is measured")
+    parser.add_argument("--names", type=int, default=100_000, help="locks in the measurement of memory")
+    options = parser.parse_args()
+    print(machine(), end="\n\n")
+    if "processor" in options.only:
+        with embedded_node(durability="memory") as node:
+            print_times("processor time in a thread", local_reads(node, options.rounds))
+            times = in_thread(node, options.rounds, time.thread_time, background_release=False)
+            print_times("processor time in a thread", times)
+            print_times(f"processor time with {TASKS} tasks", asyncio.run(in_asyncio(node, options.rounds)))
+    with tempfile.TemporaryDirectory() as folder, embedded_node(data_dir=Path(folder) / "a") as node:
+        if "elapsed" in options.only:
+            times = in_thread(node, options.rounds, time.perf_counter, background_release=True)
+            print_times("elapsed time with a disk and `background_release`", times)
+        if "loop" in options.only:
+            delays = asyncio.run(loop_delays(node, options.seconds))
+            row = [f"{LOCKS_PER_SECOND:,}", f"{1e6 * statistics.median(delays):,.0f}", f"{1e6 * p99(delays):,.0f}"]
+            print(table(["locks a second", "delay of the loop, p50 in µs", "p99"], [row]), end="\n\n")
+        if "memory" in options.only:
+            print(table(["names", "MiB", "objects in cycles"], asyncio.run(memory(node, options.names))))
