@@ -80,3 +80,20 @@ def test_background_work_after_the_client_closed_is_not_logged(caplog: pytest.Lo
     with caplog.at_level(logging.WARNING):
         client.close()
     assert not caplog.records
+
+
+LOSS_AT_EXIT = """
+import atexit, queue, threading
+
+threads = queue.SimpleQueue()
+atexit.register(lambda: print(threads.get(timeout=30) in existing))  # runs after the node has stopped
+import quorate
+
+lock = quorate.local().lock("x", on_lost=lambda reason: threads.put(threading.current_thread()))
+lock.acquire()
+existing = threading.enumerate()
+"""
+
+
+def test_loss_at_exit_starts_no_thread() -> None:
+    assert subprocess.check_output([sys.executable, "-c", LOSS_AT_EXIT], timeout=60) == b"True\n"

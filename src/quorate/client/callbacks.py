@@ -16,6 +16,7 @@ from collections.abc import Callable
 from typing import Any, final
 
 from quorate.client.reporting.exits import hide_locals_in_record
+from quorate.engine.shutdown import is_over
 from quorate.engine.slot import Slot
 
 __all__ = ["CallbackThread", "await_fully", "refuse_unfinished"]
@@ -68,6 +69,9 @@ class CallbackThread:
             self._begin()  # a forked child has none of its parent's threads
         self._calls.put((callback, arguments))
         if not self._idle.take():
+            return
+        if is_over():  # Python 3.11 may crash if a thread starts while the interpreter ends
+            self._work(0.0)
             return
         try:
             threading.Thread(target=self._work, args=[self._linger], name="quorate-callback", daemon=True).start()
