@@ -97,7 +97,7 @@ def test_local_read(benchmark: Any, library: str) -> None:
     assert [row.value for row in rows] == PAYLOADS
 
 
-@pytest.mark.benchmark(group="acquire and release a new lock there, in one of 64 tasks", timer=clock_per_operation)
+@pytest.mark.benchmark(group="acquire and release a new lock, in one of 64 tasks", timer=clock_per_operation)
 @pytest.mark.parametrize("library", ["Quorate"])
 def test_lock(benchmark: Any, library: str) -> None:
     orders = itertools.count()

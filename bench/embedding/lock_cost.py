@@ -216,5 +216,6 @@ def main() -> None:
             delays = asyncio.run(loop_delays(node, options.seconds))
             row = [f"{LOCKS_PER_SECOND:,}", f"{1e6 * statistics.median(delays):,.0f}", f"{1e6 * p99(delays):,.0f}"]
             print(table(["locks a second", "delay of the loop, p50 in µs", "p99"], [row]), end="\n\n")
-        if "memory" in options.only:
+    if "memory" in options.only:
+        with embedded_node(durability="memory") as node:
             print(table(["names", "MiB", "objects in cycles"], asyncio.run(memory(node, options.names))))
