@@ -38,7 +38,7 @@ SUBJECTS = {
     },
     "Embedding": {
         "gil": ("embedding.gil:main", "puts while Python code runs in the leader's process or holds the GIL"),
-        "lock-cost": ("embedding.lock_cost:main", "what locks, conditional writes and local reads cost their caller"),
+        "caller": ("embedding.caller:main", "what locks, conditional writes and local reads cost their caller"),
         "host-loop": ("embedding.host_loop:main", "the delay that a node adds to its process's event loop"),
     },
     "Operations": {

@@ -20,7 +20,7 @@ USUAL_APP = "-m bench size --sizes usual --servers 3 --only-deployment --allow-f
 
 FIGURES = {
     "core": ["-m pytest -q bench/test_core.py --benchmark-columns=median,iqr"],
-    "lock-cost": ["-m bench lock-cost"],
+    "caller": ["-m bench caller"],
     "peers": ["bench/peers/run.py"],
     "peers-delayed": [
         "-m bench peers --round-trip 1 --peers quorate-embedded quorate etcd consul redis --out bench/results"
