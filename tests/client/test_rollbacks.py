@@ -57,8 +57,10 @@ def test_idle_holder_loses_its_lock_and_new_sessions_work(machines: Machines, al
         session = client.session(ttl=LEASE)  # the copy has it, so its renewals would succeed
         machines.take_snapshot()
         if len(machines.cluster.names) > 1:
-            for _ in range(4):
-                client.transfer_leadership()
+            later_term = client.status()["term"] + 4
+            while client.status()["term"] < later_term:
+                with contextlib.suppress(quorate.RequestTimeout, quorate.NotHappened):  # the target may be too slow
+                    client.transfer_leadership()
         advance(client)
         lock = client.lock("lock", lease=LEASE, on_lost=lambda *_: lost.set())
         assert lock.acquire()

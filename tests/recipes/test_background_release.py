@@ -298,7 +298,8 @@ def test_uncontended_lock_leaves_no_garbage_and_wakes_no_thread(
         pass
     wake_ups, timers = [], set(background._fresh)
     monkeypatch.setattr(background, "_soon", wake_ups.append)
-    gc.collect()
+    while gc.collect():  # the garbage of earlier tests may take several passes
+        pass
     gc.set_debug(gc.DEBUG_SAVEALL)
     try:
         for _ in range(50):

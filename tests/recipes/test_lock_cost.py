@@ -11,6 +11,7 @@ import quorate.aio
 from quorate.recipes import grant_watcher, permits
 from quorate.recipes.grant_watcher import GrantWatcher
 from quorate.store import commands
+from quorate.testing import ProcessCluster
 from quorate.testing.flows import FlowRig
 from recipes.test_permit_flows import pass_time
 from recipes.waiting import lock_options, until
@@ -105,3 +106,14 @@ def test_max_hold_of_one_lock_ends_no_other_although_they_reuse_sessions(threads
             until(lambda: reasons)
         with threads.lock("next", max_hold=600.0) as following:
             assert (long.held, following.held) == (True, True)
+
+
+def test_lock_with_a_spare_session_reports_an_outage_as_any_other_lock_does():
+    with ProcessCluster(1) as cluster:
+        client = cluster.client()
+        with client.lock("earlier", lease=2, max_hold=30):
+            pass
+        cluster.kill("a")
+        until(lambda: not client._core.backend.native.connected)
+        with pytest.raises(quorate.NoQuorum), client.lock("new", lease=2, max_hold=30):
+            pass

@@ -12,6 +12,7 @@ import functools
 import logging
 import math
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -21,7 +22,7 @@ from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
 from quorate.client.outcomes import KINDS
 from quorate.engine.slot import Slot
-from quorate.errors import LockLost, NodeFailed, NotHappened, QuorateError, Rejected
+from quorate.errors import LockLost, NodeFailed, NotHappened, QuorateError, Rejected, SessionLost
 from quorate.recipes import permits
 from quorate.recipes._grant import Grant, HeldFlag, process_id
 from quorate.recipes.context import Notifier
@@ -281,9 +282,10 @@ class PermitHolders(HeldFlag):
         acquisition = Acquisition(options, notifier, owner)
         acquisition.levels.append(self)
         try:
-            if options.max_hold is not None:
-                acquisition.client_session = yield from self._own_session()
-            granted = yield from acquisition.acquire(timeout)
+            if options.max_hold is None:
+                granted = yield from acquisition.acquire(timeout)
+            else:
+                granted = yield from self._acquire_in_own_session(acquisition, timeout)
             if granted:
                 if options.max_hold is not None and acquisition.client_session is not None:
                     acquisition.client_session.limit(options.max_hold)
@@ -329,14 +331,28 @@ class PermitHolders(HeldFlag):
         options = self.options
         return options.context.spare_sessions.setdefault((options.lease, bool(options.full_lease)), Slot())
 
-    def _own_session(self) -> Flow[ClientSession]:
-        """Return a session for this acquisition alone: limiting its renewals must not end what others hold."""
+    def _take_spare_session(self) -> ClientSession | None:
         while (client_session := self._spare_sessions().take()) is not None:
             if client_session.held():  # not if it has ended, or belongs to the parent process
                 return client_session
+        return None
+
+    def _acquire_in_own_session(self, acquisition: Acquisition, timeout: float) -> Flow[bool]:
+        """Use a session for this acquisition alone: limiting its renewals must not end what others hold."""
+        acquisition.client_session = self._take_spare_session()
+        if acquisition.client_session is not None:
+            deadline = time.monotonic() + timeout
+            try:
+                return (yield from acquisition.acquire(timeout))
+            except LockLost:
+                raise
+            except SessionLost:  # an outage may have used up most of its lease before this call
+                acquisition.client_session = None
+                timeout = max(deadline - time.monotonic(), 0.0)
         context = self.options.context
         open_session = context.backend.open_full_lease if self.options.full_lease else context.backend.open_session
-        return (yield from open_session(self.options.lease, "", context.timeout))
+        acquisition.client_session = yield from open_session(self.options.lease, "", context.timeout)
+        return (yield from acquisition.acquire(timeout))
 
     def _return_session(self, acquisition: Acquisition) -> None:
         client_session, acquisition.client_session = acquisition.client_session, None
