@@ -62,3 +62,24 @@ def test_other_greenlets_run_while_one_waits_for_a_lock(plain_url: str) -> None:
     assert report["lock"][0] == 1
     for name in ("lock", "on_lost", "watch", "waits", "asyncio"):
         assert report[name][1] > 2, f"no other greenlet ran during {name}"
+
+
+SWITCHES = """
+import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
+from gevent import monkey; monkey.patch_all()
+import asyncio, greenlet
+from quorate.backends.postgres.thread import LoopThread
+
+async def count_switches():
+    switches = []
+    greenlet.settrace(lambda *event: switches.append(event))
+    await asyncio.sleep(0.01)
+    return len(switches)
+
+print(LoopThread(lambda: None).ask(count_switches).wait())
+"""
+
+
+def test_thread_for_postgresql_waits_in_no_greenlet() -> None:
+    """At exit, Python ends a daemon thread without the GIL. Inside a greenlet, that can crash the process."""
+    assert run(SWITCHES) == "0\n"

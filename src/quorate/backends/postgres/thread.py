@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import contextvars
 import logging
+import selectors
 import sys
 import threading
 from collections import deque
@@ -41,6 +42,16 @@ def _start_native_thread(work: Callable[[], None]) -> None:
     monkey: Any = sys.modules.get("gevent.monkey")
     start = _thread.start_new_thread if monkey is None else monkey.get_original("_thread", "start_new_thread")
     start(work, ())
+
+
+def _native_selector() -> selectors.BaseSelector:
+    """Return a selector that waits in the kernel, even if gevent has patched the program.
+
+    That of gevent waits in a greenlet. If the program exits meanwhile, the greenlet frees objects without the GIL.
+    """
+    monkey: Any = sys.modules.get("gevent.monkey")
+    kind = selectors.DefaultSelector if monkey is None else monkey.get_original("selectors", "DefaultSelector")
+    return kind()
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -172,7 +183,7 @@ class LoopThread:
 
     def _work(self) -> None:
         block_sigpipe()
-        with contextlib.closing(_Loop()) as loop:
+        with contextlib.closing(_Loop(_native_selector())) as loop:
             self._loop = loop
             loop.call_soon(self._make_calls)
             if not self._is_closed:
