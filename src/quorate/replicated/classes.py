@@ -7,7 +7,7 @@ from typing import Any
 
 from quorate.engine.fork_delay import lazy_import
 from quorate.errors import ConfigError, InvalidArgument
-from quorate.replicated.machine import Machine, commands_of
+from quorate.replicated.machine import NEEDS_MSGSPEC, Machine, commands_of
 
 __all__ = ["machine_of"]
 
@@ -19,7 +19,7 @@ def machine_of(cls: Callable[[], Any]) -> Machine:
             with lazy_import():
                 from quorate.replicated.typed import TypedMachine
         except ImportError:
-            raise ConfigError("a class with @quorate.command needs msgspec: pip install msgspec") from None
+            raise ConfigError(NEEDS_MSGSPEC) from None
         return TypedMachine(cls)
     state = cls() if callable(cls) else None
     if not all(hasattr(state, name) for name in ("apply", "snapshot", "restore")):

@@ -9,9 +9,13 @@ from datetime import datetime
 from itertools import chain, compress
 from typing import Any, Final
 
-import msgspec
-
 from quorate.errors import InvalidArgument
+from quorate.replicated.machine import NEEDS_MSGSPEC
+
+try:
+    import msgspec
+except ImportError as error:
+    raise ImportError(NEEDS_MSGSPEC) from error
 
 __all__ = ["check_round_trip", "differing_fields", "fields_of"]
 

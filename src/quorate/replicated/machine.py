@@ -9,7 +9,9 @@ from typing import Any, Final, TypeVar, overload
 
 from quorate.errors import InvalidArgument
 
-__all__ = ["Failure", "Machine", "check_version", "command", "commands_of", "failure_of"]
+__all__ = ["NEEDS_MSGSPEC", "Failure", "Machine", "check_version", "command", "commands_of", "failure_of"]
+
+NEEDS_MSGSPEC: Final = "a class with @quorate.command needs msgspec: pip install msgspec"
 
 F = TypeVar("F", bound=Callable[..., Any])
 

@@ -10,14 +10,18 @@ import typing
 from collections.abc import Callable
 from typing import Any, Final, final
 
-import msgspec
 import xxhash
-from msgspec.msgpack import Decoder, encode
-from msgspec.structs import astuple
 
 from quorate.errors import InvalidArgument
 from quorate.replicated.comparison import check_round_trip, differing_fields, fields_of
-from quorate.replicated.machine import Failure, Machine, commands_of, failure_of
+from quorate.replicated.machine import NEEDS_MSGSPEC, Failure, Machine, commands_of, failure_of
+
+try:
+    import msgspec
+    from msgspec.msgpack import Decoder, encode
+    from msgspec.structs import astuple
+except ImportError as error:
+    raise ImportError(NEEDS_MSGSPEC) from error
 
 __all__ = ["TypedMachine"]
 
