@@ -55,10 +55,10 @@ def invoke(*arguments: str, cwd: Path, **environment: str) -> Result:
 class Command:
     """A running command. Its output and error lines come through one queue, and leaving the context kills it."""
 
-    def __init__(self, *arguments: str, cwd: Path, python: str = sys.executable, **environment: str) -> None:
+    def __init__(self, *arguments: str, cwd: Path, python: str | None = None, **environment: str) -> None:
         clean = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
         self.process = subprocess.Popen(
-            [python, "-m", "quorate", *arguments],
+            [*(QUORATE if python is None else [python, "-m", "quorate"]), *arguments],
             cwd=cwd,
             env={**clean, "PYTHONUNBUFFERED": "1", **environment},
             stdin=subprocess.DEVNULL,
