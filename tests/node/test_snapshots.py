@@ -245,6 +245,7 @@ def test_lagging_node_installs_a_snapshot_in_one_step(tmp_path: Path) -> None:
         lagging.stop()
         fill(leader, 100, 2_000)
         until(lambda: has_compacted(leader.status(), index), PATIENCE)
+        wait_settled(*(node for node in cluster.nodes.values() if node is not lagging))  # or a second snapshot follows
         lagging.start()
         reader = lagging.reader
         seen = set()
@@ -379,6 +380,7 @@ def test_snapshot_is_sent_again_after_a_disk_failure(tmp_path: Path) -> None:
         lagging.stop()
         fill(leader, 0, 2_000)
         until(lambda: has_compacted(leader.status(), 50), PATIENCE)
+        wait_settled(*(node for node in cluster.nodes.values() if node is not lagging))  # or a second snapshot follows
         cluster.faults[lagging.name].fail("write", error=errno.EIO, path=".part", first=5, times=1)
         cluster.faults[lagging.name].fail("fsync", error=errno.EIO, path=".part", times=1)
         lagging.start()
