@@ -197,7 +197,8 @@ def test_worker_without_stamps_is_recognized_by_its_renewals(deployment, postgre
     (url, copy), (app, account), (caller, far_account) = deployment, make_app(), make_app()
     # A worker of Quorate 0.6 has no stamp in its greeting, and no process id in its row.
     monkeypatch.setattr("quorate.app.transport.stamps.Stamper.next_stamp", b"")
-    monkeypatch.setattr("quorate.app.running.process_id", lambda stamp: "")
+    monkeypatch.setattr("quorate.app.worker.runs.process_id", lambda stamp: "")
+    monkeypatch.setattr("quorate.app.worker.joining.process_id", lambda stamp: "")
 
     async def main():
         async with app.run(url.replace(copying.SHORT_PAUSE, "max_lease=60"), name="old", ttl=30):

@@ -15,12 +15,13 @@ from app.admin.conftest import on_every_store
 from app.support.apps import admin_app
 from app.support.apps.admin_app import Account, Card
 from cli.running import PATIENCE, until
-from quorate.app import Retry, running
+from quorate.app import Retry
 from quorate.app.admin import requests
 from quorate.app.delivery import outbox
 from quorate.app.sync import SyncRunning
 from quorate.app.transport import connection
 from quorate.app.values.json import from_json, to_json
+from quorate.app.worker import joining
 
 CALL = "call app.support.apps.admin_app:app"
 
@@ -211,7 +212,7 @@ def test_state_is_read_without_a_worker(url, store, shell):
 
 
 def test_older_owner_is_named(url, shell, monkeypatch):
-    monkeypatch.setattr(running, "NEWEST_FORMAT", 1)
+    monkeypatch.setattr(joining, "NEWEST_FORMAT", 1)
     with SyncRunning(lambda: admin_app.app.run(url, name="old")):
         assert "old runs Quorate 0.1" in shell.run("state set bank Account anna 1", code=1).stderr
 

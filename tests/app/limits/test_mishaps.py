@@ -117,7 +117,7 @@ async def test_pause_ends_when_no_worker_declares_the_limit(world):
 
 @limited(None, None, workers=1)
 async def test_health_says_what_to_do_when_a_limit_is_rolled_back_to_workers_of_an_earlier_release(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.running.retired_limits", lambda *_: {})  # they add none after their start
+    monkeypatch.setattr("quorate.app.worker.setup.retired_limits", lambda *_: {})  # they add none after their start
     async with world.deployed(None, ONE) as other:
         await world.expect(other.jobs, missing_workers=())
     assert "restart one worker" in (await world.health())["no_owner"]

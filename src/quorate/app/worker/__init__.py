@@ -1,0 +1,15 @@
+"""The subsystems of a worker. ``Running._serve`` lists them in the order in which they start.
+
+::
+
+    setup.py       the options, and the connection to the cluster that all subsystems share
+    storage.py     the app's store, and the format of its data
+    components.py  the host of components, with their messages and reminders
+    features.py    jobs, the app's databases, incoming tasks and limits
+    runs.py        workflows, tasks, and their child processes
+    monitoring.py  health checks and metrics
+    listener.py    the port or tunnel through which calls arrive
+    joining.py     the worker's entry in the app's table, and its session
+
+Whatever starts something puts the matching stop on ``WorkerSetup.stack``, so a failed start cleans up as a stop does.
+"""

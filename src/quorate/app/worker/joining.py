@@ -1,0 +1,121 @@
+"""How a worker describes itself to its app, and joins it."""
+
+from __future__ import annotations
+
+import functools
+from typing import Final
+
+import msgspec
+
+from quorate.app.core.records.processes import WorkerProcess, process_id
+from quorate.app.indexes.writer import IndexWriter
+from quorate.app.jobs.scheduler import JobScheduler
+from quorate.app.model.threads import ThreadPool
+from quorate.app.placement.copies import ListedWorker, keep_listed_in_store
+from quorate.app.placement.failover_pause import FailoverPause
+from quorate.app.placement.membership import Membership
+from quorate.app.placement.own_process import OwnProcess
+from quorate.app.placement.table import (
+    NEWEST_FORMAT,
+    Worker,
+)
+from quorate.app.worker.components import Components
+from quorate.app.worker.listener import Listener
+from quorate.app.worker.runs import Runs
+from quorate.app.worker.setup import WorkerSetup
+from quorate.app.worker.storage import WorkerStorage
+from quorate.app.workflows.attempts.engine import Engine
+
+__all__ = ["describe_worker", "join", "new_membership"]
+
+TTL_SECONDS: Final = 5.0
+"""A silent worker loses its slots after this long, unless the backend's minimum session lifetime is longer."""
+
+_thread_pools: Final[set[ThreadPool]] = set()
+"""The thread pools of all workers in this process. They share the GIL, so one worker's threads delay the others too."""
+
+
+def describe_worker(setup: WorkerSetup, listener: Listener, runs: Runs, jobs: JobScheduler | None) -> Worker:
+    """Return this worker's entry for the app's table."""
+    definitions, worker = setup.definitions, setup.options.worker
+    offers = {definition.name: definition.offer() for definition in definitions.values()} | runs.list_offers()
+    if jobs is not None:
+        offers["jobs"] = jobs.offer()
+    return msgspec.structs.replace(
+        worker,
+        address=listener.advertised_address,
+        offers={name: worker.restrict(one, is_internal=definitions[name].is_internal) for name, one in offers.items()},
+        topics=tuple(subscription.pattern for subscription in setup.app.subscriptions),
+        encrypted=setup.peers.encryption is not None,
+        takes_over=True,
+        format=NEWEST_FORMAT,
+        orders_messages=True,
+        process="" if runs.engine is None else runs.engine.process,
+        id=process_id(listener.stamper.id),
+        machine="" if setup.peers.tunnel is None else listener.signs.machine,
+    )
+
+
+async def new_membership(
+    setup: WorkerSetup,
+    worker: Worker,
+    storage: WorkerStorage,
+    components: Components,
+    listener: Listener,
+    engine: Engine | None,
+    indexes: IndexWriter,
+) -> Membership:
+    """List the worker in the app's store, and return its membership, which has not started yet."""
+
+    def on_lost(worker: Worker) -> Worker:
+        if engine is not None:
+            engine.detached.lose_session()
+        return components.poison.testify(worker, was_blocked=listener.watchdog.was_blocked())
+
+    listed_worker = ListedWorker(listener.stamper.id, worker.address, worker.encrypted)
+    await setup.stack.enter_async_context(keep_listed_in_store(storage.binding, listed_worker))
+    ttl, frozen_seconds, own_process = _choose_ttl(setup), setup.options.frozen_seconds, None
+    if engine is not None and worker.process:
+        machine = listener.signs.machine
+        process = WorkerProcess(worker.process, "", worker.address, ttl, frozen_seconds, worker.encrypted, machine)
+        own_process = OwnProcess(setup.client, process, engine.detached.forget_all)
+        setup.stack.push_async_callback(own_process.delete)  # in case the start fails, or the stop is canceled
+    membership = Membership(
+        setup.client,
+        setup.watcher,
+        components.host,
+        worker,
+        setup.declarations,
+        ttl=ttl,
+        hand_over=setup.caller.hand_over,
+        pause=FailoverPause(setup.client, setup.watcher, setup.definitions, may_skip=frozen_seconds > 0),
+        excludes_older=storage.is_external,
+        check=indexes.join,
+        on_lost=on_lost,
+        work=engine,
+        process=own_process,
+    )
+    storage.binding.on_went_back(functools.partial(indexes.went_back, membership.rejoin))
+    return membership
+
+
+async def join(setup: WorkerSetup, membership: Membership, listener: Listener, runs: Runs) -> None:
+    """Open the worker's session, and begin to take slots."""
+
+    def on_starved() -> None:
+        # Busy threads can keep the GIL from the event loop. Do not let the session expire because of that.
+        if any(pool.is_busy for pool in list(_thread_pools)):
+            membership.prolong()
+
+    _thread_pools.add(setup.runtime.threads)
+    setup.stack.callback(_thread_pools.discard, setup.runtime.threads)
+    listener.membership, listener.watchdog.on_starved = membership, on_starved
+    await runs.watch_absences(membership)
+    await membership.start()
+    runs.watch_outages(membership, _choose_ttl(setup))
+    listener.accept_own_calls()
+
+
+def _choose_ttl(setup: WorkerSetup) -> float:
+    ttl = setup.options.ttl
+    return max(TTL_SECONDS, setup.client.capabilities.ttl_range[0]) if ttl is None else ttl

@@ -1,0 +1,105 @@
+"""A worker's health checks and metrics, and its answers to operators."""
+
+from __future__ import annotations
+
+import functools
+import math
+from contextlib import closing
+
+from quorate.app.admin.handler import RequestHandler
+from quorate.app.database.relay import Databases
+from quorate.app.delivery.orphans import OrphanFinder
+from quorate.app.health import checks, crowding, growth
+from quorate.app.health.clocks import ClockComparison
+from quorate.app.health.metrics import MetricsFile
+from quorate.app.health.monitor import HealthMonitor
+from quorate.app.history.early import EarlyErasure
+from quorate.app.history.figures import add_history_sizes, add_history_starts
+from quorate.app.indexes.writer import IndexWriter
+from quorate.app.limits.client import LimitClients
+from quorate.app.placement.membership import Membership
+from quorate.app.runtime.host import Host
+from quorate.app.schedules.held_up import find_held_up
+from quorate.app.state.store import IndexStore
+from quorate.app.stats.problems import PROBLEMS
+from quorate.app.stores.cluster import ClusterStore
+from quorate.app.tasks.counting.undeclared import add_undeclared_runs
+from quorate.app.tasks.intake.relay import RELAY, IncomingTasks
+from quorate.app.worker.components import Components
+from quorate.app.worker.runs import Runs
+from quorate.app.worker.setup import WorkerSetup
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.operations.stuck import count_stuck_runs
+
+__all__ = ["new_monitor", "open_request_handler", "publish_problems", "start_checks", "watch_history"]
+
+
+def new_monitor(
+    setup: WorkerSetup, host: Host, limits: LimitClients, *sources: Databases | IncomingTasks | None
+) -> HealthMonitor:
+    """Return the monitor of a worker. The rows that wait in ``sources`` count toward the app's backlog."""
+    table = setup.watcher.table
+    monitor = HealthMonitor(host, setup.watcher, lambda: count_stuck_runs(table, setup.runtime))
+    monitor.get_limit_loads = limits.loads
+    monitor.extra_counters.extend(source.add_rows_to_backlog for source in sources if source)
+    monitor.extra_counters.append(functools.partial(add_undeclared_runs, setup.client, table, host.storage.store))
+    if setup.app._schedules:
+        monitor.find_held_up = functools.partial(find_held_up, setup.definitions)
+    return monitor
+
+
+def open_request_handler(
+    setup: WorkerSetup, components: Components, runs: Runs, monitor: HealthMonitor, indexes: IndexWriter
+) -> RequestHandler:
+    """Return the handler for the requests of operators and of other workers."""
+    host, dispatcher = components.host, components.dispatcher
+    clocks = ClockComparison(host.environment, setup.caller, setup.watcher, setup.get_name)
+    setup.cancel_at_stop(components.tasks.repeat(clocks.update, wake=clocks.wake))
+    handler = RequestHandler(host, dispatcher, monitor, indexes, runs.engine, runs.queues, runs.counts, clocks)
+    setup.stack.callback(handler.close)
+    return handler
+
+
+def publish_problems(components: Components, membership: Membership) -> None:
+    """Write the worker's problems to the cluster whenever they change, also while the worker stops."""
+    publish = functools.partial(components.problems.publish, functools.partial(membership.publish, PROBLEMS))
+    components.tasks.repeat(publish, after=math.inf, wake=components.problems.changed)
+
+
+def start_checks(setup: WorkerSetup, components: Components, monitor: HealthMonitor, membership: Membership) -> None:
+    """Start the periodic checks, and write the file of metrics."""
+    host, repeat, get_name = components.host, components.tasks.repeat, setup.get_name
+    store, table = host.storage.store, setup.watcher.table
+    setup.stack.callback(monitor.close)
+    metrics_file = setup.stack.enter_context(closing(MetricsFile(setup.app.name)))
+    probe = checks.ReachabilityProbe(setup.watcher, setup.peers, components.problems, membership.publish)
+    known = {"jobs", *setup.definitions, *[RELAY] * setup.has_tasks}
+    orphans = OrphanFinder(setup.client, setup.watcher, store, setup.definitions.values())
+    if isinstance(store, ClusterStore) and setup.client.capabilities.service in crowding.SERVICES:
+        counter = monitor.crowding = crowding.StoreSizeCheck(setup.app.name, setup.client, table)
+        setup.cancel_at_stop(repeat(lambda: counter.sample(get_name())))
+    for task in (
+        repeat(lambda: probe.probe(get_name()), after=checks.PROBE_SECONDS),
+        repeat(checks.KeyChecks(host).update_problems, after=checks.PAUSE_SECONDS),
+        repeat(lambda: checks.warn_undeclared(setup.app.name, table, known)),
+        repeat(components.dispatcher.report_stalls),
+        repeat(lambda: orphans.update(get_name(), host.orphans, membership.reconsider), wake=orphans.changed),
+        repeat(lambda: monitor.update(get_name())),
+        repeat(metrics_file.write),
+    ):
+        setup.cancel_at_stop(task)
+
+
+def watch_history(setup: WorkerSetup, monitor: HealthMonitor, engine: Engine | None) -> None:
+    """Report on ended runs and on the room in the cluster's store, and erase runs early if that is allowed."""
+    store, table, tasks = monitor.host.storage.store, setup.watcher.table, monitor.host.environment.tasks
+    if isinstance(store, IndexStore):
+        monitor.extra_counters.append(functools.partial(add_history_starts, table, store))
+    if not isinstance(store, ClusterStore):
+        return
+    min_retentions = {one.name: one.min_retention for one in setup.programs if one.min_retention is not None}
+    monitor.growth = growth.StoreGrowth(setup.client, store, erases_early=bool(min_retentions))
+    monitor.extra_counters.append(functools.partial(add_history_sizes, table, store, monitor.growth))
+    setup.cancel_at_stop(tasks.repeat(monitor.growth.sample, after=growth.SAMPLE_SECONDS))
+    if engine is not None and min_retentions:
+        setup.cancel_at_stop(tasks.repeat(EarlyErasure(engine, setup.client, store, min_retentions).update))
