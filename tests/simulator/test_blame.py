@@ -2,10 +2,10 @@
 
 import pytest
 
-from simulator.mutations import applied
-from simulator.planted_bugs import PLANTED_BUGS
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.bugs.mutations import applied
+from simulator.bugs.planted_bugs import PLANTED_BUGS
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
 
 MUTATIONS = {mutation.name: mutation for mutation in PLANTED_BUGS}
 RUNS = [f"T/r{number}" for number in range(5)]

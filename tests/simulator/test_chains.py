@@ -2,10 +2,10 @@
 
 import pytest
 
-from simulator.attempt_requests import KINDS
-from simulator.chains import build_story
-from simulator.play import judge
-from simulator.story import Event
+from simulator.playing.play import judge
+from simulator.stories.attempt_requests import KINDS
+from simulator.stories.story import Event
+from simulator.subjects.chains import build_story
 
 repetition = pytest.mark.repetition
 

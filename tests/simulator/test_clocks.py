@@ -6,8 +6,8 @@ from quorate.app.health import status
 from quorate.app.tasks.dispatch import timers
 from quorate.app.tasks.dispatch.messenger import Messenger
 from quorate.app.workflows.attempts.handover import RemoteAttempt
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
 
 
 def story(sign, plan=("retry later",), delays=(1,) * 8):

@@ -4,8 +4,8 @@ import msgspec
 import pytest
 
 from quorate.app.tasks.counting import census as counting
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
 
 
 @pytest.mark.parametrize("field", ["incoming", "failed", "stuck", "oldest_wait"])

@@ -5,9 +5,9 @@ import inspect
 import pytest
 
 from quorate.testing import StateStoreSuite
-from simulator import seam
-from simulator.database import Database, Store
-from simulator.world import Process, World
+from simulator.machines import seam
+from simulator.machines.database import Database, Store
+from simulator.machines.world import Process, World
 
 
 def run_check(name):

@@ -9,12 +9,13 @@ from quorate.app.core._core import Changes
 from quorate.app.delivery.relay import Relay
 from quorate.app.tasks.intake import relay
 from quorate.app.workflows.journal.records import StartOptions
-from simulator import arrivals, enqueuing, selection
-from simulator.generator import generate
-from simulator.mutations import applied
-from simulator.planted_bugs import RELAY_BUGS
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.bugs.mutations import applied
+from simulator.bugs.planted_bugs import RELAY_BUGS
+from simulator.generating.generator import generate
+from simulator.playing.play import judge
+from simulator.searching import selection
+from simulator.stories.story import Event, Node, Story
+from simulator.subjects import arrivals, enqueuing
 
 
 async def forget_the_last_round(self, load_state=Relay._load_state):

@@ -3,8 +3,8 @@
 import pytest
 
 from quorate.app.history import early, eraser, oldest
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
 
 BUGS = {
     "with room": ([], [], [(early, "ERASE_ABOVE_SHARE", 0.0)]),

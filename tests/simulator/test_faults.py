@@ -2,10 +2,10 @@
 
 import pytest
 
-from simulator import seam
-from simulator.faults import Faults
-from simulator.stage import Stage
-from simulator.story import Story
+from simulator.machines import seam
+from simulator.playing.faults import Faults
+from simulator.playing.stage import Stage
+from simulator.stories.story import Story
 
 IS_ACTIVE = {
     "pause": lambda stage: stage.workers[0].paused_until > stage.world.now,

@@ -7,19 +7,21 @@ from pathlib import Path
 import quorate.app as q
 from quorate.app.model.index import BoundIndex
 from quorate.app.model.state import State, StateMap
-from simulator import callers, erasures, faults, policies, search, selection, tasks
-from simulator.generator import generate
-from simulator.program import Program
+from simulator.generating.generator import generate
+from simulator.playing import callers, faults
+from simulator.searching import search, selection
+from simulator.stories.program import Program
+from simulator.subjects import erasures, policies, tasks
 
 FIXED_PROGRAM_FILES = (
-    "accounts.py",
-    "callers.py",
-    "incoming.py",
-    "library.py",
-    "outbox.py",
-    "schedules.py",
-    "stage.py",
-    "witness.py",
+    "stories/accounts.py",
+    "playing/callers.py",
+    "playing/incoming.py",
+    "stories/library.py",
+    "subjects/outbox.py",
+    "subjects/schedules.py",
+    "playing/stage.py",
+    "recording/witness.py",
 )
 """The files with handwritten code that uses the API in a simulation, in addition to the generated programs."""
 NOT_GENERATED = {

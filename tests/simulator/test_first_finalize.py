@@ -2,9 +2,9 @@
 
 import pytest
 
-from simulator import seam
-from simulator.play import Director
-from simulator.story import Event, Node, Story
+from simulator.machines import seam
+from simulator.playing.play import Director
+from simulator.stories.story import Event, Node, Story
 
 
 def play(story):

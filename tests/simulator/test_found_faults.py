@@ -4,9 +4,9 @@ import shlex
 
 import pytest
 
-from simulator import search
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.playing.play import judge
+from simulator.searching import search
+from simulator.stories.story import Event, Node, Story
 
 FAILS = Node("step", plan=("fail",), attempts=1)
 CLEAN_UP = [Node("step", seconds=0.3)]

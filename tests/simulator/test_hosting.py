@@ -2,8 +2,8 @@
 
 import pytest
 
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
 
 OLD_FORMAT = {"placement.membership.NEW_APP_FORMAT": 6}
 each_kind = pytest.mark.parametrize("kind", ["workflow", pytest.param("task", marks=pytest.mark.repetition)])

@@ -7,12 +7,12 @@ from quorate import op
 from quorate.app.cleanup import sweeps
 from quorate.app.stores import cluster
 from quorate.app.workflows.journal.output_log import OutputLog
-from simulator import hunt, search
-from simulator.generator import generate
-from simulator.mutations import applied
-from simulator.old_bugs import OLD_BUGS
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.bugs.mutations import applied
+from simulator.bugs.old_bugs import OLD_BUGS
+from simulator.generating.generator import generate
+from simulator.playing.play import judge
+from simulator.searching import hunt, search
+from simulator.stories.story import Event, Node, Story
 
 MUTATIONS = {mutation.name: mutation for mutation in OLD_BUGS}
 START = Event(0, "start", run="A/r1")

@@ -3,9 +3,9 @@
 import pytest
 
 from quorate.app.database import relay, rows
-from simulator import outbox
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
+from simulator.subjects import outbox
 from simulator.test_enqueuing import forget_the_last_round
 
 RELAY_KEY_PREFIX = f"{outbox.RELAY}/"

@@ -6,10 +6,10 @@ import gc
 import pytest
 
 from quorate.app.runtime.slot import OwnedSlot
-from simulator import seam
-from simulator.play import judge
-from simulator.stage import Stage
-from simulator.story import Event, Node, Story
+from simulator.machines import seam
+from simulator.playing.play import judge
+from simulator.playing.stage import Stage
+from simulator.stories.story import Event, Node, Story
 
 IDLE = {"A": Node("workflow", [])}
 TROUBLES = [

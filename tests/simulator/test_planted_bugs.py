@@ -2,11 +2,11 @@
 
 import pytest
 
-from simulator import chains, enqueuing
-from simulator.mutations import applied
-from simulator.planted_bugs import PLANTED_BUGS
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.bugs.mutations import applied
+from simulator.bugs.planted_bugs import PLANTED_BUGS
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
+from simulator.subjects import chains, enqueuing
 
 MUTATIONS = {mutation.name: mutation for mutation in PLANTED_BUGS}
 START = Event(0, "start", run="A/r1")

@@ -2,9 +2,9 @@
 
 import pytest
 
-from simulator.mutations import Edit, Mutation, applied
-from simulator.old_bugs import ATTEMPTS
-from simulator.story import Node
+from simulator.bugs.mutations import Edit, Mutation, applied
+from simulator.bugs.old_bugs import ATTEMPTS
+from simulator.stories.story import Node
 from simulator.test_judges import START, broken_laws, story
 
 PICKY = Node("step", attempts=3, is_picky=True, plan=("fail", "give up"))

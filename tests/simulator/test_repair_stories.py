@@ -2,8 +2,8 @@
 
 import pytest
 
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
 
 START = Event(0, "start", run="A/r1")
 FAILS = Node("step", plan=("fail",), attempts=1)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from simulator.mutations import Edit, Mutation, applied
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.bugs.mutations import Edit, Mutation, applied
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
 
 COMPONENT = "quorate.app.schedules.component"
 SET = Event(0, "schedule", every=1)

@@ -8,10 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from simulator import hosting, search, selection
-from simulator.generator import generate
-from simulator.old_bugs import OLD_BUGS
-from simulator.play import judge
+from simulator.bugs.old_bugs import OLD_BUGS
+from simulator.generating.generator import generate
+from simulator.playing.play import judge
+from simulator.searching import search, selection
+from simulator.subjects import hosting
 
 PARTS = 10
 """The number of tests among which the seeds are divided."""
@@ -51,7 +52,7 @@ def test_stories_include_completed_failed_and_canceled_runs():
 
 def digests_in_new_process(seeds, hash_seed):
     program = (
-        "from simulator.generator import generate; from simulator.play import judge\n"
+        "from simulator.generating.generator import generate; from simulator.playing.play import judge\n"
         f"print(*(judge(generate(seed)).digest for seed in {seeds}))"
     )
     environment = os.environ | {"PYTHONHASHSEED": str(hash_seed)}

@@ -2,9 +2,9 @@
 
 import pytest
 
-from simulator.mutations import Edit, Mutation, applied
-from simulator.play import judge
-from simulator.story import Event, Node, Story
+from simulator.bugs.mutations import Edit, Mutation, applied
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
 
 MARKS_MODULE = "quorate.app.database.marks"
 START = Event(0, "start", run="A/r1")

@@ -3,11 +3,12 @@
 import pytest
 
 from quorate.app.tasks.dispatch.dispatcher import QueueDispatcher
-from simulator import queues, seam
-from simulator.generator import generate_with_starts
-from simulator.play import judge
-from simulator.story import Event, Node, Story
-from simulator.traffic import count_traffic
+from simulator.generating.generator import generate_with_starts
+from simulator.machines import seam
+from simulator.playing.play import judge
+from simulator.playing.traffic import count_traffic
+from simulator.stories.story import Event, Node, Story
+from simulator.subjects import queues
 
 TASKS, SLOTS, WORKERS = 130, 16, 4
 

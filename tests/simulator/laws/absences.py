@@ -9,7 +9,7 @@ import math
 from simulator.laws import keeping
 from simulator.laws.judge import Violation
 from simulator.laws.queues import hand_out_seconds
-from simulator.network import KEEPALIVE_SECONDS
+from simulator.machines.network import KEEPALIVE_SECONDS
 
 NOTICE_SECONDS = 1.0
 """A worker whose event loop runs notices within this time that it has lost its session."""

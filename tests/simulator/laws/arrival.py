@@ -10,11 +10,11 @@ import math
 from typing import NamedTuple
 
 from quorate.errors import NoSuchRun
-from simulator import enqueuing
-from simulator.callers import REQUEST_SECONDS
 from simulator.laws import rows
 from simulator.laws.judge import Violation
 from simulator.laws.queues import hand_out_seconds
+from simulator.playing.callers import REQUEST_SECONDS
+from simulator.subjects import enqueuing
 
 LAW = "arrival"
 PAUSE_SECONDS_MAX = 1.0

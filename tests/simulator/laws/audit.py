@@ -9,10 +9,10 @@ import math
 from quorate.app.admin.status import read_health
 from quorate.app.stats.problems import read_problems
 from quorate.errors import QuorateError
-from simulator.callers import Caller, Request
 from simulator.laws import permits, queues
 from simulator.laws.judge import Violation
-from simulator.model import WAITS
+from simulator.laws.model import WAITS
+from simulator.playing.callers import Caller, Request
 
 LAW = "truth"
 _COUNTED_STATES = ("delayed", "waiting", "executing", "retrying", "failed", "stuck")

@@ -9,7 +9,7 @@ import math
 from simulator.laws.blame import may_delay_cancel
 from simulator.laws.judge import Violation
 from simulator.laws.queues import hand_out_seconds
-from simulator.program import QUEUED_TASKS
+from simulator.stories.program import QUEUED_TASKS
 
 LAW = "cancel"
 ANSWER_SECONDS = 1.0

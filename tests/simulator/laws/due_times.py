@@ -7,7 +7,7 @@ from datetime import datetime
 
 from quorate.errors import InvalidArgument
 from simulator.laws.judge import Violation
-from simulator.world import EPOCH
+from simulator.machines.world import EPOCH
 
 LAW = "due times"
 CHANGES = ("set", "delete", "pause", "resume")

@@ -3,7 +3,7 @@
 import math
 
 from simulator.laws.judge import Violation
-from simulator.store_history import TOKEN
+from simulator.recording.store_history import TOKEN
 
 LAW = "durable first"
 

@@ -4,7 +4,7 @@ import math
 from typing import NamedTuple
 
 from simulator.laws import keeping
-from simulator.model import Model
+from simulator.laws.model import Model
 
 
 class Violation(NamedTuple):

@@ -12,7 +12,7 @@ from quorate.ring import SlotMap
 from quorate.store.views import EventKind
 from simulator.laws import keeping
 from simulator.laws.judge import Violation
-from simulator.tenures import Tenures
+from simulator.recording.tenures import Tenures
 
 LAW = "placement"
 FREE_SECONDS_MAX = 10.0

@@ -8,8 +8,8 @@ import math
 
 from simulator.laws import arrival, permits, queues
 from simulator.laws.judge import Violation
+from simulator.laws.model import WAITS
 from simulator.laws.rows import find_unrelayed_rows
-from simulator.model import WAITS
 
 LAW = "progress"
 SOON_SECONDS = 40.0

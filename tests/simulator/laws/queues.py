@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from simulator.laws import blame
 from simulator.laws.judge import Violation
-from simulator.program import QUEUED_TASKS
+from simulator.stories.program import QUEUED_TASKS
 
 PAUSE_SECONDS = 1.0
 """A worker that no fault has hit sees a pause within this time."""

@@ -5,8 +5,8 @@ import math
 
 import msgspec
 
-from simulator import outbox
 from simulator.laws.judge import Violation
+from simulator.subjects import outbox
 
 LAW = "once"
 

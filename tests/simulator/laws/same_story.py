@@ -7,7 +7,7 @@ import collections
 import math
 
 from simulator.laws.judge import Violation
-from simulator.world import EPOCH
+from simulator.machines.world import EPOCH
 
 LAW = "same story"
 

@@ -6,7 +6,7 @@ import math
 from quorate.errors import RequestTimeout
 from simulator.laws.judge import Violation
 from simulator.laws.queues import find_stays, hand_out_seconds, is_calm
-from simulator.witness import RETRY_AFTER_SECONDS
+from simulator.recording.witness import RETRY_AFTER_SECONDS
 
 LAW = "time"
 ADMISSION_SECONDS = 0.5

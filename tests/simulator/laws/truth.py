@@ -20,7 +20,7 @@ from quorate.errors import (
 )
 from simulator.laws import keeping
 from simulator.laws.judge import Violation
-from simulator.library import Declined
+from simulator.stories.library import Declined
 
 LAW = "truth"
 ENDED = {"completed", "failed", "canceled"}

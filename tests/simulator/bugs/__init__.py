@@ -1,0 +1,1 @@
+"""Bugs that are put into Quorate on purpose, to show that the laws find them."""

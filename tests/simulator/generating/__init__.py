@@ -1,0 +1,1 @@
+"""Generates a story from a seed."""

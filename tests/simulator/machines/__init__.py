@@ -1,0 +1,1 @@
+"""Simulated time, processes, network and stores."""

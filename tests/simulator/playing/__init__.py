@@ -1,0 +1,1 @@
+"""Plays a story on real workers in the simulated world."""

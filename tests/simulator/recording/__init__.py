@@ -1,0 +1,1 @@
+"""Records what happens in a story, for the laws."""

@@ -1,0 +1,1 @@
+"""Plays many seeds, shrinks failures, and chooses the seeds of the gate."""

@@ -1,0 +1,1 @@
+"""A story as plain data, and the program that it describes."""

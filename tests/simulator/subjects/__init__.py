@@ -1,0 +1,1 @@
+"""Each file adds one part of Quorate to stories, or generates small stories about it."""
