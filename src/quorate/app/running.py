@@ -50,10 +50,10 @@ from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.tasks.intake.relay import IncomingTasks
 from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.transport.peers import Peers
-from quorate.app.worker.components import Components
+from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.features import open_databases, open_incoming_tasks, open_jobs, open_limits
 from quorate.app.worker.joining import describe_worker, join, new_membership
-from quorate.app.worker.listener import Listener
+from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.monitoring import (
     new_monitor,
     open_request_handler,
@@ -61,7 +61,7 @@ from quorate.app.worker.monitoring import (
     start_checks,
     watch_history,
 )
-from quorate.app.worker.runs import Runs, open_child_processes
+from quorate.app.worker.runs import WorkerRuns, open_child_processes
 from quorate.app.worker.setup import Blueprint, Target, WorkerOptions, WorkerSetup
 from quorate.app.worker.storage import open_storage
 from quorate.app.workflows.attempts.engine import Engine
@@ -216,14 +216,14 @@ class Running:
         storage = await open_storage(setup)
         self.store = storage.store
         processes = open_child_processes(setup)
-        self._components = components = Components(setup, storage, self.deadlines, self.used)
+        self._components = components = WorkerComponents(setup, storage, self.deadlines, self.used)
         self.host, self.dispatcher, self.expiry = components.host, components.dispatcher, components.expiry
         self.scheduler = open_jobs(setup, components)
         self.databases = open_databases(setup, components)
         self.incoming = open_incoming_tasks(setup, components)
         self.limit_clients = open_limits(setup, components)
-        listener = Listener(setup, components, storage.binding)
-        runs = Runs(setup, components, processes)
+        listener = WorkerListener(setup, components, storage.binding)
+        runs = WorkerRuns(setup, components, processes)
         runs.open(listener, self.limit_clients, self.databases)
         self.engine, self.queues = runs.engine, runs.queues
         if self.engine is not None and self.on_engine is not None:

@@ -36,11 +36,11 @@ from quorate.app.tasks.stand_ins import DefinitionsWithStandIns
 from quorate.app.worker.setup import WorkerSetup
 from quorate.app.worker.storage import WorkerStorage
 
-__all__ = ["Components"]
+__all__ = ["WorkerComponents"]
 
 
 @final
-class Components:
+class WorkerComponents:
     """The subsystem on which all features of a worker are built."""
 
     def __init__(

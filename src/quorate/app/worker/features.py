@@ -7,13 +7,13 @@ from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.limits.client import LimitClients
 from quorate.app.limits.limit import open_clients
 from quorate.app.tasks.intake.relay import IncomingTasks
-from quorate.app.worker.components import Components
+from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.setup import WorkerSetup
 
 __all__ = ["open_databases", "open_incoming_tasks", "open_jobs", "open_limits"]
 
 
-def open_jobs(setup: WorkerSetup, components: Components) -> JobScheduler | None:
+def open_jobs(setup: WorkerSetup, components: WorkerComponents) -> JobScheduler | None:
     """Return the scheduler of the app's jobs, or None if it has none."""
     if not setup.app.jobs:
         return None
@@ -24,7 +24,7 @@ def open_jobs(setup: WorkerSetup, components: Components) -> JobScheduler | None
     return scheduler
 
 
-def open_databases(setup: WorkerSetup, components: Components) -> Databases | None:
+def open_databases(setup: WorkerSetup, components: WorkerComponents) -> Databases | None:
     """Return the pools and relays of the app's databases, or None if it has none."""
     if not setup.app.databases:
         return None
@@ -36,7 +36,7 @@ def open_databases(setup: WorkerSetup, components: Components) -> Databases | No
     return databases
 
 
-def open_incoming_tasks(setup: WorkerSetup, components: Components) -> IncomingTasks | None:
+def open_incoming_tasks(setup: WorkerSetup, components: WorkerComponents) -> IncomingTasks | None:
     """Return the access to the rows of ``enqueue``, or None if the app has no task."""
     if not setup.has_tasks:
         return None
@@ -46,7 +46,7 @@ def open_incoming_tasks(setup: WorkerSetup, components: Components) -> IncomingT
     return incoming
 
 
-def open_limits(setup: WorkerSetup, components: Components) -> LimitClients:
+def open_limits(setup: WorkerSetup, components: WorkerComponents) -> LimitClients:
     """Return the clients through which the worker asks limits for permits."""
     clients = LimitClients(components.host, setup.caller, setup.watcher, setup.get_name)
     setup.stack.enter_context(open_clients(clients, setup.app.limits))

@@ -19,9 +19,9 @@ from quorate.app.placement.table import (
     NEWEST_FORMAT,
     Worker,
 )
-from quorate.app.worker.components import Components
-from quorate.app.worker.listener import Listener
-from quorate.app.worker.runs import Runs
+from quorate.app.worker.components import WorkerComponents
+from quorate.app.worker.listener import WorkerListener
+from quorate.app.worker.runs import WorkerRuns
 from quorate.app.worker.setup import WorkerSetup
 from quorate.app.worker.storage import WorkerStorage
 from quorate.app.workflows.attempts.engine import Engine
@@ -35,7 +35,9 @@ _thread_pools: Final[set[ThreadPool]] = set()
 """The thread pools of all workers in this process. They share the GIL, so one worker's threads delay the others too."""
 
 
-def describe_worker(setup: WorkerSetup, listener: Listener, runs: Runs, jobs: JobScheduler | None) -> Worker:
+def describe_worker(
+    setup: WorkerSetup, listener: WorkerListener, runs: WorkerRuns, jobs: JobScheduler | None
+) -> Worker:
     """Return this worker's entry for the app's table."""
     definitions, worker = setup.definitions, setup.options.worker
     offers = {definition.name: definition.offer() for definition in definitions.values()} | runs.list_offers()
@@ -60,8 +62,8 @@ async def new_membership(
     setup: WorkerSetup,
     worker: Worker,
     storage: WorkerStorage,
-    components: Components,
-    listener: Listener,
+    components: WorkerComponents,
+    listener: WorkerListener,
     engine: Engine | None,
     indexes: IndexWriter,
 ) -> Membership:
@@ -99,7 +101,7 @@ async def new_membership(
     return membership
 
 
-async def join(setup: WorkerSetup, membership: Membership, listener: Listener, runs: Runs) -> None:
+async def join(setup: WorkerSetup, membership: Membership, listener: WorkerListener, runs: WorkerRuns) -> None:
     """Open the worker's session, and begin to take slots."""
 
     def on_starved() -> None:

@@ -24,19 +24,19 @@ from quorate.app.transport.peers import Peer
 from quorate.app.transport.server import Server
 from quorate.app.transport.stamps import Stamper
 from quorate.app.tunnel.signs import CombinedLifeSigns
-from quorate.app.worker.components import Components
+from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.setup import Blueprint, WorkerSetup
 from quorate.app.workflows.attempts.engine import programs_of
 from quorate.errors import SessionLost
 
-__all__ = ["Listener"]
+__all__ = ["WorkerListener"]
 
 
 @final
-class Listener:
+class WorkerListener:
     """How other processes reach this worker."""
 
-    def __init__(self, setup: WorkerSetup, components: Components, binding: Binding) -> None:
+    def __init__(self, setup: WorkerSetup, components: WorkerComponents, binding: Binding) -> None:
         options, tunnel = setup.options, setup.peers.tunnel
         self._setup, self._components = setup, components
         self.membership: Membership | None = None

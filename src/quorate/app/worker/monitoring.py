@@ -25,8 +25,8 @@ from quorate.app.stats.problems import PROBLEMS
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.counting.undeclared import add_undeclared_runs
 from quorate.app.tasks.intake.relay import RELAY, IncomingTasks
-from quorate.app.worker.components import Components
-from quorate.app.worker.runs import Runs
+from quorate.app.worker.components import WorkerComponents
+from quorate.app.worker.runs import WorkerRuns
 from quorate.app.worker.setup import WorkerSetup
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.operations.stuck import count_stuck_runs
@@ -49,7 +49,7 @@ def new_monitor(
 
 
 def open_request_handler(
-    setup: WorkerSetup, components: Components, runs: Runs, monitor: HealthMonitor, indexes: IndexWriter
+    setup: WorkerSetup, components: WorkerComponents, runs: WorkerRuns, monitor: HealthMonitor, indexes: IndexWriter
 ) -> RequestHandler:
     """Return the handler for the requests of operators and of other workers."""
     host, dispatcher = components.host, components.dispatcher
@@ -60,13 +60,15 @@ def open_request_handler(
     return handler
 
 
-def publish_problems(components: Components, membership: Membership) -> None:
+def publish_problems(components: WorkerComponents, membership: Membership) -> None:
     """Write the worker's problems to the cluster whenever they change, also while the worker stops."""
     publish = functools.partial(components.problems.publish, functools.partial(membership.publish, PROBLEMS))
     components.tasks.repeat(publish, after=math.inf, wake=components.problems.changed)
 
 
-def start_checks(setup: WorkerSetup, components: Components, monitor: HealthMonitor, membership: Membership) -> None:
+def start_checks(
+    setup: WorkerSetup, components: WorkerComponents, monitor: HealthMonitor, membership: Membership
+) -> None:
     """Start the periodic checks, and write the file of metrics."""
     host, repeat, get_name = components.host, components.tasks.repeat, setup.get_name
     store, table = host.storage.store, setup.watcher.table

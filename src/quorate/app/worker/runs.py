@@ -30,8 +30,8 @@ from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.tasks.intake.enqueuing import store_with_client
 from quorate.app.tasks.intake.pending import PendingStarts
 from quorate.app.tasks.programs import store_workflows_and_tasks
-from quorate.app.worker.components import Components
-from quorate.app.worker.listener import Listener
+from quorate.app.worker.components import WorkerComponents
+from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.setup import WorkerSetup
 from quorate.app.workflows.attempts.awaited import find_awaited_workers
 from quorate.app.workflows.attempts.engine import Engine
@@ -40,7 +40,7 @@ from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.replay.program import Program
 
-__all__ = ["Runs", "open_child_processes"]
+__all__ = ["WorkerRuns", "open_child_processes"]
 
 
 def open_child_processes(setup: WorkerSetup) -> Processes | None:
@@ -59,10 +59,10 @@ def _runs_in_child(program: Program) -> bool:
 
 
 @final
-class Runs:
+class WorkerRuns:
     """The engine and the queues of a worker. In an app without workflows and tasks, its methods do nothing."""
 
-    def __init__(self, setup: WorkerSetup, components: Components, processes: Processes | None) -> None:
+    def __init__(self, setup: WorkerSetup, components: WorkerComponents, processes: Processes | None) -> None:
         self._setup, self._components = setup, components
         self._store = components.host.storage.store
         self._processes = processes
@@ -71,7 +71,7 @@ class Runs:
         self.deployment: DeploymentCheck | None = None
         self.counts: WorkerCounts | None = None
 
-    def open(self, listener: Listener, limits: LimitClients, databases: Databases | None) -> None:
+    def open(self, listener: WorkerListener, limits: LimitClients, databases: Databases | None) -> None:
         """Create the engine and the queues. Raises ConfigError if a workflow needs a resource that the worker lacks."""
         setup, components = self._setup, self._components
         if not setup.programs:
