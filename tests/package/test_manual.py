@@ -25,6 +25,8 @@ LONG |= {f"docs/reference/{name}.md" for name in ("command", "services", "testin
 """Pages with examples that take many seconds. Quicker tests cover the same features."""
 GUIDE_WORDS_MAX = 1550
 """A page of the guide has one topic."""
+MANUAL_WORDS_MAX = 110_000
+"""The manual stays short enough to be read, so new text has to replace old text."""
 SEQUELS = {"docs/guide/production.md": ["docs/guide/backup.md"]}
 """Pages whose examples go on with the machines of another page."""
 EXAMPLES = [
@@ -75,6 +77,11 @@ def test_page_of_the_guide_stays_below_its_word_limit(page: str) -> None:
     assert words < GUIDE_WORDS_MAX, f"{page} has {words:,} words: split it by topic"
 
 
+def test_manual_stays_below_its_word_limit() -> None:
+    words = sum(len(text.split()) for page, text in PAGES.items() if page.startswith("docs/"))
+    assert words < MANUAL_WORDS_MAX, f"the manual has {words:,} words: replace what it says twice with a link"
+
+
 def test_index_lists_every_page_for_a_repository_browser_and_for_sphinx() -> None:
     index = PAGES["docs/index.md"]
     pages = {page.removeprefix("docs/").removesuffix(".md") for page in PAGES.keys() - {"README.md", "docs/index.md"}}
@@ -88,6 +95,14 @@ def test_only_the_pages_on_upgrades_and_formats_speak_of_earlier_releases() -> N
     exempt = {"docs/guide/upgrading.md", "docs/internals/formats.md", "docs/internals/state.md"}
     earlier = re.compile(r"\b(?:Quorate|[Rr]eleases?|[Ww]orkers of|[Nn]odes of)\s0\.[1-4]\b")
     assert [page for page in PAGES.keys() - exempt if earlier.search(PAGES[page])] == []
+
+
+def test_pages_on_formats_name_the_rows_of_an_app() -> None:
+    pages = "".join(PAGES[f"docs/internals/{name}.md"] for name in ("formats", "state", "tasks"))
+    source = "".join(path.read_text(encoding="utf-8") for path in (TREE / "src/quorate/app").rglob("*.py"))
+    prefixes = set(re.findall(r'^[A-Z_]+: Final = b?"([a-z]+/(?:[a-z]+/)?|live/[a-z]+)"$', source, re.M))
+    assert {"stamps/", "tunnels/", "live/workers/"} <= prefixes
+    assert [prefix for prefix in prefixes if not re.search(rf"[`\n]{prefix}", pages)] == []
 
 
 def test_readme_marks_the_commands_that_the_gate_runs() -> None:
