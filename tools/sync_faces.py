@@ -46,7 +46,8 @@ RULES = [
 
 def without_brackets(text: str) -> str:
     """Remove the brackets around ``(await something).attribute``."""
-    while (start := text.find("(await ")) >= 0:
+    while bracket := re.search(r"(?<![\w)\]])\(await ", text):  # not the brackets of a call
+        start = bracket.start()
         depth, end = 0, start
         while depth or end == start:
             depth += (text[end] == "(") - (text[end] == ")")

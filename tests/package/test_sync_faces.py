@@ -6,13 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from sync_faces import PACKAGE, SOURCES, generated, twin_of
+from sync_faces import PACKAGE, SOURCES, for_threads, generated, twin_of
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_generated_classes_are_up_to_date(path: Path) -> None:
     pytest.importorskip("ruff")  # which formats them
     assert twin_of(path).read_text(encoding="utf-8") == generated(path), "run: python tools/sync_faces.py"
+
+
+def test_call_with_an_awaited_argument_keeps_its_brackets() -> None:
+    assert for_threads("len(await read()) + (await read()).size") == "len(read()) + read().size"
 
 
 def test_every_generated_file_has_a_source() -> None:
