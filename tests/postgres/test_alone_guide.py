@@ -18,6 +18,36 @@ from postgres.test_guide import shell
 
 pytestmark = pytest.mark.slow
 TREE = Path(__file__).parents[2]
+CART = """
+import asyncio
+import quorate.app as q
+
+app = q.App("carts")
+
+
+@app.task(retry=q.Retry(attempts=5))
+def send_receipt(cents: int) -> str:
+    return f"receipt for {cents} cents"
+
+
+@app.sharded()
+class Cart(q.Component[str]):
+    @q.call(idempotent=True)
+    async def add(self, cents: int) -> int:
+        total = await self.state.get(int, default=0) + cents
+        await self.state.put(total)
+        return total
+
+
+async def main():
+    async with app.run():
+        total = await Cart.at("anna").add(1290)
+        run = await send_receipt.start(total)
+        print(await run.result())
+
+
+asyncio.run(main())
+"""
 
 
 def blocks_of(page):
@@ -61,8 +91,8 @@ def test_app_moves_from_nodes_and_back(page):
 
 
 def test_readme_and_commands(page):
-    cart = next(block for block in blocks_of("README.md") if 'q.App("carts")' in block.text)
-    page.run(dataclasses.replace(cart, mark="file: cart.py"), "")
+    page.run(next(block for block in blocks_of("README.md") if ".candidate(" in block.text), "README.md")
+    (page.machine("") / "cart.py").write_text(CART, encoding="utf-8")
     shell(page, "python cart.py", "receipt for 1290 cents")
     shell(page, "python cart.py", "receipt for 2580 cents")  # the cart was stored
     shell(page, "quorate elect primary -- echo leading", "...leading...")
