@@ -44,7 +44,10 @@ class Sent(NamedTuple):
 def send(annotation, value):
     method = method_for(annotation)
     return Sent(
-        method, method.encode_arguments((value,), {}), method.step_digest((value,), {}), method.shape((value,), {})
+        method,
+        method.encode_arguments((value,), {}),
+        method.digests.step_digest((value,), {}),
+        method.digests.shape((value,), {}),
     )
 
 
@@ -52,7 +55,7 @@ def compare(old, new, *, has_data=False, has_shape=True):
     """Return the difference, if the journal has the digest, and perhaps the arguments and the shape."""
     if old.digest == new.digest:
         return None
-    return new.method.compare_steps(new.data, new.shape, old.data * has_data, old.digest, old.shape * has_shape)
+    return new.method.digests.compare_steps(new.data, new.shape, old.data * has_data, old.digest, old.shape * has_shape)
 
 
 def make_class(kind, name, fields):
@@ -343,7 +346,7 @@ def test_kept_result_without_a_shape_refuses_a_value_that_its_receiver_would_dro
     receiver = method_for(first)
     result = Result("key", 0, 0.0, msgspec.Raw(b"\x01"), digest=receiver.digest((first(1),), {}))
     sent = send(gained, order := gained(1, coupon="free"))
-    digest = sent.method.digest((order,), {})
+    digest = sent.method.digests.digest((order,), {})
     with pytest.raises(InvalidArgument, match="other arguments"):
         result.replay(CallId("key", 0, 0, 0.0, digest, shape=sent.shape, arguments=sent.data, method=receiver))
 
@@ -356,7 +359,7 @@ class Payment(pydantic.BaseModel):
 def test_nested_call_must_repeat_its_generated_values():
     method, shapes = method_for(Payment), {}
     for is_nested in False, True:
-        shapes[is_nested] = {method.shape((Payment(cents=1),), {}, is_nested) for _ in range(2)}
+        shapes[is_nested] = {method.digests.shape((Payment(cents=1),), {}, is_nested) for _ in range(2)}
     assert (len(shapes[False]), len(shapes[True])) == (1, 2)
 
 

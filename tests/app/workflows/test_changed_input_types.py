@@ -167,7 +167,7 @@ def test_digests_are_those_of_quorate_0_3():
     book = shop.Ledger.__quorate__.methods["book"]
     assert shop.program.describe(book, (Order("a", 5),), {})[0] == STEP_DIGEST
     assert shop.program.describe_input(Order("a", 5))[0] == INPUT_DIGEST
-    assert book.digest((Order("a", 5),), {}) == CALL_DIGEST
+    assert book.digests.digest((Order("a", 5),), {}) == CALL_DIGEST
 
 
 @pytest.mark.parametrize(
@@ -197,8 +197,8 @@ def test_result_that_quorate_0_3_kept_matches_a_type_with_a_new_field(stored):
     result = msgspec.msgpack.decode(msgspec.msgpack.encode(("key", 0, 0.0, 1, 0, stored, b"", 0)), type=Result)
 
     def repeat(*order):
-        digest = (book.digest if stored == CALL_DIGEST else book.step_digest)(order, {})
-        data, shape = book.encode_arguments(order, {}), book.shape(order, {})
+        digest = (book.digests.digest if stored == CALL_DIGEST else book.digests.step_digest)(order, {})
+        data, shape = book.encode_arguments(order, {}), book.digests.shape(order, {})
         return result.replay(CallId("key", 0, 0, 0.0, digest, shape=shape, arguments=data, method=book))
 
     assert bytes(repeat(WithCoupon("a", 5))) == b"\x01"

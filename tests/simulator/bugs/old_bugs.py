@@ -237,7 +237,13 @@ DEPLOYMENT_BUGS = (
         "changed-type-makes-run-stuck",
         "An open run is stuck after the class of a step's argument has gained or lost a field.",
         "6b623e06",
-        (Edit(PROGRAM, "return method.compare_steps(data, shape, stored, entry.digest, entry.shape)", 'return ""'),),
+        (
+            Edit(
+                PROGRAM,
+                "return method.digests.compare_steps(data, shape, stored, entry.digest, entry.shape)",
+                'return ""',
+            ),
+        ),
         WORKFLOW_TESTS + "test_changed_input_types.py::test_run_and_kept_results_survive_a_change_of_their_type",
     ),
     Mutation(
@@ -288,7 +294,7 @@ SLOT_MOVE_BUGS = (
         "stop-repeats-step",
         "A stopping worker does not wait for its steps within stop_seconds, so they are repeated.",
         "9c7db4d6",
-        (Edit("quorate.app.workflows.attempts.engine", "while self.waits_for_attempts and", "while False and"),),
+        (Edit("quorate.app.workflows.attempts.stopping", "while engine.waits_for_attempts and", "while False and"),),
     ),
     Mutation(
         "outage-counts-as-attempt",

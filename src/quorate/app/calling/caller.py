@@ -189,12 +189,14 @@ class Caller(BaseCaller):
         if call_id is not None:
             call.idempotency_key = (call_id.caller, call_id.number, call_id.lowest)
             headers = None if call.extra is None else call.extra.headers
-            digest = method.digest(outgoing.arguments, outgoing.named)
+            digest = method.digests.digest(outgoing.arguments, outgoing.named)
             call.extra = Extra(headers, call_id.expires - time.monotonic(), digest)
             call.extra.still_open, call.extra.is_for_message = call_id.still_open, call_id.is_for_message
-            call.extra.shape = method.shape(outgoing.arguments, outgoing.named, reference.idempotency_key is None)
+            call.extra.shape = method.digests.shape(
+                outgoing.arguments, outgoing.named, reference.idempotency_key is None
+            )
             if reference.idempotency_key is not None:
-                call.extra.request_digest = method.request_digest(outgoing.arguments, outgoing.named)
+                call.extra.request_digest = method.digests.request_digest(outgoing.arguments, outgoing.named)
             outgoing.outer = context
         elif reference.idempotency_key is not None and not method.is_read:
             raise InvalidArgument(f"{method.shown} takes no idempotency_key: declare it with @call(idempotent=True)")

@@ -12,7 +12,7 @@ import functools
 import inspect
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Container, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Coroutine
 from typing import (
     Any,
     Final,
@@ -29,9 +29,9 @@ from typing import (
 import msgspec
 
 from quorate._switches import check_switch, default_if_boolean
-from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod, digest_of_scalars
+from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod
 from quorate.app.core.durations import Duration, to_seconds
-from quorate.app.core.records.call_id import CallId
+from quorate.app.model.digests import ArgumentDigests
 from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.functions import call_function
 from quorate.app.model.introspection import read_signature
@@ -39,11 +39,10 @@ from quorate.app.model.retry import Retry
 from quorate.app.values.annotations import NO_DEFAULT, Field, class_of, fields_of, is_record, parts
 from quorate.app.values.checks import Checks
 from quorate.app.values.codec import Codec
-from quorate.app.values.fidelity import SCALARS, has_untyped_parts, is_equal
+from quorate.app.values.fidelity import is_equal
 from quorate.app.values.flags import copy_flags
 from quorate.app.values.generated import generated_paths, mark_generated
 from quorate.app.values.hidden import conceal, conceal_error, create_marking_function, needs_concealing
-from quorate.app.values.shapes import OldDigestTest, Shapes, is_comparable_without_shape
 from quorate.app.values.signatures import dropped_arguments, signature_of
 from quorate.app.values.tuples import ignoring_removed_fields, without_removed_fields
 from quorate.errors import CallFailed, ConfigError, InvalidArgument, LimitExceeded, Unsupported
@@ -280,9 +279,8 @@ class Method(BaseMethod):
         options = get_method_options(function)
         assert options is not None, "only marked functions are methods"
         self.component = component
-        self.name = (
-            "start" if hasattr(function, _STARTS_RUN_ATTRIBUTE) else name
-        )  # middleware sees one way to start a run
+        self._starts_run: Final = hasattr(function, _STARTS_RUN_ATTRIBUTE)
+        self.name = "start" if self._starts_run else name  # middleware sees one way to start a run
         self.tolerates_duplicates = hasattr(function, _TOLERATES_DUPLICATES_ATTRIBUTE)
         self.kind, self.idempotent, self.timeout, self.retention, self.retry, self.uses_thread = options
         self.encode: Final = codec.encode
@@ -315,23 +313,18 @@ class Method(BaseMethod):
             raise types.unusable(error) from error
         classes = [class_of(kind) for annotation in hints for kinds, _ in parts(annotation) for kind in kinds]
         self._has_records = any(map(is_record, classes))
-        self._has_factories: Final = any(
-            one.factory for cls in classes if models.is_model(cls) for one in fields_of(cls)
-        )
-        self._starts_run: Final = hasattr(function, _STARTS_RUN_ATTRIBUTE)
-        self._sends_generated_paths: Final = self._starts_run and self._has_factories
+        has_factories = any(one.factory for cls in classes if models.is_model(cls) for one in fields_of(cls))
+        self._sends_generated_paths: Final = self._starts_run and has_factories
         self.signature = signature_of(self.parameters, codec, has_notes=self._sends_generated_paths)
         """Sent with the arguments, so that another version of this method can detect the values that it would drop."""
-        self._shapes: Final = Shapes(codec, self.parameters)
-        self.match_varying: Final = self._shapes.match_varying
-        """Compares two results of :meth:`shape` for values whose encoding differs each time, as with encryption."""
-        self._may_have_records: Final = self._has_records or any(map(has_untyped_parts, hints))
-        self.needs_shape_if_stored: Final = not (self._has_records and all(map(is_comparable_without_shape, hints)))
-        """Whether the journal needs the arguments' :meth:`shape`, a digest of each field, besides their full values.
-
-        A replay uses the digests to compare old and new arguments after their classes have changed. It can do without
-        them if the stored values can still be decoded after such a change.
-        """
+        self.digests: Final = ArgumentDigests(
+            codec,
+            self.parameters,
+            self._bind,
+            self.decode_stored,
+            has_records=self._has_records,
+            has_factories=has_factories,
+        )
         self._encode_without_paths: Final = self._encode_arguments
         if self._sends_generated_paths:
             self._encode_arguments = lambda arguments: self._append_generated_paths(
@@ -410,90 +403,7 @@ class Method(BaseMethod):
             self._has_warned = True
             _log.warning("%s drops %s: annotate it with a class that has them", self.shown, ", ".join(dropped[:10]))
 
-    def request_digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
-        """Return a digest of the arguments that a repeated request must match, or empty bytes if it must match all.
-
-        The digest omits fields that a model has generated, and trailing arguments that have their default values, which
-        an older version may lack.
-        """
-        if not (self._has_factories or self._defaults):
-            return b""
-        values = self._without_last_defaults(self._bind(arguments, named))
-        if len(values) == len(self._names) and not self._has_factories:
-            return b""
-        return self.codec.digest(values, models.is_generated)
-
-    def digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
-        """Return a digest of arguments that can be encoded."""
-        return self.codec.digest(self._bind(arguments, named))
-
-    def step_digest(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> bytes:
-        """Return a digest of the arguments that differ from their defaults, so that a method can gain parameters."""
-        if not (self._defaults or named) and SCALARS.issuperset(map(type, arguments)):  # fast path, same digest
-            return digest_of_scalars(arguments)
-        return self._step_digest(self._bind(arguments, named), models.is_generated)
-
-    def _step_digest(self, values: Sequence[Any], omit: models.Omit, lacks: models.Omit | None = None) -> bytes:
-        given = [
-            (position, value)
-            for position, (value, name) in enumerate(zip(values, self._names, strict=True))
-            if name not in self._defaults or not is_equal(value, self._defaults[name])
-        ]
-        return self.codec.digest(given, omit, lacks) if given else b""
-
-    def _without_last_defaults(self, arguments: Sequence[Any]) -> list[Any]:
-        values = list(arguments)
-        while values and is_equal(values[-1], self._defaults.get(self._names[len(values) - 1], NO_DEFAULT)):
-            values.pop()
-        return values
-
-    def shape(self, arguments: tuple[Any, ...], named: dict[str, Any], is_nested: bool = False) -> bytes:
-        """Return a summary by which the arguments can be compared after their classes change, or b"" if not needed."""
-        if not (self._may_have_records or self.codec.unstable_classes):
-            return b""
-        # The caller of a nested call goes on with its own generated values, so the receiver must have had the same.
-        return self._shapes.of(self._bind(arguments, named), keeps_generated=is_nested)
-
-    def compare_steps(
-        self, data: bytes, shape: bytes, old_data: bytes, old_digest: bytes, old_shape: bytes
-    ) -> str | None:
-        """Return how the arguments of a step differ from stored ones, or None if they match. The text may be empty."""
-        if Shapes.match(old_shape, shape):
-            return None
-        if (values := self._read(data)) is None:
-            return ""
-        return self._shapes.difference(
-            values, shape, self._read(old_data), old_shape,
-            lambda generated, lacks: self._step_digest(values, generated, lacks) == old_digest,
-        )  # fmt: skip
-
-    def compare_calls(self, call_id: CallId, digests: set[bytes], shape: bytes) -> str | None:
-        """Return how a call differs from one with these digests and this shape, or None if it does not."""
-        if Shapes.match(shape, call_id.shape):
-            return None
-        if (values := self._read(call_id.arguments)) is None:
-            return ""
-        difference = self._shapes.difference(values, call_id.shape, None, shape, self._test_for(values, digests))
-        if difference is None and not self._shapes.matches_old_digest(
-            values, call_id.shape, self._test_for(values, call_id.digests)
-        ):
-            return ""  # this version of the method has dropped a part of what the caller sent
-        return difference
-
-    def _test_for(self, values: tuple[Any, ...], digests: set[bytes]) -> OldDigestTest:
-        """Return the test for the digests of a call, which may be nested, have a key, or come from a run."""
-        counts = range(len(self._without_last_defaults(values)), len(values) + 1)
-
-        def has_digest(generated: models.Omit, lacks: models.Omit) -> bool:
-            return self._step_digest(values, generated, lacks) in digests or any(
-                self.codec.digest(values[:count], omit, lacks) in digests
-                for count in counts
-                for omit in (models.is_excluded, generated)
-            )
-
-        return has_digest
-
-    def _read(self, data: bytes) -> tuple[Any, ...] | None:
+    def decode_stored(self, data: bytes) -> tuple[Any, ...] | None:
         """Decode arguments for a comparison. Returns None if there are none, or today's types cannot read them."""
         with contextlib.suppress(InvalidArgument):
             return self.decode_arguments(data) if data else None

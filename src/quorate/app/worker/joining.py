@@ -25,6 +25,7 @@ from quorate.app.worker.runs import WorkerRuns
 from quorate.app.worker.setup import WorkerSetup
 from quorate.app.worker.storage import WorkerStorage
 from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.stopping import UnfinishedAttempts
 
 __all__ = ["describe_worker", "join", "new_membership"]
 
@@ -94,7 +95,7 @@ async def new_membership(
         excludes_older=storage.is_external,
         check=indexes.join,
         on_lost=on_lost,
-        work=engine,
+        work=None if engine is None else UnfinishedAttempts(engine),
         process=own_process,
     )
     storage.binding.on_went_back(functools.partial(indexes.went_back, membership.rejoin))

@@ -25,6 +25,13 @@ class Comparer(Protocol):
         """Return how a call differs from one with these digests and this shape, or None if it does not."""
 
 
+class CalledMethod(Protocol):
+    """The method that receives a call."""
+
+    @property
+    def digests(self) -> Comparer: ...
+
+
 class CallId(msgspec.Struct, gc=False):
     """Identifies an idempotent call, and stays the same across retries.
 
@@ -52,7 +59,7 @@ class CallId(msgspec.Struct, gc=False):
     shape: bytes = b""
     """What it takes to compare the arguments after their types have changed; see ``values/shapes.py``."""
     arguments: bytes = b""
-    method: Comparer | None = None
+    method: CalledMethod | None = None
     """The receiver uses these two if the digests of a repeated call differ."""
     difference: str = ""
     """The field for which the receiver has refused a repeated call, if it is known."""

@@ -64,7 +64,7 @@ class Result(msgspec.Struct, array_like=True, frozen=True, gc=False):
         stored, given = {self.digest, self.request_digest} - {b""}, call_id.digests
         if not (stored and given and stored.isdisjoint(given)):
             return None
-        return "" if call_id.method is None else call_id.method.compare_calls(call_id, stored, self.shape)
+        return "" if call_id.method is None else call_id.method.digests.compare_calls(call_id, stored, self.shape)
 
 
 class Head(msgspec.Struct, array_like=True, frozen=True, gc=False, omit_defaults=True):

@@ -157,6 +157,8 @@ class DetachedAttempts:
         self.origins: Final[dict[str, Origin]] = {}
         self.holding_runs: Final[dict[Holder, RunWithAttempts]] = {}
         """The loaded runs that have begun attempts here. Those attempts are kept if their run is unloaded."""
+        self.tokens_to_forget: Final[dict[str, list[str]]] = {}
+        """For each worker that is being told to forget attempts, the tokens to send next; see ``forget_attempt()``."""
         self.lost_sessions = 0
         self.has_new_doubts: Final = asyncio.Event()
         self._deadlines = deadlines

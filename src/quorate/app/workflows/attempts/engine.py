@@ -42,8 +42,6 @@ __all__ = ["Engine", "programs_of"]
 LOADING_RUNS_MAX: Final = 32
 """How many runs one worker reads and replays at a time."""
 FINISH_POLL_SECONDS: Final = 0.02
-REJOIN_SECONDS: Final = 2.0
-"""How long a stopping worker without peers keeps a result. A peer that has lost its session is back within this."""
 STOP_NOTICE_POLLS: Final = 50
 """Counting polls, and not time, gives a stalled event loop the chance to handle its own stop signal."""
 
@@ -119,8 +117,6 @@ class Engine:
         self.process: Final = process
         """The id of this worker's process, or empty if its attempts end with its session."""
         self._last_holder_number = 0
-        self.tokens_to_forget: Final[dict[str, list[str]]] = {}
-        """For each worker that is being told to forget attempts, the tokens to send next; see ``forget_attempt()``."""
         self.waits_for_attempts = True
         """Whether a stopping worker waits for its attempts. A test may clear it."""
         self.limit_clients: Final = limit_clients
@@ -237,16 +233,6 @@ class Engine:
         self.is_stopping = True
         self.detached.has_new_doubts.set()
 
-    @property
-    def keeps_attempts(self) -> bool:
-        """See :class:`UnfinishedWork`."""
-        return self.waits_for_attempts and bool(self.detached.attempts or self.detached.holding_runs)
-
-    @property
-    def lacks_owners(self) -> bool:
-        """See :class:`UnfinishedWork`."""
-        return not all(map(self.has_owner, self.detached.list_doubts()))
-
     async def await_stop_notice(self) -> None:
         """Wait about a second for :meth:`stop`. A signal for all processes may end an attempt's program first."""
         with contextlib.suppress(asyncio.CancelledError):  # the attempt has its error already
@@ -263,36 +249,6 @@ class Engine:
         """Wait until this worker has a live session again, or is stopping."""
         while not (self.is_alive() or self.is_stopping):
             await asyncio.sleep(FINISH_POLL_SECONDS)
-
-    async def finish(self, deadline: float) -> None:
-        """Wait until the running steps have ended and their results are stored, or until the deadline."""
-        had_peers_at = time.monotonic()
-        while self.waits_for_attempts and self.is_alive() and time.monotonic() < deadline:
-            detached, has_peers = self.detached.attempts.values(), len(self.table.workers) > 1
-            if has_peers or self.absences.describe():
-                had_peers_at = time.monotonic()
-            # A detached attempt is one whose run is elsewhere. If there are other workers, or one may be rejoining,
-            # wait until the run's owner has fetched the result. Do so too if this worker owns the run, but cannot
-            # load it yet. Otherwise wait only while the attempt runs, because a worker may join and fetch the result.
-            expects_peer = time.monotonic() < had_peers_at + REJOIN_SECONDS
-            must_wait = any(expects_peer or not attempt.task.done() for attempt in detached) or any(
-                origin.runner.process and self.has_owner(origin) for origin in self.detached.origins.values()
-            )
-            # A run that has just moved here may have an attempt in another worker that is stopping too. That worker
-            # waits for its result to be fetched, so wait until the run is loaded here and has asked for it.
-            may_collect = has_peers and self._is_loading_runs()
-            if not (must_wait or may_collect or self.tokens_to_forget or any(run.has_attempts for run in self.busy)):
-                return
-            await asyncio.sleep(FINISH_POLL_SECONDS)
-
-    def _is_loading_runs(self) -> bool:
-        """Return whether runs that have work to do are still being found or loaded."""
-        scheduler = self.dispatcher.scheduler
-        return scheduler.is_reading or any(
-            item.entry_kind == "reminder" and item.owned.definition.is_workflow and not item.owned.closing
-            for item in scheduler.items.values()
-            if item.state in ("queued", "starting", "running")
-        )
 
     def retry_time(self) -> float:
         """Return when to reload a run whose commit was refused. The pause doubles as long as no commit succeeds."""

@@ -169,16 +169,16 @@ def forget_attempt(engine: Engine, runner: AttemptToken) -> None:
     """In the background, tell the worker ``runner`` to drop its attempt, whose result is stored or no longer needed."""
     if runner.token in engine.detached.attempts:
         engine.detached.forget(runner.token)
-    elif runner.worker in engine.tokens_to_forget:
-        engine.tokens_to_forget[runner.worker].append(runner.token)
+    elif runner.worker in engine.detached.tokens_to_forget:
+        engine.detached.tokens_to_forget[runner.worker].append(runner.token)
     else:
-        engine.tokens_to_forget[runner.worker] = [runner.token]
+        engine.detached.tokens_to_forget[runner.worker] = [runner.token]
         engine.environment.tasks.start(_send_tokens_to_forget(engine, runner.worker))
 
 
 async def _send_tokens_to_forget(engine: Engine, name: str) -> None:
     """Send the tokens that are waiting for a worker. Those that come up during a request share the next one."""
-    tokens = engine.tokens_to_forget[name]
+    tokens = engine.detached.tokens_to_forget[name]
     try:
         while tokens and (worker := engine.table.workers.get(name)) is not None:
             count = FORGOTTEN_AT_ONCE if worker.format >= QUEUES_FORMAT else 1
@@ -187,4 +187,4 @@ async def _send_tokens_to_forget(engine: Engine, name: str) -> None:
             with contextlib.suppress(QuorateError):  # that worker then drops them after RESULT_RETENTION_SECONDS
                 await _ask_worker(engine, name, Forget(first, others))
     finally:
-        del engine.tokens_to_forget[name]
+        del engine.detached.tokens_to_forget[name]

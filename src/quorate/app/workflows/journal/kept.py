@@ -41,7 +41,9 @@ SAVED: Final = "saved/"
 
 def has_same_arguments(step: Step, other: Step | JournalEntry) -> bool:
     """Return whether two steps have the same arguments, even if encryption gives them different digests."""
-    return step.digest == other.digest or bool(step.shape and step.method.match_varying(other.shape, step.shape))
+    return step.digest == other.digest or bool(
+        step.shape and step.method.digests.match_varying(other.shape, step.shape)
+    )
 
 
 def find_saved_key(step: Step, saved: Mapping[Any, list[Any]], source_of: Callable[[Any], Step | JournalEntry]) -> Any:

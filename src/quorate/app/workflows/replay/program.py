@@ -286,14 +286,16 @@ class Program:
         """
         if method.name == "start":
             self._start_methods[method.component] = method
-        digest = method.step_digest(arguments, named)
+        digest = method.digests.step_digest(arguments, named)
         # The journal stores short arguments in full, so a replay can usually compare them without a shape. An
         # idempotent call still needs a shape, because its receiver compares the arguments of a repeated call without
         # having stored them. Values that are encoded differently each time, such as encrypted ones, also need a shape.
-        can_omit_shape = not (method.needs_shape_if_stored or method.is_exactly_once or method.codec.unstable_classes)
+        can_omit_shape = not (
+            method.digests.needs_shape_if_stored or method.is_exactly_once or method.codec.unstable_classes
+        )
         if can_omit_shape and len(method.encode_arguments(arguments, named)) <= STORED_BYTES_MAX:
             return digest, b""
-        return digest, method.shape(arguments, named)
+        return digest, method.digests.shape(arguments, named)
 
     def arguments_difference(
         self, method: Method, data: bytes, digest: bytes, entry: JournalEntry, shape: bytes = b""
@@ -309,7 +311,7 @@ class Program:
         if (start := self._start_methods.get(method.component)) is not None:
             stored = stored and start.unwrap(method, stored)[1]
             method, data = start.unwrap(method, data)
-        return method.compare_steps(data, shape, stored, entry.digest, entry.shape)
+        return method.digests.compare_steps(data, shape, stored, entry.digest, entry.shape)
 
     def describe_input(self, input: Any) -> tuple[bytes, bytes]:
         """Return the ``digest`` and the ``shape`` of a run's input, as :meth:`describe` does for a step's arguments.
