@@ -73,7 +73,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: worker
-          image: example.org/quorate:0.7.0
+          image: example.org/quorate:0.8.0
           command: [quorate, app, run, "auction:app"]
           args:
             - --listen=0.0.0.0:7500

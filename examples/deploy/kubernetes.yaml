@@ -64,7 +64,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: quorate
-          image: example.org/quorate:0.7.0
+          image: example.org/quorate:0.8.0
           command: [quorate, serve]
           env:
             - name: QUORATE_NAME
