@@ -344,7 +344,7 @@ def test_type_with_too_many_fields_has_a_short_shape_that_ignores_added_ones():
 def test_kept_result_without_a_shape_refuses_a_value_that_its_receiver_would_drop():
     first, gained, _ = versions("struct")
     receiver = method_for(first)
-    result = Result("key", 0, 0.0, msgspec.Raw(b"\x01"), digest=receiver.digest((first(1),), {}))
+    result = Result("key", 0, 0.0, msgspec.Raw(b"\x01"), digest=receiver.digests.digest((first(1),), {}))
     sent = send(gained, order := gained(1, coupon="free"))
     digest = sent.method.digests.digest((order,), {})
     with pytest.raises(InvalidArgument, match="other arguments"):
