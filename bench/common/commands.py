@@ -37,6 +37,7 @@ SUBJECTS = {
         "console": ("components.console:main", "pages of the console with a million keys"),
     },
     "Embedding": {
+        "core": ("micro.core:main", "the ring, the log, a local read and a lock, next to uhashring and plain Python"),
         "gil": ("embedding.gil:main", "puts while Python code runs in the leader's process or holds the GIL"),
         "caller": ("embedding.caller:main", "what locks, conditional writes and local reads cost their caller"),
         "host-loop": ("embedding.host_loop:main", "the delay that a node adds to its process's event loop"),
@@ -62,16 +63,16 @@ SUBJECTS = {
         "through": ("peers.through:main", "Quorate over ZooKeeper, etcd or Consul, next to their own clients"),
         "stored-state": ("peers.stored_state:main", "stored increments, hot keys, messages and maps, next to Restate"),
         "http": ("peers.http_routes:main", "stored calls through the router, next to a route by hand and Restate"),
-        "workflows": ("workflows:main", "workflows, next to Restate, DBOS and Temporal"),
+        "workflows": ("peers.workflows:main", "workflows, next to Restate, DBOS and Temporal"),
         "postgres-alone": ("peers.postgres_alone:main", "PostgreSQL alone, next to asyncpg, etcd, nodes and DBOS"),
-        "limits": ("limits:main", "contended limits, long queues and outputs, next to a queue of DBOS"),
+        "limits": ("components.limits:main", "contended limits, long queues and outputs, next to a queue of DBOS"),
         "tasks": ("components.tasks:main", "tasks next to five other queues; the outbox; schedules"),
         "hosting": ("hosting.parts:main", "repeated and lost tasks in outages, next to Procrastinate and Celery"),
         "threads": ("components.threads:main", "plain tasks in threads and in processes, and calls beside them"),
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },
     "Tools": {
-        "figures": ("common.figures:main", "all figures of the manual and the README, in about three hours"),
+        "figures": ("figures.publish:main", "the figures of the manual and the README, in about half an hour"),
         "builds": ("common.builds:main", "the micro-benchmarks with several builds in turns"),
         "machine": ("common.output:print_machine", "the processor, the disk's sync time, Python's build and speed"),
         "unit": ("common.unit:main", "processor time of a command, as a multiple of a fixed Python loop"),
@@ -87,16 +88,15 @@ def print_help() -> None:
         print(f"\n{subject}:", *(f"  {name:17}{summary}" for name, (_, summary) in commands.items()), sep="\n")
 
 
-def main(given_name: str) -> None:
-    """Run a benchmark with the options in sys.argv. Accept `call_cost` and `call_cost.py` for `call-cost`."""
-    if given_name in ("-h", "--help"):
+def main(name: str) -> None:
+    """Run a benchmark with the options in sys.argv."""
+    if name in ("-h", "--help"):
         print_help()
         return
-    name = given_name.removesuffix(".py").replace("_", "-")
     if name not in FUNCTIONS:
         matches = difflib.get_close_matches(name, FUNCTIONS)
         advice = f"did you mean {' or '.join(matches)}? " if matches else ""
-        print(f"unknown benchmark {given_name!r}: {advice}`python -m bench` lists all names", file=sys.stderr)
+        print(f"unknown benchmark {name!r}: {advice}`python -m bench` lists all names", file=sys.stderr)
         raise SystemExit(2)
     sys.argv[0] = f"python -m bench {name}"  # argparse shows this in the usage line
     sys.exit(pkgutil.resolve_name(FUNCTIONS[name])())

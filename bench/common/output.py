@@ -4,24 +4,39 @@ from __future__ import annotations
 
 import argparse
 import os
+import statistics
+import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 from common.environment import loop_seconds, processor_model, python_build, sync_seconds
+from common.processes import BENCH
 from quorate.raft import BUILD
 
+ROUNDS_MIN = 3
 
-def machine(folder: str | Path | None = None) -> str:
+
+def machine(folder: str | Path | None = None, *, load: str | None = None) -> str:
     """Describe the machine, the builds and the load of the last minute. Figures of a busy machine mean little.
 
-    The disk is that of ``folder``, or else that of temporary files.
+    The disk is that of ``folder``, or else that of temporary files. ``load`` replaces the load average.
     """
+    load = load or f"load {os.getloadavg()[0]:.1f}"
     return (
         f"{processor_model()}, {os.cpu_count()} cores, disk sync {1e6 * sync_seconds(folder):,.0f} µs, "
-        f"{python_build()}, Python loop {1e9 * loop_seconds():.0f} ns, build {BUILD}, load {os.getloadavg()[0]:.1f}"
+        f"{python_build()}, Python loop {1e9 * loop_seconds():.0f} ns, build {BUILD}, {load}"
     )
+
+
+def current_commit() -> str:
+    """Return the commit of this working tree, followed by `+` if the tree has changes."""
+    command = ["git", "describe", "--always", "--dirty=+", "--exclude=*"]
+    try:
+        return subprocess.run(command, cwd=BENCH, capture_output=True, text=True).stdout.strip() or "unknown"
+    except OSError:
+        return "unknown"
 
 
 def print_machine() -> None:
@@ -31,6 +46,17 @@ def print_machine() -> None:
     if folder and not os.path.isdir(folder):
         parser.error(f"invalid --dir {folder!r}: expected an existing folder")
     print(machine(folder))
+
+
+def spread(rounds: Iterable[float], form: str = ",.0f", unit: str = "") -> str:
+    """Return the median and the range of some rounds, such as ``12 ms (10–15)``.
+
+    Fewer than ROUNDS_MIN get no range, and `figures` refuses a figure without one.
+    """
+    if not (values := sorted(rounds)):
+        return "–"
+    median = f"{statistics.median(values):{form}} {unit}".strip()
+    return f"{median} ({values[0]:{form}}–{values[-1]:{form}})" if len(values) >= ROUNDS_MIN else median
 
 
 def table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

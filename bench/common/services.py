@@ -5,12 +5,21 @@ from __future__ import annotations
 import runpy
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from common.private_network import isolate_network
+
 SERVERS = Path(__file__).resolve().parents[2] / "tests" / "backends" / "servers.py"
+
+
+def isolate_services(names: Iterable[str]) -> None:
+    """Download the servers that are missing, and then start this program again in a private network."""
+    for name in names:
+        runpy.run_path(str(SERVERS))["prepare"](name)
+    isolate_network()
 
 
 @contextmanager

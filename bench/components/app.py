@@ -30,10 +30,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Final
 
 import quorate.app as q
-from common.output import machine, table
+from common.output import machine, spread, table
+from common.private_network import isolate_network
 from common.processes import MAIN, child, processor_seconds, receive, resident_bytes, send
 from common.pythons import comparable_python
-from peers.private_network import is_isolated, isolate_network
 from quorate.client.runner import AsyncRunner
 from quorate.testing import ProcessCluster
 
@@ -306,7 +306,7 @@ async def measure_calls(call: Call, server: int, count: int) -> dict[str, float]
     return {"p50_us": p50, "per_second": per_second, "used_us": (used() - before) / count * 1e6}
 
 
-async def calls(url: str, rounds: int) -> dict[str, list[dict[str, float]]]:
+async def calls(url: str, rounds: int, with_ray: bool) -> dict[str, list[dict[str, float]]]:
     """Measure each kind of call. They take turns, so that a busy moment affects all of them."""
     app, Bench = make_app(SLOTS[0])
     results: dict[str, list[dict[str, float]]] = {}
@@ -333,7 +333,7 @@ async def calls(url: str, rounds: int) -> dict[str, list[dict[str, float]]]:
         if importlib.util.find_spec("grpc") is not None:
             server = stack.enter_context(child([*COMMAND, "--grpc"]))
             kinds["grpc.aio"] = await stack.enter_async_context(grpc_caller(receive(server))), server.pid
-        if is_isolated():
+        if with_ray:
             kinds["Ray"] = stack.enter_context(ray_caller())
         for _ in range(rounds):
             for name, (call, pid) in kinds.items():
@@ -489,9 +489,9 @@ async def memory(url: str, keys: int) -> dict[str, float]:
             return {"keys": keys, "bytes_per_key": (resident_bytes(process.pid) - before) / keys}
 
 
-def ratio(rows: list[dict[str, float]], name: str, others: list[dict[str, float]], other: str = "") -> str:
+def ratio(rows: list[dict[str, float]], name: str, others: list[dict[str, float]]) -> str:
     """Return the median of the ratios of the rounds."""
-    return f"{statistics.median(row[name] / peer[other or name] for row, peer in zip(rows, others, strict=True)):.2f}×"
+    return f"{statistics.median(row[name] / peer[name] for row, peer in zip(rows, others, strict=True)):.2f}×"
 
 
 def report_moves(moves: dict[int, dict[str, float]]) -> Iterator[str]:
@@ -506,30 +506,23 @@ def report_moves(moves: dict[int, dict[str, float]]) -> Iterator[str]:
         )
 
 
+def report_calls(calls: dict[str, list[dict[str, float]]]) -> list[str]:
+    forms = {"p50_us": ",.0f", "per_second": ",.0f", "used_us": ".1f"}
+    rows = [
+        [name, *(spread((one[figure] for one in rounds), form) for figure, form in forms.items())]
+        for name, rounds in calls.items()
+        if name != "state"
+    ]
+    stored = spread((one["add_us"] / one["put_us"] for one in calls["state"]), ".1f")
+    return [
+        table(["call", "p50, µs", f"calls/s, {OUTSTANDING} outstanding", "processor time, µs"], rows),
+        f"A stored increment takes {stored} times as long as a durable put (p50).",
+    ]
+
+
 def report(results: dict[str, Any]) -> str:
     """Return the results in Markdown."""
-    echo, state = results["calls"]["echo"], results["calls"]["state"]
-    rows = [
-        [name, f"{statistics.median(row['p50_us'] for row in rounds):.0f}", ratio(rounds, "p50_us", echo),
-         f"{statistics.median(row['per_second'] for row in rounds):,.0f}", ratio(rounds, "per_second", echo),
-         f"{statistics.median(row['used_us'] for row in rounds):.1f}", ratio(rounds, "used_us", echo)]
-        for name, rounds in results["calls"].items() if name != "state"
-    ]  # fmt: skip
-    lines = [
-        table(
-            [
-                "call",
-                "p50, µs",
-                "of the echo",
-                f"calls/s, {OUTSTANDING} outstanding",
-                "of the echo",
-                "processor time, µs",
-                "of the echo",
-            ],
-            rows,
-        ),
-        f"A stored increment takes {ratio(state, 'add_us', state, 'put_us')} the time of a durable put (p50).",
-    ]
+    lines = report_calls(results["calls"])
     lines += report_moves(results["moves"])
     rolling = results["restart"]
     lines.append(
@@ -542,16 +535,18 @@ def report(results: dict[str, Any]) -> str:
     return "\n\n".join([results["machine"], *lines])
 
 
-async def measure(rounds: int, keys: int) -> dict[str, Any]:
+async def measure(options: argparse.Namespace) -> dict[str, Any]:
     results: dict[str, Any] = {"machine": machine()}
     with tempfile.TemporaryDirectory() as folder, ProcessCluster(3, directory=folder) as cluster:
         if DISTANCE in os.environ:
             results["moves"] = {slots: await moves(f"{cluster.url}/moves", slots) for slots in SLOTS}
             return results
-        results["calls"] = await calls(cluster.url, rounds)
+        results["calls"] = await calls(cluster.url, options.rounds, options.ray)
+        if options.only_calls:
+            return results
         results["moves"] = {slots: await moves(f"{cluster.url}/moves", slots) for slots in SLOTS}
         results["restart"] = await restart(f"{cluster.url}/restart")
-        results["memory"] = await memory(f"{cluster.url}/memory", keys)
+        results["memory"] = await memory(f"{cluster.url}/memory", options.keys)
     return results
 
 
@@ -573,6 +568,7 @@ def main() -> None:
         parser.add_argument("--rounds", type=int, default=5)
         parser.add_argument("--keys", type=int, default=100_000, help="active keys when measuring memory")
         parser.add_argument("--distance", type=float, help="only measure moves, and add these seconds to each request")
+        parser.add_argument("--only-calls", action="store_true", help="skip moves, restarts and memory")
         parser.add_argument("--json", action="store_true")
         parser.add_argument(
             "--before", type=comparable_python, metavar="PYTHON", help="only measure calls, next to another build"
@@ -589,10 +585,12 @@ def main() -> None:
         if options.distance is not None:
             os.environ[DISTANCE] = str(options.distance)
             add_distance(options.distance)
-        results = asyncio.run(measure(options.rounds, options.keys))
+        results = asyncio.run(measure(options))
         if options.json:
             print(json.dumps(results))
         elif options.distance is not None:
             print("\n\n".join([results["machine"], *report_moves(results["moves"])]))
+        elif options.only_calls:
+            print("\n\n".join([results["machine"], *report_calls(results["calls"])]))
         else:
             print(report(results))

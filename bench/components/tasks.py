@@ -20,9 +20,9 @@ import argparse
 import importlib
 
 from common.output import machine
+from common.private_network import isolate_network
 from components.outbox import measure_outbox
 from components.schedules import measure_schedules
-from peers.private_network import isolate_network
 from peers.queues.candidates import KINDS, PEERS, WORKLOADS
 from peers.queues.common import run
 from peers.queues.rates import print_rates
@@ -70,7 +70,7 @@ def main() -> None:
     parser.add_argument("--schedule-seconds", type=float, default=150.0, help="how long their due times are observed")
     options = parser.parse_args()
     if any(getattr(options, peer) for peer in PEERS):
-        isolate_network(as_root=False)  # PostgreSQL refuses a user who is mapped to root
+        isolate_network()
     print(machine())
     for name in options.only:
         print(flush=True)

@@ -2,7 +2,8 @@
 
 Three processes each run a node that syncs its log, and a replica. Commands and puts come from the leader's process. A
 command sets one of 1,000 keys of a dictionary to 100 bytes. PySyncObj does the same in three processes, tuned for
-throughput and without a journal. Its figure is left out unless it is installed. Needs Linux.
+throughput and without a journal. Its figure is left out unless it is installed. Rates have 1,024 commands outstanding.
+Needs Linux.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ import threading
 import time
 import timeit
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 import quorate
 from common.nodes import FOLLOWER, LEADER, asyncio_client, free_addresses
-from common.output import machine, table
+from common.output import machine, spread, table
 from common.processes import MAIN, TIMEOUT, child, receive, resident_bytes, send
 from common.workloads import KEYS, VALUE, flood_with_callbacks, flood_with_tasks, key
 
@@ -134,12 +135,21 @@ async def median_times(seconds: float, *operations: Callable[[], Any]) -> list[f
     return [statistics.median(own) * 1e6 for own in times]
 
 
-def row(title: str, unit: str, ours: float, other: float, yardstick: str) -> list[str]:
-    compared = [f"{yardstick}: {other:,.0f}{unit}", f"{ours / other:.2f}"] if other else ["", ""]
-    return [title, f"{ours:,.0f}{unit}", *compared]
+class Pair(NamedTuple):
+    """One round's figure of a replicated object, and that of its yardstick, which is 0 if that is not installed."""
+
+    title: str
+    ours: float
+    other: float
+    yardstick: str
 
 
-async def call_and_read(face: str, client: Any, replica: Any, seconds: float) -> list[list[str]]:
+def row(rounds: Sequence[Pair]) -> list[str]:
+    ours, others = spread(pair.ours for pair in rounds), spread(pair.other for pair in rounds if pair.other)
+    return [rounds[0].title, ours, f"{rounds[0].yardstick}: {others}" if rounds[0].other else ""]
+
+
+async def call_and_read(face: str, client: Any, replica: Any, seconds: float) -> list[Pair]:
     call, put = await median_times(
         seconds, lambda: replica.call(Table.set, NAMES[0], VALUE), lambda: client.put(NAMES[0], VALUE)
     )
@@ -149,39 +159,39 @@ async def call_and_read(face: str, client: Any, replica: Any, seconds: float) ->
         for manager in ("replica.read()", "lock")
     )
     return [
-        row(f"one command at a time, {face}", " µs", call, put, "a put"),
-        row(f"`with replica.read()`, {face}", " ns", read, lock, "`threading.Lock`"),
+        Pair(f"one command, {face}, µs", call, put, "a put"),
+        Pair(f"`replica.read()`, {face}, ns", read, lock, "`threading.Lock`"),
     ]
 
 
-async def measure_faces(node: quorate.Node, seconds: float, peer: float, wait: Callable[[], None]) -> list[list[str]]:
+async def measure_faces(node: quorate.Node, seconds: float, peer: float, wait: Callable[[], None]) -> list[Pair]:
     async with asyncio_client(node) as client, client.replicated("table", Table, timeout=TIMEOUT) as replica:
         rows = await call_and_read("asyncio", client, replica, seconds)
         samples = await flood_with_tasks(lambda name, value: replica.call(Table.set, name, value), WINDOW, seconds)
-        rows.append(row("1,024 outstanding, asyncio", "/s", len(samples.times) / samples.elapsed, peer, "PySyncObj"))
+        rows.append(Pair("commands/s, asyncio", len(samples.times) / samples.elapsed, peer, "PySyncObj"))
     wait()
     with node.client() as threads, threads.replicated("table", Table, timeout=TIMEOUT) as twin:
         rows += await call_and_read("threads", threads, twin, seconds)
         rate = flood(twin, NAMES, len(samples.times), VALUE)
-        return [*rows, row("1,024 outstanding, threads", "/s", rate, peer, "PySyncObj")]
+        return [*rows, Pair("commands/s, threads", rate, peer, "PySyncObj")]
 
 
-def measure_load(client: quorate.Client, entries: int) -> list[str]:
+def measure_load(client: quorate.Client, entries: int, rounds: int) -> list[str]:
     """Time a new replica, which reads a snapshot and whatever log the commands have left after it."""
     with client.replicated("large", Table, timeout=TIMEOUT) as replica:
         flood(replica, [f"key-{number}" for number in range(entries)], entries, bytes(8))
         with replica.read() as state:
             data = msgspec.msgpack.encode(state)
-    loads, decodes = [], []
-    for _ in range(3):
+    pairs = []
+    for _ in range(rounds):
         start = time.perf_counter()
         with client.replicated("large", Table, timeout=TIMEOUT):
             loaded = time.perf_counter()
             decoded = msgspec.msgpack.decode(data, type=Table)
-            decodes.append(time.perf_counter() - loaded)
-        loads.append(loaded - start)
+            load_ms, decode_ms = 1e3 * (loaded - start), 1e3 * (time.perf_counter() - loaded)
+        pairs.append(Pair(f"a new replica of {entries:,} entries, ms", load_ms, decode_ms, "decoding them"))
         del decoded
-    return row(f"a new replica of {entries:,} entries", " ms", min(loads) * 1e3, min(decodes) * 1e3, "decoding them")
+    return row(pairs)
 
 
 def measure_growth(client: quorate.Client, commands: int) -> list[list[str]]:
@@ -196,9 +206,10 @@ def measure_growth(client: quorate.Client, commands: int) -> list[list[str]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=3.0, help="of each latency and rate (default: 3)")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=2.0, help="of each latency and rate (default: 2)")
     parser.add_argument("--entries", type=int, default=1_000_000, help="of the large state (default: a million)")
-    parser.add_argument("--commands", type=int, default=10_000_000, help="of the long run (default: ten million)")
+    parser.add_argument("--commands", type=int, default=10_000_000, help="of the long run; 0 skips it")
     parser.add_argument("--dir", help="a folder on the disk for the logs (default: that of temporary files)")
     parser.add_argument("--member", type=json.loads, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -207,7 +218,8 @@ def main() -> None:
         return
 
     print(machine(options.dir), end="\n\n", flush=True)
-    peer = pysyncobj_rate(options.seconds) if importlib.util.find_spec("pysyncobj") else 0.0
+    has_peer = importlib.util.find_spec("pysyncobj")
+    peer_rates = [pysyncobj_rate(options.seconds) if has_peer else 0.0 for _ in range(options.rounds)]
     with tempfile.TemporaryDirectory(dir=options.dir) as folder, ExitStack() as stack:
         addresses = free_addresses()
         wait = start_followers(stack, addresses, folder)
@@ -215,9 +227,11 @@ def main() -> None:
         client = stack.enter_context(node.client())
         wait()
         client.transfer_leadership("a")
-        rows = asyncio.run(measure_faces(node, options.seconds, peer, wait))
-        growth = measure_growth(client, options.commands)
+        rounds = [asyncio.run(measure_faces(node, options.seconds, rate, wait)) for rate in peer_rates]
+        rows = [row(pairs) for pairs in zip(*rounds, strict=True)]
+        growth = measure_growth(client, options.commands) if options.commands else []
         wait()
-        rows.append(measure_load(client, options.entries))
-    print(table(["", "replicated object", "next to", "ratio"], rows), end="\n\n")
-    print(table(["commands with 8 bytes", "rate", "memory of the leader's process", "keys"], growth))
+        rows.append(measure_load(client, options.entries, options.rounds))
+    print(table(["", "replicated object", "next to"], rows), end="\n\n")
+    if growth:
+        print(table(["commands with 8 bytes", "rate", "memory of the leader's process", "keys"], growth))

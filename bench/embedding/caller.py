@@ -1,7 +1,8 @@
 """What locks, conditional writes and local reads cost the thread that calls them, on an embedded node.
 
-Each lock is a new object with a new name, as in a web server. The operations take turns, and a ratio is the median of
-the ratios within each round. Run this with the Python of an earlier release to compare.
+Each lock is a new object with a new name, as in a web server. Writes and locks come from 64 asyncio tasks, unless
+their row names a thread. The operations take turns. A ratio is computed within each round, and its baseline is the
+nearest row above that has no ratio.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from typing import Any
 import quorate
 import quorate.aio
 from common.nodes import asyncio_client
-from common.output import machine, table
+from common.output import machine, spread, table
+from common.private_network import isolate_network
 from common.workloads import TIMEOUT, VALUE, key, p99
 from peers.harness.members import Deployment
 from peers.systems.redis import Redis
@@ -147,13 +149,15 @@ def local_reads(node: quorate.Node, rounds: int) -> Times:
     return {"a function that looks into a dict": plain, "local `get`": local}
 
 
-def print_times(title: str, times: Times) -> None:
-    first = next(iter(times.values()))
+def rows_of(times: Times, suffix: str = "") -> list[list[str]]:
+    """Return a row for each operation, with its ratio to the first one."""
+    baseline, first = next(iter(times.items()))
     rows = []
     for name, seconds in times.items():
-        ratio = statistics.median(own / unit for own, unit in zip(seconds, first, strict=True))
-        rows.append([name, f"{1e6 * statistics.median(seconds):.2f}", f"{ratio:.2f}"])
-    print(table([title, "µs", "over the first row"], rows), end="\n\n", flush=True)
+        ratios = [own / unit for own, unit in zip(seconds, first, strict=True)]
+        time_us = spread((1e6 * own for own in seconds), ".2f" if min(seconds) < 1e-6 else ".1f")
+        rows.append([name + suffix, time_us, "" if name == baseline else spread(ratios, ".1f")])
+    return rows
 
 
 async def loop_delays(node: quorate.Node, seconds: float) -> list[float]:
@@ -198,23 +202,28 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=parts, default=parts)
     parser.add_argument("--rounds", type=int, default=11)
-    parser.add_argument("--seconds", type=float, default=3.0, help="how long the loop's delay is measured")
+    parser.add_argument("--seconds", type=float, default=1.0, help="of each round of the loop's delay")
     parser.add_argument("--names", type=int, default=100_000, help="locks in the measurement of memory")
     options = parser.parse_args()
+    if not Redis().missing():
+        isolate_network()
     print(machine(), end="\n\n")
     if "processor" in options.only:
         with embedded_node(durability="memory") as node:
-            print_times("processor time in a thread", local_reads(node, options.rounds))
-            times = in_thread(node, options.rounds, time.thread_time, background_release=False)
-            print_times("processor time in a thread", times)
-            print_times(f"processor time with {TASKS} tasks", asyncio.run(in_asyncio(node, options.rounds)))
+            reads = local_reads(node, options.rounds)
+            threads = in_thread(node, options.rounds, time.thread_time, background_release=False)
+            tasks = asyncio.run(in_asyncio(node, options.rounds))
+        rows = [*rows_of(tasks), *rows_of(threads, ", in a thread"), *rows_of(reads)]
+        print(table(["processor time", "µs", "over its baseline"], rows), end="\n\n")
     with tempfile.TemporaryDirectory() as folder, embedded_node(data_dir=Path(folder) / "a") as node:
         if "elapsed" in options.only:
             times = in_thread(node, options.rounds, time.perf_counter, background_release=True)
-            print_times("elapsed time with a disk and `background_release`", times)
+            head = ["elapsed time with a disk and `background_release`", "µs", "over its baseline"]
+            print(table(head, rows_of(times)), end="\n\n")
         if "loop" in options.only:
-            delays = asyncio.run(loop_delays(node, options.seconds))
-            row = [f"{LOCKS_PER_SECOND:,}", f"{1e6 * statistics.median(delays):,.0f}", f"{1e6 * p99(delays):,.0f}"]
+            rounds = [asyncio.run(loop_delays(node, options.seconds)) for _ in range(options.rounds)]
+            medians = spread(1e6 * statistics.median(delays) for delays in rounds)
+            row = [f"{LOCKS_PER_SECOND:,}", medians, spread(1e6 * p99(delays) for delays in rounds)]
             print(table(["locks a second", "delay of the loop, p50 in µs", "p99"], [row]), end="\n\n")
     if "memory" in options.only:
         with embedded_node(durability="memory") as node:

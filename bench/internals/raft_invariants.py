@@ -38,7 +38,7 @@ def measure(tree: Path, folder: Path) -> dict[str, float]:
     """Return the best time of each step in nanoseconds."""
     results = folder / "results.json"
     subprocess.run(
-        [sys.executable, "-m", "pytest", str(ROOT / "bench" / "test_raft.py"), "-q", "-k", STEPS, *OPTIONS, results],
+        [sys.executable, "-m", "pytest", str(ROOT / "bench/micro/test_raft.py"), "-q", "-k", STEPS, *OPTIONS, results],
         env=os.environ | {"PYTHONPATH": str(tree / "src")},
         cwd=folder,
         stdout=subprocess.DEVNULL,

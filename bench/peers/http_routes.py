@@ -28,9 +28,9 @@ from pydantic import BaseModel
 
 import quorate.app as q
 from common.output import machine
+from common.private_network import isolate_network
 from common.processes import BENCH
 from peers.http_client import Http, when_ready
-from peers.private_network import isolate_network
 from peers.stored_state import CALLERS, Case, print_row, rate
 from quorate.app.http import router
 from quorate.testing import ProcessCluster

@@ -29,6 +29,7 @@ import asyncpg
 
 import quorate.app as q
 from common.output import machine
+from common.private_network import isolate_network
 from common.processes import database_seconds
 from peers.durable.common import PATIENCE, free_port, process, python, until, when_ready
 from quorate import aio
@@ -341,6 +342,8 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=24, help="idle workers")
     parser.add_argument("--statements", action="store_true", help="split the costs by statement")
     options = parser.parse_args()
+    if options.etcd or importlib.util.find_spec("dbos"):
+        isolate_network()
     profiling = {"shared_preload_libraries": "pg_stat_statements", "pg_stat_statements.track": "all"}
     print(f"{machine()}\n")
     if options.only != ["costs"]:

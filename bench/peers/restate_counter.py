@@ -14,6 +14,7 @@ from typing import Any
 
 import restate
 
+from common.private_network import require_isolation
 from common.processes import BENCH
 from peers.http_client import Http, when_ready
 from quorate.testing.processes import reserve_port
@@ -45,6 +46,7 @@ def _process(command: str, *arguments: str, **environment: str) -> Iterator[None
 @contextlib.asynccontextmanager
 async def serve(program: str, asgi: str, folder: Path) -> AsyncIterator[Callable[[str], Awaitable[Any]]]:
     """Start one Restate server and one worker, and yield a function that increments a key idempotently."""
+    require_isolation("Restate")
     with reserve_port() as reserved:
         port = reserved.getsockname()[1]
     worker = {

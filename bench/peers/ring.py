@@ -2,7 +2,7 @@
 
     pip install '.[bench]' && python -m bench ring-peers
 
-Measures look-ups, preference lists, builds and changes, and writes Markdown, JSON and SVG to bench/results. Libraries
+Measures look-ups, preference lists, builds and changes, and writes Markdown, JSON and SVG to build/bench. Libraries
 that are not installed are skipped.
 
 Each figure is the median of several rounds. The libraries take turns in each round, so that other load affects all of
@@ -26,7 +26,7 @@ from typing import Any
 
 from common.output import machine
 
-RESULTS = Path(__file__).parents[1] / "results"
+RESULTS = Path(__file__).parents[2] / "build/bench"
 KEYS = 20_000
 TURN_SECONDS = 0.05
 """The length of a turn. Shorter turns measure the clock, and longer ones measure other programs."""
@@ -381,7 +381,3 @@ def main() -> None:
     (options.out / "ring-peers.json").write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
     plot(libraries, options.sizes, options.out / "ring-peers.svg")
     print(table)
-
-
-if __name__ == "__main__":
-    main()

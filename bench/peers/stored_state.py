@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 
 import quorate.app as q
 from common.output import machine
+from common.private_network import isolate_network
 from common.processes import BENCH
-from peers.private_network import isolate_network
 from quorate.testing import ProcessCluster
 
 CALLERS = 64

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import quorate
 from common.output import machine
-from common.services import running_service
+from common.services import isolate_services, running_service
 
 VALUE = b"x" * 100
 HOLDER = """
@@ -308,12 +308,9 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=200)
     parser.add_argument("--members", type=int, default=3)
     options = parser.parse_args()
+    isolate_services(options.names)
     print(f"Medians of {options.rounds} rounds with {options.members} members.")
     print(machine())
     for name in options.names:
         compare(name, options.rounds, options.members)
     print(f"\nLoad at the end: {os.getloadavg()[0]:.1f}")
-
-
-if __name__ == "__main__":
-    main()

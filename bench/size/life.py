@@ -27,7 +27,7 @@ import quorate.app as q
 from common.nodes import ServedCluster
 from common.output import machine, table
 from common.processes import resident_bytes
-from common.services import new_cluster, running_service
+from common.services import isolate_services, new_cluster, running_service
 from quorate.testing.postgres import PostgresServer
 from size.fleet import PATIENCE_SECONDS, Fleet, seconds_of_ended_children
 from size.program import ATTEMPTS, SIZES, TASKS_PER_MODEL, Size, parse_size, source, timed_declarations
@@ -309,6 +309,11 @@ def main() -> int:
         parser.error("--traffic needs --on with single servers of etcd, ZooKeeper or Consul, such as --on etcd-3.5")
     if options.servers > 1 and any(name in ("nodes", "postgres") or "://" in name for name in options.on):
         parser.error("--servers needs --on with names of etcd, ZooKeeper or Consul, such as --on etcd-3.5")
+    servers = [name for name in options.on if name not in ("nodes", "postgres") and "://" not in name]
+    if servers or options.celery:
+        if any("://" in name for name in options.on):
+            parser.error("the private network of other servers cannot reach a URL in --on: measure it separately")
+        isolate_services(servers)
     print(machine())
     if options.declarations:
         print(f"\n{_declarations()}")

@@ -14,11 +14,6 @@ if not BENCH.exists():
     pytest.skip("bench/ is not here", allow_module_level=True)
 FUNCTIONS = runpy.run_path(str(BENCH / "common/commands.py"))["FUNCTIONS"]
 SOURCES = {file.relative_to(BENCH).as_posix(): file.read_text("utf-8") for file in BENCH.rglob("*.py")}
-LAUNCHERS = {
-    f"bench/{file}": match[1]
-    for file, text in SOURCES.items()
-    if (match := re.match(r'"""The same as `python -m bench (\S+)`', text))
-}
 MANUAL = "".join(page.read_text("utf-8") for page in [TREE / "README.md", *(TREE / "docs").rglob("*.md")])
 
 
@@ -53,35 +48,26 @@ def test_every_main_function_has_a_name():
     assert {f"{module}:main" for module in modules} <= set(FUNCTIONS.values())
 
 
-@pytest.mark.parametrize("name", [*FUNCTIONS, "call_cost", "call_cost.py"])
+@pytest.mark.parametrize("name", FUNCTIONS)
 def test_help_shows_the_command(name):
     if library := {"app-stores": "asyncpg", "console": "httpx", "hosting": "asyncpg"}.get(name):
         pytest.importorskip(library)
     result = python("-m", "bench", name, "--help")
     assert result.returncode == 0, result.stderr
-    assert result.stdout.startswith(f"usage: python -m bench {name if name in FUNCTIONS else 'call-cost'} ")
+    assert result.stdout.startswith(f"usage: python -m bench {name} ")
 
 
-@pytest.mark.parametrize(("script", "name"), LAUNCHERS.items())
-def test_launcher_starts_its_benchmark_from_any_folder(script, name, tmp_path):
-    if name == "app-stores":
-        pytest.importorskip("asyncpg")
-    result = python(TREE / script, "--help", cwd=tmp_path)
-    assert result.stdout.startswith(f"usage: python -m bench {name} "), result.stderr
-
-
-def test_manual_names_every_script():
-    quoted = set(re.findall(r"<!-- table \d+ of (\S+) ", MANUAL))
-    manual = MANUAL + "".join((TREE / file).read_text("utf-8") for file in quoted)
-    scripts = {f"bench/{file.name}" for file in BENCH.glob("*.py") if not file.name.startswith(("test_", "__"))}
-    assert "bench/call_cost.py" in LAUNCHERS
-    assert [script for script in scripts | LAUNCHERS.keys() if f"python {script}" not in manual] == []
+def test_benchmarks_are_in_folders_and_have_one_spelling():
+    assert [file.name for file in BENCH.glob("*.py")] == ["__main__.py"]
+    files = {f"{function.partition(':')[0].replace('.', '/')}.py" for function in FUNCTIONS.values()}
+    assert [file for file in files if '__name__ == "__main__"' in SOURCES[file]] == []
+    assert python("-m", "bench", "call_cost").returncode == 2
 
 
 def test_documented_commands_exist():
     text = "\n".join([MANUAL, *SOURCES.values(), *(page.read_text("utf-8") for page in BENCH.rglob("*.md"))])
     scripts = set(re.findall(r'(?:python |pytest |")(bench/\S+\.py)', text))
-    assert "bench/peers/run.py" in scripts
+    assert "bench/micro/test_raft.py" in scripts
     assert [script for script in scripts if not (TREE / script).exists()] == []
     assert set(re.findall(r'(?:-m bench |MAIN\)?, ")([a-z][\w-]*)', text)) <= FUNCTIONS.keys()
 

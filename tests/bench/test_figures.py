@@ -1,13 +1,15 @@
-"""Results describe their machine, and the tables that are copied from them can be read without a calculator."""
+"""A published figure comes from a full run on a quiet machine, and has the range of at least three rounds."""
 
+import importlib
 import os
 import re
 import runpy
+import shlex
+import signal
 import subprocess
 import sys
 import threading
 import time
-from argparse import Namespace
 from pathlib import Path
 
 import pytest
@@ -16,17 +18,153 @@ TREE = Path(__file__).parents[2]
 BENCH = TREE / "bench"
 if not BENCH.exists():
     pytest.skip("bench/ is not here", allow_module_level=True)
-FIGURES = runpy.run_path(str(BENCH / "common/figures.py"))
 MACHINE = r"^.+, \d+ cores, disk sync [\d,]+ µs, Python 3\S+ \(.+, (?:shared|static), .*PGO.*\), Python loop \d+ ns"
 
 
-@pytest.mark.parametrize("command", ["-c 'print(1)'", "-m bench machine"])
-def test_result_describes_its_machine_once(command, tmp_path, monkeypatch):
-    measure = FIGURES["measure"]
-    monkeypatch.setitem(measure.__globals__, "RESULTS", tmp_path)
-    monkeypatch.setitem(measure.__globals__, "FIGURES", {"sample": [command]})
-    measure("sample", Namespace(options=""))
-    assert len(re.findall(MACHINE, (tmp_path / "sample.md").read_text("utf-8"), re.M)) == 1
+@pytest.fixture
+def figures(monkeypatch):
+    """Import the package as `python -m bench` does, and forget its modules afterward."""
+    monkeypatch.syspath_prepend(BENCH)
+    importlib.import_module("figures.publish")
+    yield sys.modules["figures"]
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("common", "figures")]:
+        del sys.modules[name]
+
+
+@pytest.fixture
+def publish(figures, tmp_path, monkeypatch):
+    """Return a function that runs `figures` with pages whose benchmarks are lines of Python."""
+    (script := tmp_path / "benchmark.py").write_text("import sys\nexec(sys.argv[1])\n", "utf-8")
+    replacements = {
+        "MAIN": script, "RESULTS": tmp_path, "BUILD": "release", "busy_cores": lambda: 0.0,
+        "isolate_network": lambda: None, "update_pages": lambda: None,
+    }  # fmt: skip
+    for name, value in replacements.items():
+        monkeypatch.setattr(figures.publish, name, value)
+
+    def run(*options, minutes=1, **programs):
+        pages = {name: figures.catalog.Page([shlex.quote(code)], minutes, ["etcd"]) for name, code in programs.items()}
+        monkeypatch.setattr(figures.publish, "TIMED", pages)
+        monkeypatch.setattr(sys, "argv", ["figures", *options])
+        figures.publish.main()
+
+    handler = signal.getsignal(signal.SIGTERM)
+    yield run
+    signal.signal(signal.SIGTERM, handler)
+
+
+def printing(row="etcd | 2 ms (1–3)"):
+    return rf"print('| | put |\n|---|---|\n| {row} |')"
+
+
+def read(name):
+    return (TREE / name).read_text("utf-8")
+
+
+def test_result_describes_its_machine_once(publish, tmp_path):
+    publish(sample=f"print('a processor,', 2, 'cores, load 9'); {printing()}")
+    _, text = (tmp_path / "sample.md").read_text("utf-8").split("\n", 1)
+    assert len(re.findall(MACHINE, text, re.M)) == text.count(" cores, ") == 1
+
+
+@pytest.mark.parametrize(
+    ("program", "reason"),
+    [
+        ("sys.exit(3)", "exited with 3"),
+        ("print(1)", "printed no table"),
+        (printing("Consul | 2 ms (1–3)"), "no figures of etcd"),
+        (printing("etcd | 2 ms"), "without a range"),
+        (printing("etcd | 2 ms (1–3) / 9 ms"), "without a range"),
+    ],
+    ids=["failure", "no table", "no peer", "no range", "second figure"],
+)
+def test_refused_page_keeps_its_content_and_stops_no_other(publish, tmp_path, capsys, program, reason):
+    (tmp_path / "bad.md").write_text("previous", "utf-8")
+    with pytest.raises(SystemExit, match=r"--only bad$"):
+        publish(bad=program, good=printing())
+    assert reason in capsys.readouterr().err
+    assert (tmp_path / "bad.md").read_text("utf-8") == "previous"
+    assert (tmp_path / "good.md").read_text("utf-8").endswith("| etcd | 2 ms (1–3) |\n")
+
+
+def test_stuck_benchmark_is_ended(publish, capsys):
+    with pytest.raises(SystemExit, match=r"--only stuck$"):
+        publish(minutes=0.001, stuck="import signal; signal.pause()")
+    assert "did not end within" in capsys.readouterr().err
+
+
+def test_measurement_waits_for_a_quiet_machine(figures, publish, tmp_path, monkeypatch):
+    monkeypatch.setattr(figures.publish, "busy_cores", iter([2.0, 1.0, 0.5, 0.07]).__next__)
+    with pytest.raises(SystemExit, match=r"--only sample$"):
+        publish("--wait=-1", sample=printing())
+    publish(sample=printing())
+    assert "0.07 cores busy before the start" in (tmp_path / "sample.md").read_text("utf-8")
+
+
+@pytest.mark.parametrize("option", ["--rounds=1", "--quick", "--options=--rounds=1"])
+def test_no_option_shortens_a_run(publish, option):
+    with pytest.raises(SystemExit, match=r"^2$"):
+        publish(option, sample=printing())
+
+
+def test_only_three_rounds_give_a_range(figures):
+    spread = importlib.import_module("common.output").spread
+    assert [spread([4, 2, 1000][:rounds], unit="ms") for rounds in range(4)] == ["–", "4 ms", "3 ms", "4 ms (2–1,000)"]
+    for page in figures.catalog.TIMED.values():
+        assert all(int(re.findall(r"rounds (\d+)", command)[-1]) >= 3 for command in page.commands)
+
+
+def test_results_are_those_of_the_full_commands(figures):
+    stored = {
+        file.stem: re.findall(r"^## `python -m bench (.*)`", file.read_text("utf-8"), re.M)
+        for file in (BENCH / "results").iterdir()
+    }
+    assert stored == {name: page.commands for name, page in (figures.catalog.TIMED | figures.catalog.COUNTED).items()}
+
+
+def test_timed_results_have_ranges_and_a_quiet_machine(figures):
+    for name, page in figures.catalog.TIMED.items():
+        text = read(f"bench/results/{name}.md")
+        figures.publish.check(text, page, is_timed=True)
+        assert float(re.search(r"build release, (\S+) cores busy", text)[1]) <= figures.publish.BUSY_CORES_MAX
+
+
+def test_manual_has_only_copied_tables_with_ranges(figures):
+    page = read("docs/benchmarks.md")
+    assert figures.tables.cells_without_range(page) == []
+    assert figures.tables.TABLE.findall(figures.pages.COPY.sub("", page)) == []
+    assert len(figures.tables.TABLE.findall(page)) == len(figures.pages.COPY.findall(page))
+
+
+def test_published_figures_are_those_of_the_results(figures):
+    for page, update in figures.pages.PAGES.items():
+        assert update(read(page)) == read(page), "run `python -m bench figures --only`"
+        assert "not measured" not in read(page)
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/benchmarks.md"])
+def test_stale_figures_are_replaced(figures, page):
+    stale, count = figures.tables.WITH_RANGE.subn("0 (0–0)", read(page))
+    assert count >= 16  # both tables of the README
+    assert figures.pages.PAGES[page](stale) == read(page)
+
+
+@pytest.mark.slow
+def test_private_network_has_no_route_and_is_required():
+    def run(code):
+        command = [sys.executable, "-c", f"from common.private_network import *; {code}"]
+        return subprocess.run(command, cwd=BENCH, capture_output=True, text=True)
+
+    assert "cannot start Restate outside a private network" in run("require_isolation('Restate')").stderr
+    result = run(
+        "isolate_network(); require_isolation('Restate');"
+        "print(os.readlink(NAMESPACE), len(open('/proc/net/route').readlines()[1:]))"
+    )
+    if "unshare" in result.stderr:
+        pytest.skip(f"cannot create a network namespace: {result.stderr}")
+    namespace, routes = result.stdout.split()
+    assert namespace != os.readlink("/proc/self/ns/net")
+    assert routes == "0"
 
 
 def test_missing_folder_is_refused(tmp_path):
@@ -54,23 +192,15 @@ def test_build_of_python_is_described_only_as_far_as_it_is_known(arguments, is_s
     assert compilation(config, is_shared) == description
 
 
-def test_readme_has_the_command_and_the_results_of_the_micro_benchmarks():
-    readme = (TREE / "README.md").read_text("utf-8")
-    [block] = re.findall(r"<!-- command: micro-benchmarks -->\n```sh\n(.*?)```", readme, re.S)
-    assert FIGURES["FIGURES"]["core"] == [f"-m {block.splitlines()[-1]}"]
-    stale, count = re.subn(r"\| [\d,]+ ns", "| 0 ns", readme)
-    assert (count, FIGURES["with_current_figures"](stale)) == (10, readme)
-
-
-def test_micro_benchmarks_in_another_unit_are_converted():
-    output = "benchmark 'add': 1 tests\nName (time in us)  Median  IQR\ntest_add[Quorate]  1.5000 (1.0)  0.1 (1.0)\n\n"
-    assert FIGURES["core_table"](output).endswith("| add | 1,500 ns | – | – |\n")
+def test_readme_has_the_command_of_the_micro_benchmarks():
+    [block] = re.findall(r"<!-- command: micro-benchmarks -->\n```sh\n(.*?)```", read("README.md"), re.S)
+    assert block.splitlines()[-1] in read("bench/micro/test_core.py")
 
 
 def test_manual_shows_no_median_of_ratios_beside_medians_of_figures():
     page = (TREE / "docs/benchmarks.md").read_text("utf-8")
-    titles = {"of the echo", "time over the floor", "over the plain run", "Quorate / best peer", "`enqueue`, in puts"}
-    assert titles.isdisjoint(cell for line in page.splitlines() for cell in FIGURES["cells"](line))
+    titles = {"over its baseline", "over the plain run", "Quorate / best peer", "Quorate over it", "ratio"}
+    assert titles.isdisjoint(cell.strip() for cell in page.split("|"))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the benchmarks need Linux")

@@ -1,4 +1,4 @@
-"""`bench/peers/run.py` names missing programs, measures and reports, and removes its files and processes."""
+"""`python -m bench peers` names missing programs, measures and reports, and removes its files and processes."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ import pytest
 
 from polling import until
 
-RUN = Path(__file__).parents[2] / "bench" / "peers" / "run.py"
+MAIN = Path(__file__).parents[2] / "bench" / "__main__.py"
 pytestmark = [
-    pytest.mark.skipif(not RUN.exists(), reason="bench/ is not here"),
+    pytest.mark.skipif(not MAIN.exists(), reason="bench/ is not here"),
     pytest.mark.skipif(sys.platform != "linux", reason="counts processes in /proc"),
 ]
 
@@ -28,7 +28,7 @@ def environment(folder):
 
 
 def run(folder, *arguments, env=None):
-    command = [sys.executable, RUN, *arguments]
+    command = [sys.executable, MAIN, "peers", *arguments]
     return subprocess.run(command, env=env or environment(folder), capture_output=True, text=True, cwd=folder)
 
 
@@ -48,7 +48,11 @@ def report(folder, rounds, rows, failed=(), **fields):
     rounds[-1]["failed"] = failed
     (folder / "run.json").write_text(json.dumps({**result, "rows": rows, "rounds": rounds, **fields}))
     printed = run(
-        folder, "--from", "run.json", env={**environment(folder), "PYTHONPATH": without(folder, "matplotlib")}
+        folder,
+        "--from",
+        "run.json",
+        "--ratios",
+        env={**environment(folder), "PYTHONPATH": without(folder, "matplotlib")},
     )
     assert printed.returncode == 0, printed.stderr
     (page,) = folder.glob("*.md")
@@ -124,11 +128,13 @@ def test_page_shows_medians_with_spread_and_explains_missing_figures(tmp_path):
     ]
     rounds[0]["etcd"]["killed"] = times(2.0, count=1)
     page, _ = report(tmp_path, rounds, ["put", "read", "killed"], p99={"quorate": {"put": 7e-4}})
-    assert "| Quorate | 300 µs ±10% / 700 µs |" in page, "expected the p99 of the pooled samples"
-    assert "| etcd | 900 µs ±0% (3×) |" in page, "expected no p99 for 300 samples"
-    assert "| Redis | 100 µs ±0% / 200 µs (0.33×) |" in page
-    assert "| floor | 200 µs ±0% / 400 µs |" in page
-    assert "| etcd | 2,000 ms† (10×) |" in page
+    assert "| Quorate | 300 µs (270–330) |" in page
+    assert "| etcd | 900 µs (900–900) |" in page
+    assert "| floor | 200 µs (200–200) |" in page
+    assert "| etcd | 2,000 ms† |" in page
+    p99 = page[page.index("| p99 | one put at a time |") :]
+    assert "| Quorate | 600 µs (540–660) |" in p99
+    assert "| etcd | – |" in p99, "expected no p99 for 300 samples"
     assert any("† marks fewer rounds" in line for line in page)
     assert any("Redis: read failed; one server." in line for line in page)
 
@@ -147,13 +153,13 @@ def test_ratios_and_the_other_build_are_printed_but_not_on_the_page(tmp_path):
         "etcd": {"put": times(9e-4), "lock": times(4e-3)},
     }
     page, printed = report(tmp_path, [figures] * 3, ["put", "lock", "lock-background"])
-    assert "| … with `background_release=True` | 400 µs ±0% / 800 µs |" in page
+    assert "| … with `background_release=True` | 400 µs (400–400) |" in page
     assert not any(word in line for line in page for word in ("before", "target", "ratios", "Missing"))
     assert "| durable put over the floor | 2.00 | 1.50 |" in printed
     assert "| `with lock:` over Redis | 2.00 | 1.60 |" in printed
     assert "| `with lock:` and `background_release` over Redis | – | 0.80 |" in printed
     assert "| lock and release in threads, p99 over p50 | 2.0 | 2.0 |" in printed
-    assert "| put, over sockets | 400 µs ±0% / 800 µs | 300 µs ±0% / 600 µs | 0.75 |" in printed
+    assert "| put, over sockets | 400 µs (400–400) | 300 µs (300–300) | 0.75 |" in printed
 
 
 @pytest.mark.slow
@@ -204,7 +210,7 @@ def test_round_trip_delays_members_clients_and_the_floor(tmp_path):
 
 def test_ctrl_c_ends_every_process_of_a_run(tmp_path: Path) -> None:
     with subprocess.Popen(
-        [sys.executable, RUN, "--quick", "--no-floor", "--peers", "quorate-embedded", "--rows", "rest"],
+        [sys.executable, MAIN, "peers", "--quick", "--no-floor", "--peers", "quorate-embedded", "--rows", "rest"],
         env=environment(tmp_path), cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
     ) as runner:  # fmt: skip
         started: set[int] = set()

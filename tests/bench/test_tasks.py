@@ -43,15 +43,25 @@ def test_cost_of_a_run_is_compared_with_another_build():
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_run_without_peers_prints_the_tables_of_the_stored_result():
-    page = bench("tasks", "--only", "peers", "steps", "--rounds=1", "--seconds=0.3", "--backlog=900", "--kinds=async")
-    assert heads(page) == heads((TREE / "bench/results/tasks.md").read_text("utf-8")) != []
+    page = bench("tasks", "--only", "peers", "steps", "--rounds=1", "--seconds=0.3", "--backlog=900", "--kinds=plain")
+    *rates, steps = heads(page)
+    assert "transactional" in steps
+    assert rates == heads((TREE / "bench/results/tasks.md").read_text("utf-8")) != []
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_life_of_a_task_has_the_rows_of_the_stored_result():
-    def titles(page):
-        return set(re.findall(r"^\| ([^|\d]+)", page, re.M))
-
+def test_life_of_a_task_is_measured():
     page = bench("task-life", "--tasks=50", "--rounds=1", "--bursts=100")
-    assert titles(page) == titles((TREE / "bench/results/task-life.md").read_text("utf-8")) != set()
+    assert {title.strip() for title in re.findall(r"^\| ([^|\d]+)", page, re.M)} == {
+        "an enqueued task that another worker executes",
+        "---",
+        "commits in its whole life",
+        "row writes in its whole life",
+        "the workers' processor time for that life",
+        "keys on nodes,",
+        "keys that stay for its retention",
+        "WAL on PostgreSQL, until its end",
+        "an urgent task / a small tenant's waits, after",
+        "`cancel()` right after `enqueue` works",
+    }

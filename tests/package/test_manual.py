@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import runpy
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -93,24 +92,6 @@ def test_only_the_pages_on_upgrades_and_formats_speak_of_earlier_releases() -> N
 def test_readme_marks_the_commands_that_the_gate_runs() -> None:
     for mark in ("main job", "tests"):
         assert re.search(rf"^<!-- command: {mark} -->\n```sh\n.+?\n```$", README, re.M | re.S), mark
-
-
-def test_figures_are_those_of_bench_results() -> None:
-    for page, update in runpy.run_path(str(TREE / "bench/common/figures.py"))["PAGES"].items():
-        assert update(PAGES[page]) == PAGES[page], "run `python bench/figures.py --only`"
-
-
-def test_stale_figures_are_replaced() -> None:
-    updates = runpy.run_path(str(TREE / "bench/common/figures.py"))["PAGES"]
-    for page, row in (
-        ("README.md", "acquire and release a lock"),
-        ("README.md", "the leader hangs → next write, with default settings"),
-        ("README.md", "workflows a second, with three steps each"),
-        ("docs/benchmarks.md", "Quorate, over sockets"),
-    ):
-        stale, count = re.subn(rf"^(\| {row} \| )[\d,.]+", r"\g<1>0", PAGES[page], flags=re.M)
-        assert count
-        assert updates[page](stale) == PAGES[page]
 
 
 def test_no_page_depends_on_an_include() -> None:

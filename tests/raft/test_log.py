@@ -1,4 +1,4 @@
-"""RaftLog against a plain list, and its use of memory. ``bench/test_raft.py`` measures its speed."""
+"""RaftLog against a plain list, and its use of memory. ``bench/micro/test_raft.py`` measures its speed."""
 
 from __future__ import annotations
 

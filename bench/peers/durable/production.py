@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import importlib
 import os
-import statistics
 import tempfile
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from unittest import mock
 
+from common.output import spread, table
 from peers.durable.common import CHILDREN, LIMITED, PARENTS, RETENTION, Run
 
 RETENTION_SECONDS = 5
-SECONDS = 3.0
+SECONDS = 5.0
 STEPS = 3
 CALLERS = 64
 CALLERS_OF_PARENTS = 16
@@ -50,13 +50,14 @@ async def measure(name: str, program: str, load: Load, workloads: Sequence[str])
 
 
 def print_production(results: list[dict[str, dict[str, float]]], workloads: Sequence[str]) -> None:
-    """Print the medians of some rounds. A ratio is the median of the rounds' own ratios."""
-    print(f"| {CALLERS} callers, runs a second | {' | '.join(results[0])} | Quorate / best peer |")
-    print(f"|---|{'---:|' * (len(results[0]) + 1)}")
+    """Print the rates of some rounds, and the ratios within each round."""
+    rows = []
     for workload in workloads:
         rates = [[system.get(workload, 0.0) for system in result.values()] for result in results]
-        medians = [f"{statistics.median(column):,.0f}" if any(column) else "–" for column in zip(*rates, strict=True)]
-        ratios = [ours / max(peers) for ours, *peers in rates if any(peers)]
-        ratio = f"{statistics.median(ratios):.1f} ({min(ratios):.1f} to {max(ratios):.1f})" if ratios else "–"
-        print(f"| {ROWS[workload]} | {' | '.join(medians)} | {ratio} |")
-    print(flush=True)
+        cells = [spread(filter(None, column)) for column in zip(*rates, strict=True)]
+        over_peer = [ours / max(peers) for ours, *peers in rates if any(peers)]
+        quorate = [next(iter(result.values())) for result in results]
+        over_plain = [own[workload] / own[PLAIN] for own in quorate if PLAIN in own and workload != PLAIN]
+        rows.append([ROWS[workload], *cells, spread(over_peer, ".1f"), spread(over_plain, ".2f")])
+    head = [f"{CALLERS} callers, runs a second", *results[0], "Quorate / best peer", "over the plain run"]
+    print(table(head, rows), end="\n\n", flush=True)

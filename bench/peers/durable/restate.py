@@ -14,6 +14,7 @@ from typing import Any
 
 import restate
 
+from common.private_network import require_isolation
 from peers.durable.common import (
     CHILDREN,
     PARENTS,
@@ -67,6 +68,7 @@ def create_app() -> Any:
 
 @contextlib.asynccontextmanager
 async def serve(program: str, folder: Path) -> AsyncIterator[System]:
+    require_isolation("Restate")
     port = free_port()
     granian = f"granian --interface asginl --http 2 --loop uvloop --host 127.0.0.1 --port {port} --log-level critical"
     worker = [*granian.split(), "--factory", "peers.durable.restate:create_app"]

@@ -18,6 +18,7 @@ from temporalio.client import Client
 from temporalio.common import RetryPolicy
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
+from common.private_network import require_isolation
 from peers.durable.common import System, free_port, held_step, process, python, until, when_ready
 
 LIMIT = timedelta(minutes=10)
@@ -64,6 +65,7 @@ def create_worker(client: Any, queue: str) -> Any:
 
 @contextlib.asynccontextmanager
 async def serve(program: str, folder: Path) -> AsyncIterator[System]:
+    require_isolation("Temporal")
     port = free_port()
     server = f"server start-dev --headless --ip 127.0.0.1 --port {port} --log-level never --disable-config-file"
     server += " --sqlite-pragma journal_mode=WAL --sqlite-pragma synchronous=FULL"

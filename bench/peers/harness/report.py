@@ -1,46 +1,43 @@
-"""The page of a run, which the manual includes, and its plot."""
+"""The page of a run, and its plot."""
 
 from __future__ import annotations
 
+import statistics
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from common.output import pyplot, save_plot, table
+from common.output import pyplot, save_plot, spread, table
 from peers.harness.results import FLOOR, P99_SAMPLES_MIN, QUORATE, Results
-from peers.harness.rows import ROWS, Phase, Row
+from peers.harness.rows import ROWS, Row
 
 FEWER_ROUNDS = "†"
 
 
-def format_time(seconds: float) -> str:
+def format_time(*seconds: float) -> str:
+    """Return one time, or the median and the range of several, in a fitting unit."""
+    median = statistics.median(seconds)
     for limit, unit, scale in ((1e-6, "ns", 1e9), (1e-3, "µs", 1e6), (10.0, "ms", 1e3)):
-        if seconds < limit:
-            value = seconds * scale
-            return f"{value:.2f} {unit}" if value < 10 else f"{value:,.0f} {unit}"
-    return f"{seconds:.1f} s"
+        if median < limit:
+            return spread((value * scale for value in seconds), ".1f" if median * scale < 10 else ",.0f", unit)
+    return spread(seconds, ".1f", "s")
 
 
-def format_figure(row: Row, value: float) -> str:
+def format_figure(row: Row, *values: float) -> str:
     if row.figure == "p50":
-        return format_time(value)
-    return f"{value:,.0f}" if row.figure == "rate" else f"{value:.1f}"
+        return format_time(*values)
+    return spread(values, ",.0f" if row.figure == "rate" else ".1f")
 
 
 def cell(results: Results, peer: str, row: Row) -> str:
-    """Return the median of a row with its spread, followed by the row's second figure."""
-    median = results.median(peer, row.name, row.figure)
-    if median is None:
+    """Return the median of a row with its range. The idle cost is followed by the memory."""
+    if not (values := results.values(peer, row.name, row.figure)):
         return "–"
-    text = format_figure(row, median)
-    if (spread := results.spread(peer, row.name, row.figure)) is not None:
-        text += f" ±{spread:.0%}"
-    if len(results.values(peer, row.name, row.figure)) < len(results.run["rounds"]):
+    text = format_figure(row, *values)
+    if len(values) < len(results.run["rounds"]):
         text += FEWER_ROUNDS
     if row.figure == "percent" and (memory := results.median(peer, row.name, "bytes")):
         text += f", {memory / 2**20:,.0f}"
-    if row.figure == "p50" and (p99 := results.p99(peer, row.name)):
-        text += f" / {format_time(p99)}"
     return text
 
 
@@ -54,22 +51,6 @@ def _peers(results: Results) -> list[str]:
     return [*(name for name in QUORATE if name in names), *(name for name in names if name not in QUORATE)]
 
 
-def _baseline(results: Results) -> str | None:
-    return next((name for name in QUORATE if name in results.run["peers"]), None)
-
-
-def _factor(results: Results, peer: str, row: Row) -> str:
-    """Return how many times better Quorate is than another system."""
-    baseline = _baseline(results)
-    if baseline is None or peer in QUORATE:
-        return ""
-    ours, theirs = (results.median(name, row.name, row.figure) for name in (baseline, peer))
-    if not ours or not theirs:
-        return ""
-    factor = ours / theirs if row.figure == "rate" else theirs / ours
-    return f" ({factor:.2g}×)" if factor < 10 else f" ({factor:,.0f}×)"
-
-
 def _table(results: Results, title: str, rows: Sequence[Row]) -> str:
     """Return a table with a column for each row and a line for each system."""
     variants = [row for row in rows if any(row.variant_of == other.name for other in rows)]
@@ -81,7 +62,7 @@ def _table(results: Results, title: str, rows: Sequence[Row]) -> str:
     lines = []
     for peer in _peers(results):
         if any(has_figure(peer, row) for row in columns):
-            cells = (cell(results, peer, row) + _factor(results, peer, row) for row in columns)
+            cells = (cell(results, peer, row) for row in columns)
             lines.append([results.run["peers"][peer]["title"], *cells])
         for variant in (row for row in variants if has_figure(peer, row)):
             cells = (cell(results, peer, variant) if row.name == variant.variant_of else "" for row in columns)
@@ -89,6 +70,19 @@ def _table(results: Results, title: str, rows: Sequence[Row]) -> str:
     if any(has_figure(FLOOR, row) for row in columns):
         lines.append(["floor", *(cell(results, FLOOR, row) for row in columns)])
     return table([title, *(row.title for row in columns)], lines)
+
+
+def _p99_table(results: Results) -> str:
+    """Return the p99 of the latencies that have enough samples, or nothing if none has."""
+
+    def p99(peer: str, row: Row) -> str:
+        return format_time(*results.values(peer, row.name, "p99")) if results.p99(peer, row.name) else "–"
+
+    peers = _peers(results)
+    latencies = [row for row in measured_rows(results) if row.figure == "p50"]
+    rows = [row for row in latencies if any(results.p99(peer, row.name) for peer in peers)]
+    lines = [[results.run["peers"][peer]["title"], *(p99(peer, row) for row in rows)] for peer in peers]
+    return table(["p99", *(row.title for row in rows)], lines) if rows else ""
 
 
 def _missing_figures(results: Results) -> str:
@@ -102,29 +96,18 @@ def _missing_figures(results: Results) -> str:
     return " ".join(f"{system}: {'; '.join(texts)}." for system, texts in reasons.items())
 
 
-def _origin(results: Results) -> str:
-    run = results.run
-    loads = [load for one in run["rounds"] for load in one["loads"]]
-    return (
-        f"`{run['command']}` at commit {run['commit']}: {run['machine']} at the start and {min(loads):.1f} to"
-        f" {max(loads):.1f} during the run. Medians of {len(run['rounds'])} rounds"
-    )
-
-
 def _method(results: Results) -> str:
     run = results.run
     text = (
-        f"{_origin(results)}; ± is half their range. Each round restarts every system and measures each figure for"
-        f" up to {run['seconds']['turn']:g} s, with one client process, values of 100 bytes and all members on one"
-        f" disk. p99 covers all rounds, and is left out below {P99_SAMPLES_MIN} samples."
+        f"Medians of {len(run['rounds'])} rounds, and their range. Each round restarts every system and measures each"
+        f" figure for up to {run['seconds']['turn']:g} s, with one client process, values of 100 bytes and all members"
+        f" on one disk. p99 is left out below {P99_SAMPLES_MIN} samples in all."
     )
-    if "outage" in run["seconds"] and any(row.phase is Phase.FAILURE for row in measured_rows(results)):
+    if any(FEWER_ROUNDS in cell(results, peer, row) for peer in run["peers"] for row in measured_rows(results)):
         text += (
             f" {FEWER_ROUNDS} marks fewer rounds: a failure is repeated only until its outages add up to"
             f" {run['seconds']['outage']:g} s."
         )
-    if baseline := _baseline(results):
-        text += f" Parentheses show how many times better {run['peers'][baseline]['title']} is; below 1 it is worse."
     disk = [results.median(FLOOR, "disk", name) or 0.0 for name in ("sync_p50_us", "sync_p99_us", "echo_p50_us")]
     if any(disk):
         text += " fdatasync alone: p50 {}, p99 {}; loopback round trip: {}.".format(*map(format_time, disk))
@@ -132,24 +115,24 @@ def _method(results: Results) -> str:
 
 
 def page(results: Results) -> str:
-    """Return the Markdown of a run. A run with a delay is shown after the main one, so it gets a shorter page."""
+    """Return the Markdown of a run. A run with a delay has only one table."""
     run, rows = results.run, measured_rows(results)
     if "round_trip" in run:
         parts = [
             _table(results, f"Round trip of {format_time(run['round_trip'])}", rows),
-            f"{_origin(results)}. Every packet is delayed, between members and between a client and a member. The round"
-            " trip is the measured one.",
+            "Every packet is delayed, also between a client and a member. The round trip is the measured one.",
         ]
     else:
         titles = dict.fromkeys(row.table for row in rows)
         parts = [_table(results, title, [row for row in rows if row.table == title]) for title in titles]
         setups = [[run["peers"][name][key] for key in ("title", "version", "fsync", "via")] for name in _peers(results)]
-        parts += [table(["", "version", "a put is acknowledged after", "client"], setups), _method(results)]
+        parts += [_p99_table(results), table(["", "version", "a put is acknowledged after", "client"], setups)]
+    parts.append(_method(results))
     if reasons := _missing_figures(results):
         parts.append(f"Missing figures. {reasons}")
     if failed := Counter(name for one in run["rounds"] for name in one.get("failed", ())):
         parts.append(f"Rounds that failed: {'; '.join(f'{count} of {name}' for name, count in failed.items())}.")
-    return "\n\n".join(parts) + "\n"
+    return "\n\n".join(filter(None, [run["machine"], *parts])) + "\n"
 
 
 def plot(results: Results, file: Path) -> None:

@@ -27,13 +27,6 @@ class Results:
         values = self.values(peer, row, figure)
         return statistics.median(values) if values else None
 
-    def spread(self, peer: str, row: str, figure: str) -> float | None:
-        """Return half the range of the rounds as a fraction of their median, or None if there is only one round."""
-        values = self.values(peer, row, figure)
-        if len(values) < 2 or not statistics.median(values):
-            return None
-        return (max(values) - min(values)) / 2 / statistics.median(values)
-
     def p99(self, peer: str, row: str) -> float | None:
         """Return the p99 of the samples of all rounds together, or None if there are too few.
 

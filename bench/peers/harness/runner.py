@@ -5,8 +5,7 @@
 Measures the systems that are installed and says how to get the others. In each round, every system has a turn: its
 three members (Redis: one) start in a new folder, one Python client measures all rows, and the members are killed.
 
-A run of all systems and rows writes Markdown, JSON and SVG to bench/results, which the manual includes. A run with
---peers, --rows or --quick writes files only with --out.
+Other systems run in a private network (`unshare`, `ip`). Prints Markdown; --out also writes it, with JSON and SVG.
 """
 
 from __future__ import annotations
@@ -26,8 +25,8 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from common.floor import Floor
-from common.output import machine
-from common.processes import BENCH
+from common.output import current_commit, machine
+from common.private_network import isolate_network
 from common.pythons import comparable_python
 from common.workloads import p99
 from peers.harness import report
@@ -40,7 +39,6 @@ from peers.harness.rows import ROWS, Figures, Phase, Row
 from peers.systems import PEERS
 from peers.systems.quorate import Quorate
 
-RESULTS = BENCH / "results"
 FLOOR_WINDOWS = {"put": 1, "put-64": 64, "put-1024": 1024}
 DELAYED_ROWS = ("put", "put-64", "lock", "lock-background", "contend-8")
 """The default rows with --round-trip. They fit into one table."""
@@ -178,18 +176,9 @@ class Run:
         return turn
 
 
-def current_commit() -> str:
-    """Return the commit of this working tree, followed by `+` if the tree has changes."""
-    command = ["git", "describe", "--always", "--dirty=+", "--exclude=*"]
-    try:
-        return subprocess.run(command, cwd=BENCH, capture_output=True, text=True).stdout.strip() or "unknown"
-    except OSError:
-        return "unknown"
-
-
 def command_line(options: argparse.Namespace) -> str:
     """Return the command that repeats the page, without the options that name paths on this machine."""
-    words = ["python bench/peers/run.py"]
+    words = ["python -m bench peers"]
     if options.quick:
         words.append("--quick")
     defaults = parse_arguments(words[1:])
@@ -259,6 +248,7 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         metavar="PYTHON",
         help="also measure the build of Quorate in this Python, in turns with this one",
     )
+    add("--ratios", action="store_true", help="also print Quorate's ratios to the floor, etcd and Redis")
     add("--quick", action="store_true", help="check that everything works, in one short round")
     add("--dir", default=".", help="where the members and the floor write (default: a new folder here)")
     add("--out", type=Path, help="folder for the results")
@@ -292,7 +282,11 @@ def run(options: argparse.Namespace) -> None:
     else:
         default_rows = DELAYED_ROWS if options.round_trip else [r.name for r in ROWS if r.phase is not Phase.LARGE]
         rows = select(options.rows or default_rows, ROWS, "row")
-        peers = installed(select(options.peers, PEERS, "peer"))
+        chosen = select(options.peers, PEERS, "peer")
+        has_others = any(peer.name not in QUORATE and not peer.missing() for peer in chosen)
+        if has_others and not options.list and not options.round_trip:  # the delay has a private network of its own
+            isolate_network()
+        peers = installed(chosen)
         if options.list:
             return
         if not peers:
@@ -300,11 +294,12 @@ def run(options: argparse.Namespace) -> None:
         if options.before:
             check_before(options.before, peers)
         result = measure(peers, rows, options)
-        default_out = None if options.quick or options.peers or options.rows else RESULTS
+        default_out = None
     results = Results(result)
     if out := options.out or default_out:
         write(results, out)
-    print(*filter(None, [report.page(results).strip(), before_and_after(results), ratios(results)]), sep="\n\n")
+    parts = [report.page(results).strip(), before_and_after(results), ratios(results) if options.ratios else ""]
+    print(*filter(None, parts), sep="\n\n")
 
 
 def main() -> None:

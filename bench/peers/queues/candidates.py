@@ -40,6 +40,8 @@ class Workload(NamedTuple):
 
 QUORATE = Candidate("quorate", [{"workers": 1}, {"workers": 2}], {"send": "enqueue"})
 WITH_START = QUORATE._replace(options={"send": "start"})
+NARROW = QUORATE._replace(options={"send": "enqueue", "is_narrow": True})
+"""With the small ``concurrency`` that the guide recommends, so that most of a backlog waits in the queue."""
 DRAMATIQ = Candidate(
     "dramatiq",
     [
@@ -74,9 +76,11 @@ WORKLOADS = {
         "single tasks, on PostgreSQL",
         [QUORATE, WITH_START, *(Candidate("pgqueuer", PGQUEUER, options) for options in TRIGGERS), PROCRASTINATE],
     ),
-    "nodes-backlog": Workload("a backlog, beside Redis", [QUORATE, DRAMATIQ], has_nodes=True, has_backlog=True),
+    "nodes-backlog": Workload("a backlog, beside Redis", [QUORATE, NARROW, DRAMATIQ], has_nodes=True, has_backlog=True),
     "postgres-backlog": Workload(
-        "a backlog, on PostgreSQL", [QUORATE, Candidate("pgqueuer", PGQUEUER, {"has_trigger": False})], has_backlog=True
+        "a backlog, on PostgreSQL",
+        [QUORATE, NARROW, Candidate("pgqueuer", PGQUEUER, {"has_trigger": False})],
+        has_backlog=True,
     ),
     "transaction": Workload(
         "enqueued in a transaction",

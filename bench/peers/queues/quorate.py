@@ -17,19 +17,21 @@ from typing import Any
 import quorate.app as q
 from peers.durable.common import PATIENCE, free_port, python, when_ready
 from peers.queues.common import DATABASE, NOTES, ORDER, RETENTION_SECONDS, SENDERS, Queue, open_pool
-from quorate import __version__
 from quorate.testing import ProcessCluster
 
 CONCURRENCY = 512
+NARROW_CONCURRENCY = 8
 
 direct = q.App("tasks")
+narrow = q.App("narrow")
 with_outbox = q.App("shop")
 shop = with_outbox.database("shop")
 default = direct.queue("default", concurrency=CONCURRENCY)
+narrow.queue("default", concurrency=NARROW_CONCURRENCY)
 with_outbox.queue("default", concurrency=CONCURRENCY)
 TASKS = {
     (app, kind): app.task(retention=RETENTION_SECONDS)(function)
-    for app in (direct, with_outbox)
+    for app in (direct, narrow, with_outbox)
     for kind, function in NOTES.items()
 }
 
@@ -64,9 +66,12 @@ async def _start_many(task: Any, count: int) -> None:
 
 @contextlib.asynccontextmanager
 async def serve(
-    folder: Path, *, kind: str, workers: int, send: str, nodes: int = 0, backlog: int = 0
+    folder: Path, *, kind: str, workers: int, send: str, nodes: int = 0, backlog: int = 0, is_narrow: bool = False
 ) -> AsyncIterator[Queue]:
     app, app_name = (with_outbox, "with_outbox") if send == "outbox" else (direct, "direct")
+    label = "outbox" if send == "outbox" else f"`{send}`"
+    if is_narrow:
+        app, app_name, label = narrow, "narrow", f"`concurrency={NARROW_CONCURRENCY}`"
     task, url = TASKS[app, kind], os.environ[DATABASE]
 
     async def order() -> None:
@@ -101,7 +106,7 @@ async def serve(
             syncs = "the start, the token of the attempt and the end"
         enqueue = {"start": lambda: task.start(500), "enqueue": lambda: task.aenqueue(500), "outbox": order}[send]
         yield Queue(
-            f"Quorate {__version__}, {place}, {'outbox' if send == 'outbox' else f'`{send}`'}",
+            f"Quorate, {place}, {label}",
             f"{syncs}, on two of three nodes" if nodes == 3 else syncs,
             f"erases a run and its result after {RETENTION_SECONDS:g} s", enqueue, is_drained,
         )  # fmt: skip

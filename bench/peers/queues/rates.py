@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import importlib
 import os
-import statistics
 import sys
 import tempfile
 import threading
@@ -22,9 +21,9 @@ from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
 
-from common.output import table
+from common.output import spread, table
 from peers.durable.common import PATIENCE, until
-from peers.queues.candidates import KINDS, QUORATE, WORKLOADS, Candidate, Style, Workload
+from peers.queues.candidates import QUORATE, WITH_START, WORKLOADS, Candidate, Style, Workload
 from peers.queues.common import COUNTER, DATABASE, RETENTION_SECONDS, SENDERS, Queue, in_threads
 from quorate.testing import PostgresServer
 
@@ -164,19 +163,12 @@ def show(style: Style) -> str:
     return ", ".join(f"{name}={value}" for name, value in style.items())
 
 
-def spread(values: Sequence[float], form: str) -> str:
-    if len(values) == 1:
-        return f"{values[0]:{form}}"
-    return f"{statistics.median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
-
-
 def rate_cells(ours: list[Result], theirs: list[Result]) -> list[str]:
     """Return the rate of a system, and Quorate's ratio to it."""
     if not theirs:
         return ["–", ""]
     ratios = [our.rate / their.rate for our, their in zip(ours, theirs, strict=True)]
-    rate = statistics.median(result.rate for result in theirs)
-    return [f"{rate:,.0f}", "" if theirs is ours else spread(ratios, ".2f")]
+    return [spread(result.rate for result in theirs), "" if theirs is ours else spread(ratios, ".2g")]
 
 
 def setup_cells(results: list[Result]) -> list[str]:
@@ -193,17 +185,16 @@ async def print_rates(peers: Collection[str], options: argparse.Namespace) -> No
             comparison = Comparison(server, workload, options)
             candidates = [one for one in workload.candidates if one.module in ("quorate", *peers)]
             if options.send and candidates[0] is QUORATE:
-                others = [one for one in candidates if one.module != "quorate"]
+                others = [one for one in candidates[1:] if one is not WITH_START]
                 candidates = [QUORATE._replace(options={"send": options.send}), *others]
-            columns: list[list[list[Result]]] = [
-                await comparison.measure(candidates, kind) if kind in options.kinds else [[] for _ in candidates]
-                for kind in KINDS
-            ]
+            columns = [await comparison.measure(candidates, kind) for kind in options.kinds]
             for number in range(len(candidates)):
                 if firsts := [column[number][0] for column in columns if column[number]]:
                     names = ["" if number else workload.title, firsts[0].queue.name]
                     rows.append(names + [cell for column in columns for cell in rate_cells(column[0], column[number])])
                     setups.append(names + setup_cells(firsts))
-    head = ["tasks a second", "system", "`async`", "Quorate over it", "plain function", "Quorate over it"]
+    head = ["tasks a second", "system"]
+    for kind in options.kinds:
+        head += [f"{kind} function", "Quorate over it"]
     print(table(head, rows), end="\n\n")
-    print(table(["", "system", "style, `async` / plain", "what is synced", "clean-up"], setups), flush=True)
+    print(table(["", "system", "style", "what is synced", "clean-up"], setups), flush=True)
