@@ -16,12 +16,12 @@ from typing import Any
 import asyncpg
 
 import quorate.app as q
-from common.output import table
+from common.output import spread, table
 from common.processes import processor_seconds
 from peers.durable.common import PATIENCE, when_ready
 from peers.queues.common import DATABASE, ORDER, RETENTION_SECONDS, SENDERS
 from peers.queues.quorate import worker
-from peers.queues.rates import new_database, spread, start_postgres
+from peers.queues.rates import new_database, start_postgres
 
 STEPS = 5
 
