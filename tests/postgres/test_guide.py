@@ -87,6 +87,14 @@ def test_cluster_and_database_are_restored_together(page):
 
 
 def test_benchmark_measures_every_row():
-    command = [sys.executable, TREE / "bench/app_stores.py", "--keys=1000", "--rounds=1", "--seconds=0.2", "--json"]
+    command = [
+        sys.executable,
+        TREE / "bench/__main__.py",
+        "app-stores",
+        "--keys=1000",
+        "--rounds=1",
+        "--seconds=0.2",
+        "--json",
+    ]
     results = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
     assert (len(results["calls"]), len(results["growth"])) == (4, 2)

@@ -1,7 +1,7 @@
 # Starts invocations, each with a task and context variables of its own. No other file of app/ uses asyncio's internals.
 #
 # Many calls return without waiting. A task would double their cost, and the eager task of Python 3.12 would still add
-# about a sixth (bench/test_calls.py). So the first step of an invocation runs at once, in the name of a spare task:
+# about a sixth (bench/micro/test_calls.py). So the first step of an invocation runs at once, in the name of a spare task:
 # asyncio.current_task() and timeouts work as usual. If the invocation has to wait, the spare becomes its task for good.
 # asyncio documents the two functions that allow this under "Task lifetime support".
 #
