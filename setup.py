@@ -201,7 +201,9 @@ class BuildExtensions(build_ext):
 
     def build_extension(self, ext: Extension) -> None:
         self.begun += 1
-        self.announce(f"[{self.begun}/{len(self.extensions)}] {ext.name}", level=20)
+        is_stale = self.force or newer_group([*ext.sources, *ext.depends], self.get_ext_fullpath(ext.name), "newer")
+        state = "is being compiled" if is_stale else "is up to date"
+        self.announce(f"[{self.begun}/{len(self.extensions)}] {ext.name} {state}", level=20)
         super().build_extension(ext)
 
 
