@@ -13,10 +13,10 @@ from typing import NamedTuple
 import pytest
 
 PYTHONS = ("py310", "py312", "py313", "py314", "py314t", "py315")
-DEFAULT = ("test", "costly", "repetitions", *PYTHONS, "portable")
+DEFAULT = ("test", "costly", *PYTHONS, "portable")
 """The stages that run tests of all folders on a release build, mostly with nothing but the extra ``test``."""
 SANITIZED = ("sanitize", "sanitize_all")
-RING = (*DEFAULT, *SANITIZED, "coverage", "platforms")
+RING = (*DEFAULT, *SANITIZED, "coverage", "slow")
 """The stages that run tests/ring."""
 ANY = ()
 
@@ -38,7 +38,7 @@ ALLOWED = [
     Allowed("could not import 'uvloop'", DEFAULT, "`apps` runs it; the default tests stay on asyncio"),
     Allowed("psycopg2 needs libpq", ("py314", "py314t", "py315"), "`test` runs them; its wheels are missing there"),
     Allowed("not in release builds", (*DEFAULT, "slow"), "`sanitize` runs them"),
-    Allowed("a release build cannot put bugs back", DEFAULT, "`debug` runs them"),
+    Allowed("a release build cannot put bugs back", (*DEFAULT, "slow"), "`debug` runs them"),
     Allowed("the sanitizer has an allocator of its own", SANITIZED, "`test` runs them"),
     Allowed("Python code can export a buffer since 3.12", ANY, "`py312` runs it"),
     Allowed("needs Python 3.11|(TaskGroup|asyncio.timeout) is new in Python 3.11", ANY, "only Python 3.10 skips them"),

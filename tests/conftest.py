@@ -18,7 +18,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from effort import effort
-from tiers import mark_tiers, markers_to_leave_out
+from tiers import is_costly, mark_tiers, tiers_to_leave_out
 
 pytest_plugins = ["allowed_skips", "app_variants", "costs", "lag", "leaked_patches"]
 
@@ -49,12 +49,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.hookimpl(optionalhook=True)  # without pytest-xdist there is no such hook
-def pytest_xdist_auto_num_workers() -> int | None:
-    """Use four workers more than there are cores: tests of clusters wait much longer than they compute."""
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
+    """Use more workers than there are cores, because tests of clusters wait. Each worker must import all tests."""
     if "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
         return None
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    return cores + 4
+    return cores + (1 if "costly" in tiers_to_leave_out(config) else 2)
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -100,11 +100,22 @@ def pytest_collect_directory(path: Path, parent: pytest.Collector) -> pytest.Col
     return ShuffledFolder.from_parent(parent, path=path) if "PYTEST_XDIST_WORKER" in os.environ else None
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare a quick run the import of files that have no quick test."""
+    if "costly" in tiers_to_leave_out(config) and is_costly(os.path.relpath(collection_path, config.rootpath)):
+        return True
+    return None
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    return [f"left out: the {tier} tests, which `-m {tier}` runs" for tier in tiers_to_leave_out(config)]
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave out the tests of later tiers, and those that do not apply to the service that ``--over`` names."""
     mark_tiers(items)
-    markers = markers_to_leave_out(config)
+    markers = tiers_to_leave_out(config)
     if "PYTEST_XDIST_WORKER" in os.environ:
         # Workers need the same order. This one mixes the folders, so that some tests compute while others wait.
         items.sort(key=lambda item: hashlib.sha256(item.nodeid.partition("::")[0].encode()).digest())

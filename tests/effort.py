@@ -1,6 +1,6 @@
 """The number of attempts of tests with random input.
 
-A normal run makes a fifth of them. ``QUORATE_HYPOTHESIS=long`` makes all, as `nox -s long` does.
+A normal run makes a fifth of them. ``QUORATE_HYPOTHESIS=long`` makes all, as `nox -s slow` does.
 """
 
 from __future__ import annotations

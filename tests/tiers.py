@@ -1,30 +1,33 @@
-"""Decides when the tests run that are neither ``slow`` nor ``long``.
+"""The three tiers of tests.
 
-    marker       the tests                                 run by
-    none         all others                                a plain `pytest`, and so the README's command
-    costly       the functions in costly.txt               the stage `costly` of .ci/run
-    repetition   the cases beyond the sample of SAMPLES    the stage `repetitions` of .ci/nightly
+    tier     the tests                                            run by
+    quick    all others                                           `pytest` and `pytest tests`
+    costly   those of costly.txt and of NEED_SERVERS              .ci/run, and `pytest -m costly`
+    slow     those with that marker, and cases beyond SAMPLES     .ci/nightly, and `pytest -m slow`
 
-A run that names paths or has ``-k`` includes all three tiers. ``python tests/tiers.py`` writes costly.txt from the
-costs that the last gate has measured. A new or renamed test belongs to the first tier until then.
+A run that selects a part of the tests, by path or with ``-k``, includes the costly ones. ``python tests/tiers.py``
+writes costly.txt from the costs that the last gate has measured. A new or renamed file is quick until then.
 """
 
 from __future__ import annotations
 
 import collections
 import fnmatch
+import functools
 import os
 import re
+import statistics
 from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
 COSTLY = Path(__file__).with_name("costly.txt")
-QUICK_SHARE = 0.3
-"""The share of the measured costs that a plain run gets."""
-REPRESENTATIVE_SECONDS_MAX = 1.0
-"""The cheapest function of each file stays in a plain run, unless it costs more than this."""
+NEED_SERVERS = ("tests/backends/", "tests/postgres/")
+FUNCTION_SECONDS_MAX = 0.6
+"""A function is costly if its cases together cost more."""
+QUICK_SHARE = 0.36
+"""The share of the other functions' costs that the quick tier gets in each folder."""
 WORKERS_PER_CORE = 3
 """A test that waits occupies one of these workers, and so costs a part of a core."""
 SAMPLES = {
@@ -35,34 +38,48 @@ SAMPLES = {
     "backends/test_setups.py::*": 8,
     "postgres/test_outbox.py::test_bad_input_is_refused_*": 5,
     "app/django/test_project.py::test_task_runs_later_unless_its_request_rolls_back": 1,
+    "postgres/test_django.py::test_task_runs_later_unless_its_request_rolls_back": 1,
+    "app/django/test_sentry.py::test_task_that_fails_for_good_*": 1,
     "app/values/test_changed_types.py::test_generated_changes_of_types_*": 3,
     "bench/test_commands.py::test_help_shows_the_command": 10,
 }
 """For test functions that repeat one check with many parameters: how many cases of each function the gate runs."""
 
 
-def markers_to_leave_out(config: pytest.Config) -> set[str]:
+def tiers_to_leave_out(config: pytest.Config) -> list[str]:
     if config.option.markexpr:
-        return set()
-    is_plain = config.args_source is not pytest.Config.ArgsSource.ARGS and not config.option.keyword
-    return {"slow", "long", "costly", "repetition"} if is_plain else {"slow", "long"}
+        return []
+    tests = config.rootpath / "tests"
+    is_whole = any(tests.is_relative_to(os.path.abspath(config.invocation_params.dir / path)) for path in config.args)
+    return ["costly", "slow"] if is_whole and not config.option.keyword else ["slow"]
+
+
+@functools.cache
+def listed_as_costly() -> set[str]:
+    return set(COSTLY.read_text(encoding="utf-8").splitlines())
+
+
+def is_costly(name: str) -> bool:
+    """Return whether a file, or a function given as ``FILE::NAME``, is costly."""
+    return name.startswith(NEED_SERVERS) or not listed_as_costly().isdisjoint([name, name.partition("::")[0]])
 
 
 def mark_tiers(items: list[pytest.Item]) -> None:
-    costly = set(COSTLY.read_text(encoding="utf-8").splitlines())
     functions = collections.defaultdict(dict)
     for item in items:
-        if not any(marker.name in ("slow", "long") for marker in item.iter_markers()):
+        if item.get_closest_marker("long") or item.get_closest_marker("repetition"):
+            item.add_marker("slow")
+        if not item.get_closest_marker("slow"):
             function, _, case = item.nodeid.partition("[")
             functions[function][case] = item
     uses_by_file = collections.defaultdict(collections.Counter)
     for function, cases in functions.items():
-        if function in costly:
-            for item in cases.values():
-                item.add_marker("costly")
         if len(cases) > 1 and (size := sample_size(function)):
             for case in cases.keys() - choose_sample(cases, size, uses_by_file[function.partition("::")[0]]):
-                cases[case].add_marker("repetition")
+                cases.pop(case).add_marker("slow")
+        if is_costly(function):
+            for item in cases.values():
+                item.add_marker("costly")
 
 
 def sample_size(function: str) -> int | None:
@@ -83,22 +100,38 @@ def choose_sample(cases: Iterable[str], size: int, uses: collections.Counter[str
 
 
 def find_costly(measurements: Iterable[str]) -> list[str]:
-    """Return the functions that a plain run has no time for, given the lines that costs.py writes."""
-    seconds = collections.Counter()
+    """Return the files and functions that the quick tier has no time for, given the lines that costs.py writes.
+
+    Most files go to one tier as a whole, so that only one run imports them and starts their clusters.
+    """
+    folders = collections.defaultdict(lambda: collections.defaultdict(collections.Counter))
     for line in measurements:
         processor, wall, test = line.split(" ", 2)
-        seconds[test.partition("[")[0]] += max(float(processor), float(wall) / WORKERS_PER_CORE)
-    seconds_left, files, costly = QUICK_SHARE * seconds.total(), set(), []
-    for function, cost in reversed(seconds.most_common()):
-        file = function.partition("::")[0]
-        seconds_left -= cost
-        if seconds_left < 0 and (file in files or cost > REPRESENTATIVE_SECONDS_MAX):
-            costly.append(function)
-        files.add(file)
+        file, function = test.partition("::")[0], test.partition("[")[0]
+        if file.startswith("tests/"):
+            folders[os.path.dirname(file)][file][function] += max(float(processor), float(wall) / WORKERS_PER_CORE)
+    costly = []
+    for files in folders.values():
+        quick_files = choose_quick_files(files)
+        costly += files.keys() - quick_files
+        for file in quick_files:
+            costly += [function for function, cost in files[file].items() if cost > FUNCTION_SECONDS_MAX]
     return sorted(costly)
+
+
+def choose_quick_files(files: dict[str, dict[str, float]]) -> list[str]:
+    """Return the files of a folder whose functions are the cheapest, given the seconds of each function."""
+    cheap = {file: [cost for cost in costs.values() if cost <= FUNCTION_SECONDS_MAX] for file, costs in files.items()}
+    seconds_left = QUICK_SHARE * sum(map(sum, cheap.values()))
+    chosen = []
+    for file in sorted(filter(cheap.get, cheap), key=lambda file: statistics.mean(files[file].values())):
+        if not chosen or sum(cheap[file]) <= seconds_left:
+            chosen.append(file)
+            seconds_left -= sum(cheap[file])
+    return chosen
 
 
 if __name__ == "__main__":
     folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "quorate/costs")
     lines = [line for stage in ("test", "costly") for line in (folder / stage).read_text("utf-8").splitlines()]
-    COSTLY.write_text("".join(f"{function}\n" for function in find_costly(lines)), encoding="utf-8")
+    COSTLY.write_text("".join(f"{name}\n" for name in find_costly(lines)), encoding="utf-8")

@@ -33,12 +33,11 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { python: "3.10", session: tests-3.10 }
-          - { python: "3.11", session: tests-3.11 }
-          - { python: "3.12", session: tests-3.12 }
-          - { python: "3.13", session: tests-3.13 }
-          - { python: "3.14", session: tests-3.14 }
-          - { python: "3.14t", session: free_threaded }
+          - { python: "3.10", session: py310 }
+          - { python: "3.12", session: py312 }
+          - { python: "3.13", session: py313 }
+          - { python: "3.14", session: py314 }
+          - { python: "3.14t", session: py314t }
           - { python: "3.10", session: lowest }
     steps:
       - uses: actions/checkout@v5
@@ -59,7 +58,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - run: pipx run nox -s tests-3.13
+      - run: pipx run nox -s py313
 
   # Other tests look at processes with the tools of Linux and glibc, so these two jobs run only a part.
   macos:

@@ -17,7 +17,7 @@ from quorate.app.runtime.incoming import Incoming
 from quorate.app.state.view import StateView
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 10))])
+@pytest.mark.parametrize("seed", [1, 2, 3, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 10))])
 @ignore_unaccepted_sockets()
 @rigged
 async def test_promises_hold_with_each_kind_of_fault(rig, seed):

@@ -120,7 +120,7 @@ def test_lease_is_renewed_through_the_proxy(deployments):
         assert lock.held
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_restore_with_the_flags_of_the_manual_keeps_tokens_growing_and_ends_watches(tmp_path):
     with cluster_of(ETCD) as cluster, connect(cluster.url) as client:

@@ -193,7 +193,7 @@ def test_ended_session_gets_no_lock(servers: Servers, url: str) -> None:
             assert isinstance(results[0], SessionLost)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SERVICES)
 def test_torture(name: str) -> None:
     report = run(name, 30.0, 7, ["locks", "elections", "counters", "queues"], ["kill", "pause_leader", "cut", "reset"])

@@ -239,7 +239,7 @@ def test_results_agree_with_the_store() -> None:
     assert all(totals.values()), totals
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_results_agree_with_the_store_in_long_runs() -> None:
     for seed in range(1000, 1600):
         run_seed(seed, 1500)

@@ -1,9 +1,10 @@
-"""The scripts that run the checks: the stages of .ci/run, the plugins that they rely on, and tests/nightly/repeat."""
+"""The scripts that run the checks: the stages of .ci/run, the plugins that they rely on, and tools/repeat_tests.py."""
 
 from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -15,17 +16,65 @@ from backends import servers
 
 TREE = Path(__file__).parents[2]
 SCRIPT = (TREE / ".ci/run").read_text(encoding="utf-8")
-
-
-def stages(kind: str) -> list[str]:
-    return re.findall(rf"^{kind}='(.*?)'", SCRIPT, re.M)[0].split()
+NOXFILE = (TREE / "noxfile.py").read_text(encoding="utf-8")
+SCHEDULE = (TREE / "tests/nightly/schedule.toml").read_text(encoding="utf-8")
+STAGES = " ".join(re.findall(r"^(?:gate|pythons|nightly)='(.*?)'", SCRIPT, re.M)).split()
 
 
 def test_every_stage_is_defined_once_and_runs_in_the_gate_or_at_night() -> None:
-    sessions = re.findall(r"^@stage\ndef (\w+)", (TREE / "noxfile.py").read_text(encoding="utf-8"), re.M)
-    functions = re.findall(r"^stage_(\w+)\(\)", SCRIPT, re.M)
-    assert sorted([*sessions, *functions]) == sorted(["tools", *stages("gate"), *stages("nightly")])
-    assert f"CI_STAGES='{' '.join(stages('nightly'))}'" in (TREE / ".ci/nightly").read_text(encoding="utf-8")
+    sessions = re.findall(r"^@nox.session\ndef (\w+)", NOXFILE, re.M)
+    sessions += re.findall(r'"(py3\d+t?)"', NOXFILE) + re.findall(r"^(\w+) = ", SCHEDULE, re.M)
+    assert sorted(sessions) == sorted(["tools", "install", *STAGES])
+
+
+def test_every_nightly_script_is_scheduled() -> None:
+    scripts = {path.name for path in (TREE / "tests/nightly").iterdir() if path.is_file() and not path.suffix}
+    commands = re.sub(r"#.*", "", SCHEDULE + NOXFILE)
+    assert set(re.findall(r"tests/nightly/(\w+)[\s\"]", commands)) == scripts
+
+
+def test_every_release_is_in_the_index_and_finds_the_shared_scripts() -> None:
+    index = dict(re.findall(r'^\[(\w+)\]\nversion = "(.+)"', (TREE / "tests/releases.toml").read_text("utf-8"), re.M))
+    assert {path.parent.name for path in TREE.glob("tests/releases/*/check_all")} == {*index, "compat"}
+    assert (TREE / "tests/releases/compat/check_api.py").exists()
+    versions = re.findall(r"^## ([\d.]+)$", (TREE / "CHANGELOG.md").read_text("utf-8"), re.M)
+    assert set(versions[1:]) <= set(index.values()) <= set(versions)  # a commit cannot list itself
+
+
+def start_gate(folder: Path, sessions: str) -> subprocess.Popen[str]:
+    """Start .ci/run with some signals ignored. It installs nothing, and its sessions are the branches of a `case`."""
+    (folder / "nox").write_text(f'#!/bin/bash\ncase $3 in\n{sessions}\nesac\necho "gate: ran $3"\n')
+    setup = 'machine() { :; }; git() { :; }; copy() { install -D nox "$work/tools/bin/nox"; }\n'
+    (folder / ".ci").mkdir()
+    (folder / ".ci/run").write_text(SCRIPT.replace("trap stop EXIT", f"{setup}trap stop EXIT"))
+    environment = {**os.environ, "XDG_CACHE_HOME": str(folder), "CI_STAGES": ""}
+    command = ["bash", "-c", "trap '' HUP INT; exec bash .ci/run"]
+    return subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True)
+
+
+@pytest.mark.parametrize("failure", ["", "exit 1", "kill -HUP $$", "kill -INT $$"])
+def test_gate_runs_every_stage_and_ends_with_the_summary_of_pytest(tmp_path: Path, failure: str) -> None:
+    gate = start_gate(tmp_path, f"test) echo '== 1 passed in 0.1s ==' ;; backends) echo reason; {failure} ;;")
+    output = gate.communicate()[0]
+    assert gate.returncode == bool(failure), output
+    assert output.endswith("== 1 passed in 0.1s ==\n")
+    assert ("reason\n" in output) == ("failed: backends\n" in output) == bool(failure)
+    assert "reason" in (tmp_path / "quorate/logs/backends").read_text()
+    [stages] = re.findall(r"^gate='(.*?)'", SCRIPT, re.M)
+    timed = re.findall(r"^(\w+) +\d+ s, processor +\d+ s", output, re.M)
+    assert sorted(timed) == sorted(["machine", "copy", "tools", "install", *stages.split(), "all"])
+
+
+def test_interrupted_gate_ends_its_stages(tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    gate = start_gate(tmp_path, f"main) until [ -s ../running/main ]; do sleep 0.01; done; sleep 900 >{pipe} ;;")
+    with pipe.open() as output_of_stage:
+        gate.send_signal(signal.SIGTERM)
+        assert output_of_stage.read() == ""
+    output = gate.communicate()[0]
+    assert gate.returncode == 130
+    assert "main was interrupted" in output
+    assert "ran micro" not in output
 
 
 def test_unknown_stage_is_refused() -> None:
@@ -61,7 +110,7 @@ def test_skip_is_allowed_in_its_own_stages_and_outside_the_gate(tmp_path: Path, 
 
 
 def test_allowed_skips_name_existing_stages() -> None:
-    assert {stage for allowed in ALLOWED for stage in allowed.stages} <= {*stages("gate"), *stages("nightly")}
+    assert {stage for allowed in ALLOWED for stage in allowed.stages} <= set(STAGES)
 
 
 @pytest.mark.parametrize(("undo_order", "status"), [("second, first", 0), ("first, second", 1)])
@@ -85,16 +134,9 @@ def test_run_on_another_store_fails_if_it_starts_no_worker(tmp_path: Path) -> No
     assert "no workers ran" in result.stdout
 
 
-@pytest.mark.parametrize("generated", ["Py_MOD_GIL_NOT_USED", "something else", None])
-def test_each_module_must_be_generated_and_declare_free_threading(tmp_path: Path, generated: str | None) -> None:
-    for folder in ("src", "build/cython-release/src"):
-        (tmp_path / folder).mkdir(parents=True)
-    (tmp_path / "src/_a.pyx").touch()
-    if generated:
-        (tmp_path / "build/cython-release/src/_a.cpp").write_text(generated)
-    [function] = re.findall(r"^check_free_threading\(\) .*?^}", SCRIPT, re.M | re.S)
-    result = subprocess.run(["bash", "-ec", f"{function}; check_free_threading"], cwd=tmp_path, check=False)
-    assert (result.returncode == 0) == (generated == "Py_MOD_GIL_NOT_USED")
+def test_pytest_starts_beside_pytest_asyncio(pytestconfig: pytest.Config) -> None:
+    """That plugin warns when it starts without its settings, and our warnings are errors."""
+    assert pytestconfig.pluginmanager.is_blocked("asyncio")
 
 
 def test_repeat_counts_the_failures_of_each_test(tmp_path: Path) -> None:
@@ -104,7 +146,7 @@ def test_repeat_counts_the_failures_of_each_test(tmp_path: Path) -> None:
         "def test_fails(): assert False\n"
         "def test_fails_later(): pathlib.Path(__file__).with_name('ran').mkdir()\n"
     )
-    command = [sys.executable, TREE / "tests/nightly/repeat", "--rounds=2", "--load=1", f"--logs={tmp_path}"]
+    command = [sys.executable, TREE / "tools/repeat_tests.py", "--rounds=2", "--load=1", f"--logs={tmp_path}"]
     environment = {**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
     result = subprocess.run([*command, "--", tmp_path], env=environment, capture_output=True, text=True, check=False)
     assert result.returncode == 1, result.stderr

@@ -20,15 +20,12 @@ PAGES = {
 README = PAGES["README.md"]
 PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", "/backup": "{shared}/backup"}
 """Directories in the pages, and their replacements in the test."""
-LONG = {f"docs/guide/{name}.md" for name in ("components", "production", "test-a-workflow", "tutorial")}
-LONG |= {f"docs/reference/{name}.md" for name in ("command", "services", "testing")}
-"""Pages with examples that take many seconds. Quicker tests cover the same features."""
 GUIDE_WORDS_MAX = 1550
 """A page of the guide has one topic."""
 SEQUELS = {"docs/guide/production.md": ["docs/guide/backup.md"]}
 """Pages whose examples go on with the machines of another page."""
 EXAMPLES = [
-    pytest.param(page, marks=[pytest.mark.slow] if page in LONG else [])
+    page
     for page, text in PAGES.items()
     if any(map(is_run, blocks(text))) and not any(page in sequels for sequels in SEQUELS.values())
 ]

@@ -13,8 +13,6 @@ from pathlib import Path
 import tiers
 
 TREE = Path(__file__).parents[2]
-SCRIPT = (TREE / ".ci/run").read_text(encoding="utf-8")
-NOXFILE = (TREE / "noxfile.py").read_text(encoding="utf-8")
 SAMPLE = """
 import pytest, subprocess, sys
 def test_quick(): pass
@@ -34,7 +32,8 @@ def test_each_tier_runs_in_its_stage_and_is_measured(tmp_path: Path) -> None:
     (tmp_path / "tests").mkdir()
     (tmp_path / "tests/test_a.py").write_text(SAMPLE)
     (tmp_path / "tests/conftest.py").write_text((TREE / "tests/conftest.py").read_text("utf-8") + SAMPLE_TIERS)
-    (tmp_path / "costly.txt").write_text("tests/test_a.py::test_costly\n")
+    (tmp_path / "costly.txt").write_text("tests/test_a.py::test_costly\ntests/test_b.py\n")
+    (tmp_path / "tests/test_b.py").write_text("def test_in_costly_file(): pass")
     paths = os.pathsep.join(filter(None, [str(TREE / "tests"), os.environ.get("PYTHONPATH")]))
     environment = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": "", "PYTHONPATH": paths}
 
@@ -46,20 +45,18 @@ def test_each_tier_runs_in_its_stage_and_is_measured(tmp_path: Path) -> None:
         costs = re.findall(r"(\S+) \S+ .*::test_(.*)", (tmp_path / "costs").read_text())
         return {name: float(seconds) for seconds, name in costs}
 
-    [in_gate] = re.findall(r"-m '(costly .*?)'", SCRIPT)
-    [at_night] = re.findall(r'^ALL_TIERS = "(.*)"', NOXFILE, re.M)
-    assert re.search(r"^def repetitions.*\n(.+\n)*    run_tests\(session, \"-m\", ALL_TIERS\)$", NOXFILE, re.M)
-    assert list(run()) == ["quick"]
-    [(name, seconds)] = run("-m", in_gate).items()
-    assert name == "costly[0]"
-    assert seconds > 0.05, "the child process was not counted"
-    assert list(run("-m", at_night)) == list(run("tests")) == ["quick", "costly[0]", "costly[1]", "costly[2]"]
+    assert list(run()) == list(run("tests")) == ["quick"]
+    costly = run("-m", "costly")
+    assert list(costly) == ["costly[0]", "in_costly_file"]
+    assert costly["costly[0]"] > 0.05, "the child process was not counted"
+    assert list(run("-m", "slow")) == ["costly[1]", "costly[2]", "slow"]
+    assert list(run("tests/test_a.py", "tests/test_b.py")) == ["quick", *costly]
 
 
 def test_each_sample_names_an_existing_function() -> None:
     for pattern in tiers.SAMPLES:
         file, function = pattern.split("::")
-        functions = re.findall(r"def (test_\w+)", (TREE / "tests" / file).read_text(encoding="utf-8"))
+        functions = re.findall(r"\btest_\w+", (TREE / "tests" / file).read_text(encoding="utf-8"))
         assert fnmatch.filter(functions, function), pattern
 
 
@@ -71,26 +68,10 @@ def test_each_sample_has_every_service_and_the_samples_of_a_file_take_turns() ->
     assert set(uses) == set(cases)
 
 
-def test_plain_run_keeps_the_cheapest_functions_and_one_of_each_file() -> None:
-    lines = ["0.1 0 a::quick", "0.4 0 a::cases[x y]", "0.4 0 a::cases[z]", "0.9 0 b::only", "0 3 a::waits"]
-    assert tiers.find_costly(lines) == ["a::cases", "a::waits"]
-
-
-def test_failure_of_a_stage_in_the_background_is_reported_with_its_time(tmp_path: Path) -> None:
-    for folder in ("logs", "tree", "cache", "cache/costs", "cache/logs"):
-        (tmp_path / folder).mkdir()
-    functions = SCRIPT[SCRIPT.index("# Prints the live processes") : SCRIPT.index("# Like `stage`")]
-    program = f"""
-        work=$PWD cache=cache failed=; declare -A running=()
-        {functions}
-        fail() {{ echo reason >&2; false; echo unreachable; }}
-        start first fail; stage second echo 'gate: note'; finish_all; echo "failed:$failed"
-    """
-    output = subprocess.check_output(["bash", "-euo", "pipefail", "-c", program], cwd=tmp_path, text=True)
-    times = r" +\d+ s, processor +\d+ s"
-    failure = f"reason\nthe whole log is in cache/logs/first\nfirst{times} FAILED"
-    assert re.fullmatch(f"second{times}\n    note\n{failure}\nfailed: first\n", output)
-    assert (tmp_path / "cache/logs/first").read_text() == "reason\n"
+def test_quick_tier_keeps_the_cheapest_files_of_each_folder_without_their_costly_functions() -> None:
+    lines = ["0.1 0 tests/a::quick", "0.4 0 tests/a::cases[x y]", "0.4 0 tests/a::cases[z]", "0.5 0 tests/b::dearer"]
+    lines += ["0 3 tests/c::waits", "0.5 0 tests/folder/d::only"]
+    assert tiers.find_costly(lines) == ["tests/a::cases", "tests/b", "tests/c"]
 
 
 def test_build_looks_up_to_date_only_for_equal_sources(tmp_path: Path) -> None:

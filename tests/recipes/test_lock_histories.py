@@ -316,7 +316,7 @@ def test_weighted_histories(first: int) -> None:
     assert sum(grants) > 100
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_many_weighted_histories() -> None:
     grants = [run_weighted(seed) for seed in range(1000, 1800)]
     assert sum(grants) > 1600

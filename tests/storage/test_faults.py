@@ -52,7 +52,7 @@ def test_acknowledged_entries_survive_failures_at_some_calls(tmp_path: Path, ope
     fail_at_calls(tmp_path, operation, CODES.get(operation, errno.EIO), most=5)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 @pytest.mark.parametrize("operation", OPERATIONS)
 def test_acknowledged_entries_survive_failures_at_each_call(tmp_path: Path, operation: str, code: int) -> None:

@@ -169,7 +169,7 @@ def test_acknowledged_entries_survive_a_power_loss(tmp_path: Path, seed: int) ->
     survive_crashes(tmp_path, seed, crashes=60)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 120))
 def test_acknowledged_entries_survive_many_power_losses(tmp_path: Path, seed: int) -> None:
     survive_crashes(tmp_path, seed, crashes=300)
@@ -222,7 +222,7 @@ def test_entries_read_after_a_kill_survive_a_power_loss(tmp_path: Path, seed: in
     killed_then_crashed(tmp_path, seed, kills=25)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 110))
 def test_entries_read_after_a_kill_survive_many_power_losses(tmp_path: Path, seed: int) -> None:
     killed_then_crashed(tmp_path, seed, kills=150)

@@ -342,7 +342,7 @@ StoreAgainstModel.TestCase.settings = settings(max_examples=effort(60), stateful
 TestStoreAgainstModel = StoreAgainstModel.TestCase
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_store_agrees_with_the_model_in_long_histories() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]

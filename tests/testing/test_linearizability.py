@@ -205,7 +205,7 @@ def test_a_write_without_a_reply_explains_one_failed_cas_only() -> None:
     assert check(history("w1 x1,3      ", "          w2?")).linearizable is False
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_hundred_thousand_operations_are_checked() -> None:
     assert check(simulated(seed=2, count=100_000, clients=10, keys=50))
     assert check(simulated(seed=2, count=30_000, clients=6, keys=1))

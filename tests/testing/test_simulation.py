@@ -60,7 +60,7 @@ def test_laws_of_rollbacks_fail_if_nodes_compare_no_histories(monkeypatch, snaps
         cluster.heal(within=1)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_five_hundred_seeds_of_thirty_seconds_pass() -> None:
     first = int(os.environ.get("QUORATE_SIM_FIRST_SEED", "1"))
@@ -249,7 +249,7 @@ def test_a_known_bug_is_found_quickly(mutation: str) -> None:
     assert mutation in outcome.command
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.skipif(quorate.raft.BUILD == "release", reason="a release build cannot put bugs back")
 @pytest.mark.parametrize("mutation", sorted(set(quorate.raft.mutations()) - FOUND_ELSEWHERE - set(QUICKLY_FOUND)))
 def test_every_known_bug_is_found(mutation: str) -> None:

@@ -218,7 +218,7 @@ async def test_heads_lose_old_results_and_the_names_of_cleared_maps(store):
 
 
 @on_every_store
-@pytest.mark.parametrize("count", [100, pytest.param(100_000, marks=[pytest.mark.long, pytest.mark.timeout(3600)])])
+@pytest.mark.parametrize("count", [100, pytest.param(100_000, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])])
 def test_store_is_as_before_after_keys_have_received_sent_and_been_erased(store, count, request, monkeypatch):
     monkeypatch.setattr(apps.AppRig.settle, "__defaults__", (3600.0,))
     asyncio.run(erase_many(store, count, request))

@@ -85,7 +85,7 @@ def few_items(monkeypatch):
 
 
 @pytest.mark.usefixtures("few_items")
-@pytest.mark.parametrize("count", [300, pytest.param(4000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [300, pytest.param(4000, marks=pytest.mark.slow)])
 @rigged
 async def test_slow_receivers_hold_up_nothing_else_and_lose_nothing(rig, count):
     sender, inbox = declare(rig)

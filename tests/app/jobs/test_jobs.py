@@ -273,7 +273,7 @@ def test_run_is_not_interrupted_when_other_workers_join(monkeypatch: pytest.Monk
     assert len(ended) == 8
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_1000_due_times_have_1000_run_ids_while_workers_are_killed(
     url: str, start_workers: Callable[..., list[Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

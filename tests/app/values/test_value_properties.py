@@ -186,7 +186,7 @@ def try_seeds(seeds):
 
 @pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 @pytest.mark.parametrize(
-    "seeds", [[*range(300), 2111, 3583, 4818], pytest.param(range(300, 12_000), marks=pytest.mark.long)], ids=len
+    "seeds", [[*range(300), 2111, 3583, 4818], pytest.param(range(300, 12_000), marks=pytest.mark.slow)], ids=len
 )
 def test_value_comes_back_equal_or_is_refused(seeds):
     try_seeds(seeds)

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
-"""Repeat the default tests beside busy processes, and count the failures of each test. Exit code 1 if there are any.
+"""Repeat the gate's tests beside busy processes, and count the failures of each test. Exit code 1 if there are any.
 
-    tests/nightly/repeat [--rounds 10] [--load PROCESSES] [--logs FOLDER] [-- PYTEST ARGUMENTS]
+    python tools/repeat_tests.py [--rounds 10] [--load PROCESSES] [--logs FOLDER] [-- PYTEST ARGUMENTS]
 
 Load makes rare races more likely. The output of each round that fails is kept.
 """
@@ -16,7 +15,7 @@ import tempfile
 from pathlib import Path
 from xml.etree import ElementTree
 
-TREE = Path(__file__).resolve().parents[2]
+TREE = Path(__file__).resolve().parents[1]
 SPIN = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(100_000))"  # ends with this script
 
 
@@ -40,8 +39,8 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--load", type=int, default=os.cpu_count(), help="busy processes; one for each core by default")
     parser.add_argument("--logs", type=Path, default=TREE / "build/repeat", help="folder for the failed rounds")
-    all_tiers = ["-n", "auto", "-m", "not (slow or long)"]
-    parser.add_argument("arguments", nargs="*", default=all_tiers, help="arguments of pytest")
+    gate_tests = ["-n", "auto", "-m", "not slow"]
+    parser.add_argument("arguments", nargs="*", default=gate_tests, help="arguments of pytest")
     options = parser.parse_args()
     if options.rounds < 1:
         parser.error(f"invalid --rounds {options.rounds}: expected at least 1")
