@@ -44,6 +44,12 @@ def asynchronous():
         yield pair
 
 
+@pytest.fixture
+def long_leases(monkeypatch):
+    """Let the sessions of plain writes outlast a stopped standby, for which their renewals wait."""
+    monkeypatch.setattr("quorate.backends.sessions.Sessions.default_ttl", 60.0)
+
+
 @pytest.fixture(params=SETUPS)
 def setup(request):
     """Each set-up in turn, as a function that returns its context manager."""

@@ -8,6 +8,7 @@ import pytest
 from postgres.conftest import installed
 from postgres.ledger import PATIENCE, command, eventually, make_app
 from postgres.setups import role_of
+from postgres.standbys import stopped
 from postgres.test_conformance import bare_store
 from quorate import aio
 from quorate.app.core.records.slots import claim_key
@@ -19,15 +20,6 @@ from quorate.testing import PgBouncer
 pytestmark = pytest.mark.slow
 app, account = make_app()
 ANNA = Address("Cart", 1, b"anna")
-
-
-@contextlib.contextmanager
-def stopped(standby):
-    standby.stop()
-    try:
-        yield
-    finally:
-        standby.restart()
 
 
 @pytest.mark.parametrize("cause", ["standby", "read-only"])

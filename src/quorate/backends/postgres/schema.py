@@ -7,6 +7,9 @@ locked, not changed, so a long transaction that holds back vacuum leaves no old 
 **Writes are procedures that commit by themselves.** A plain statement commits only when the client's Sync message
 arrives, so a client that is paused before the end of its request would keep the head locked.
 
+**With a synchronous standby, a write unlocks the head before it waits.** Readers ignore its revision until it is
+*confirmed*; see `pending.py`.
+
 **With a synchronous standby, a notification follows its commit.** A commit with NOTIFY would hold a lock of the whole
 server until the standby has confirmed it. A transaction that only notifies waits for neither the disk nor the standby.
 
@@ -21,6 +24,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from quorate.backends.postgres import pending
 from quorate.postgres.rights import owned_like, without_public_rights
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
@@ -30,7 +34,7 @@ TABLES: Final = ("quorate_kv_head", "quorate_kv_rows", "quorate_kv_history", "qu
 HISTORY_BYTES: Final = 16 << 20
 """The size limit of the history. Each change counts with its key, its old value, its new value and 200 more bytes."""
 
-ROUTINES_VERSION: Final = 3
+ROUTINES_VERSION: Final = 4
 """The version of the SQL routines. Each version keeps the signatures and results of the earlier ones.
 
 A database that reports no version has version 1.
@@ -99,18 +103,17 @@ _RUN: Final = f"""concat_ws(
         '/', extract(epoch FROM pg_postmaster_start_time()), {_DATABASE}, h.tableoid, h.version, h.era
     )"""
 
-# Fills _head, _revision and _total. The second query must begin after the lock is granted.
+# Fills _head, _revision, _total and _confirmed. The second query must begin after the lock is granted.
 _CHECK_HEAD: Final = """SELECT * INTO _head FROM {schema}.quorate_kv_head h WHERE h.version = 1 AND _run = {run} {lock};
-    SELECT l.revision, l.total_bytes INTO _revision, _total FROM {schema}.quorate_kv_history l
-    ORDER BY l.revision DESC, l.total_bytes DESC LIMIT 1;
+    SELECT l.revision, l.total_bytes, {confirmed_by_row} INTO _revision, _total, _confirmed
+    FROM {schema}.quorate_kv_history l ORDER BY l.revision DESC, l.total_bytes DESC LIMIT 1;
     IF _head.version IS NULL OR _revision IS NULL OR _revision < _seen THEN
         RAISE 'it was restarted or replaced' USING ERRCODE = 'QR003';
     END IF;"""
 
-# Commits, and then sends the notification that `_FINISH_REVISION` has prepared. The lock timeout is switched off for
-# that, because an error after the commit would look like a rollback.
-_COMMIT_AND_NOTIFY: Final = """_news := current_setting('quorate.news', true);
-    COMMIT;
+# Commits, and then sends `_news`, which `_FINISH_REVISION` has prepared. The lock timeout is switched off for that,
+# because an error after the commit would look like a rollback.
+_COMMIT_AND_NOTIFY: Final = """COMMIT;
     IF _news <> '' THEN
         PERFORM set_config('lock_timeout', '0', true), set_config('synchronous_commit', 'off', true),
             pg_notify(split_part(_news, '/', 1), split_part(_news, '/', 2));
@@ -237,9 +240,14 @@ BEGIN
     {check}
     RETURN QUERY SELECT r.* FROM unnest(_keys) k (key), LATERAL (
         SELECT r.modified, r.key, r.value, r.created, r.version, r.session FROM {schema}.quorate_kv_rows r
-        WHERE r.key = k.key LIMIT 1
+        WHERE r.key = k.key AND r.modified <= _confirmed LIMIT 1
     ) r;
-    modified := _revision;
+    IF _confirmed < _revision THEN
+        RETURN QUERY SELECT l.old_modified, l.key, l.old_value, l.created, l.version - 1, l.old_session
+        FROM {schema}.quorate_kv_history l
+        WHERE l.revision > _confirmed AND l.key = ANY (_keys) AND l.old_modified <= _confirmed;
+    END IF;
+    modified := _confirmed;
     RETURN NEXT;
 END $$;
 
@@ -248,10 +256,18 @@ CREATE FUNCTION {schema}.quorate_kv_range(
 ) {reads}
 BEGIN
     {check}
-    RETURN QUERY
-    SELECT r.modified, r.key, CASE WHEN _keys_only THEN '' ELSE r.value END, r.created, r.version, r.session
-    FROM {schema}.quorate_kv_rows r WHERE r.key >= _start AND r.key < _end ORDER BY r.key LIMIT _limit;
-    modified := _revision;
+    RETURN QUERY (
+        SELECT r.modified, r.key, CASE WHEN _keys_only THEN '' ELSE r.value END, r.created, r.version, r.session
+        FROM {schema}.quorate_kv_rows r WHERE r.key >= _start AND r.key < _end AND r.modified <= _confirmed
+        ORDER BY r.key LIMIT _limit
+    ) UNION ALL (  -- both parts are sorted, so that they need only be merged
+        SELECT l.old_modified, l.key, CASE WHEN _keys_only THEN '' ELSE l.old_value END, l.created, l.version - 1,
+            l.old_session
+        FROM {schema}.quorate_kv_history l
+        WHERE l.revision > _confirmed AND l.key >= _start AND l.key < _end AND l.old_modified <= _confirmed
+        ORDER BY l.key
+    ) ORDER BY 2 LIMIT _limit;
+    modified := _confirmed;
     RETURN NEXT;
 END $$;
 
@@ -259,8 +275,8 @@ END $$;
 CREATE FUNCTION {schema}.quorate_kv_range_at(_run text, _seen bigint, _start bytea, _end bytea, _at bigint) {reads}
 BEGIN
     {check}
-    IF _at NOT BETWEEN _head.oldest AND _revision THEN
-        _at := _revision;
+    IF _at NOT BETWEEN _head.oldest AND _confirmed THEN
+        _at := _confirmed;
     END IF;
     RETURN QUERY SELECT r.modified, r.key, r.value, r.created, r.version, r.session FROM {schema}.quorate_kv_rows r
     WHERE r.key >= _start AND r.key < _end AND r.modified <= _at
@@ -280,7 +296,7 @@ CREATE FUNCTION {schema}.quorate_kv_changes(_run text, _seen bigint, _after bigi
 BEGIN
     {check}
     _after := greatest(_after, _head.oldest);
-    IF _revision - 1 > _after THEN
+    IF _confirmed - 1 > _after THEN
         SELECT l.total_bytes + 1000000 INTO _page_end FROM {schema}.quorate_kv_history l WHERE l.revision > _after
         ORDER BY l.revision, l.total_bytes LIMIT 1;
     END IF;
@@ -292,13 +308,13 @@ BEGIN
         CASE WHEN l.value IS NULL THEN 0 ELSE l.created END, CASE WHEN l.value IS NULL THEN 0 ELSE l.version END,
         CASE WHEN l.value IS NULL THEN l.old_session ELSE l.session END
     FROM {schema}.quorate_kv_history l
-    WHERE l.revision > _after AND l.revision <= coalesce(_complete, _revision)
+    WHERE l.revision > _after AND l.revision <= least(_complete, _confirmed)
         AND l.key >= ANY (_starts) AND l.key < ANY (_ends) AND (
             cardinality(_starts) = 1
             OR EXISTS (SELECT FROM unnest(_starts, _ends) s (low, high) WHERE l.key >= low AND l.key < high OFFSET 0)
         )
     ORDER BY l.revision, l.total_bytes;
-    RETURN QUERY SELECT coalesce(_complete, _revision), NULL::bytea, NULL::bytea, _head.oldest, _revision, 0::bigint;
+    RETURN QUERY SELECT least(_complete, _confirmed), NULL::bytea, NULL::bytea, _head.oldest, _confirmed, 0::bigint;
 END $$;
 """
 
@@ -386,6 +402,7 @@ CREATE FUNCTION {schema}.quorate_kv_write(
 DECLARE
     _head {schema}.quorate_kv_head;
     _total bigint;
+    _confirmed bigint;
 BEGIN
     {check_locked}
     PERFORM FROM {schema}.quorate_kv_sessions WHERE session = _session AND NOT EXISTS (
@@ -393,6 +410,10 @@ BEGIN
         WHERE g.modified <> coalesce((SELECT r.modified FROM {schema}.quorate_kv_rows r WHERE r.key = g.key), 0)
     );
     IF NOT FOUND THEN
+        IF _confirmed < _revision THEN  -- an empty revision confirms the pending ones, which the caller must read next
+            _revision := _revision + 1;
+            INSERT INTO {schema}.quorate_kv_history VALUES (_revision, _total);
+        END IF;
         RETURN;
     END IF;
     IF _reserved IS NOT NULL THEN
@@ -420,6 +441,7 @@ CREATE PROCEDURE {schema}.quorate_kv_commit(
 ) LANGUAGE plpgsql AS $$
 DECLARE
     _result record;
+    _mark bigint;
     _news text;
 BEGIN
     {read_committed}
@@ -432,6 +454,13 @@ BEGIN
     _seen_keys := _result._seen_keys;
     _seen_values := _result._seen_values;
     _seen_numbers := _result._seen_numbers;
+    _news := current_setting('quorate.news', true);
+    IF _numbers <> '{}' AND current_setting('synchronous_standby_names') <> '' THEN
+        {mark_pending}
+    END IF;
+    IF _mark IS NOT NULL THEN
+        {confirm}
+    END IF;
     {commit_and_notify}
 END $$;
 """
@@ -442,9 +471,10 @@ DECLARE
     _head {schema}.quorate_kv_head;
     _revision bigint;
     _total bigint;
+    _confirmed bigint;
 BEGIN
     {check}
-    RETURN _revision;
+    RETURN _confirmed;
 END $$;
 
 CREATE PROCEDURE {schema}.quorate_kv_open(
@@ -489,6 +519,7 @@ CREATE FUNCTION {schema}.quorate_kv_remove(
 DECLARE
     _head {schema}.quorate_kv_head;
     _total bigint;
+    _confirmed bigint;
     _before bigint;
     _oldest bigint;
     _hint text := '';
@@ -520,6 +551,7 @@ BEGIN
     {read_committed}
     {durably}
     _revision := {schema}.quorate_kv_remove(_run, _seen, _session, _renewals);
+    _news := current_setting('quorate.news', true);
     {commit_and_notify}
 END $$;
 
@@ -558,7 +590,8 @@ STABLE {settings} AS $$
 DECLARE
     _head {schema}.quorate_kv_head;
     _revision bigint;
-    _total bigint;"""
+    _total bigint;
+    _confirmed bigint;"""
 
 
 def create_statement(max_lease: float) -> str:
@@ -574,8 +607,11 @@ def create_statement(max_lease: float) -> str:
     """
     for placeholder, text in (
         ("{reads}", _READ_HEADER),
-        ("{check}", _CHECK_HEAD.replace("{lock}", "")),
+        ("{check}", _CHECK_HEAD.replace("{lock}", "") + pending.FIND_CONFIRMED),
         ("{check_locked}", _CHECK_HEAD.replace("{lock}", "FOR UPDATE OF h")),
+        ("{confirmed_by_row}", pending.CONFIRMED_BY_ROW),
+        ("{mark_pending}", pending.MARK_PENDING),
+        ("{confirm}", pending.CONFIRM),
         ("{commit_and_notify}", _COMMIT_AND_NOTIFY),
         ("{finish_revision}", _FINISH_REVISION),
         ("{routines_version}", str(ROUTINES_VERSION)),
