@@ -248,7 +248,7 @@ class Running:
         setup.stack.push_async_callback(self.membership.stop, setup.options.stop_seconds)
 
         # 4. New work and housekeeping, which a stopping worker gives up first.
-        runs.start()
+        runs.start(self.membership, self.incoming)
         listener.start_background_work()
         start_checks(setup, components, self.monitor, self.membership)
         watch_history(setup, self.monitor, self.engine)

@@ -29,7 +29,7 @@ from quorate.app.core.entropy import random_id
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import MovedTo, decode_error
 from quorate.app.core.records.slots import Claim, place_of
-from quorate.app.core.records.wire import CREDITS, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
+from quorate.app.core.records.wire import CREDITS, PING, Call, End, Extra, Failure, HandOver, Message, Publish, Reply
 from quorate.app.core.transient import is_transient
 from quorate.app.model.context import MAYBE_WAITING, Context, current, read_only_refusal
 from quorate.app.model.definition import Definition
@@ -403,6 +403,17 @@ class Caller(BaseCaller):
         """Return whether a worker is in the table, but is not connected or answers no pings."""
         worker = self._table.workers.get(name)
         return worker is not None and not self._peers.is_answering(worker.name, worker.route)
+
+    def has_reached_port(self, name: str) -> bool:
+        """Return whether there has been a connection to a worker, and the latest one did not need the tunnel."""
+        worker = self._table.workers.get(name)
+        return worker is not None and worker.route in self._peers.direct_routes
+
+    async def ping(self, name: str, seconds: float) -> bool:
+        """Return whether a worker's event loop answers within ``seconds``. Raises an error if nothing was sent."""
+        peer = self._peers.by_worker.get(name) or await self._connect(name)
+        answer = await peer.ask(Call(0, PING, b"", 0, 0, 0.0, b""), time.monotonic() + seconds)
+        return not (answer is None or isinstance(answer, QuorateError))
 
     def _awaits_owner(self, reference: Reference, claim: Claim | None) -> bool:
         """Return whether a slot awaits an owner: its owner is unreachable, or it has none but a worker can claim it."""

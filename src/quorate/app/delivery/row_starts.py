@@ -124,6 +124,10 @@ class RowSources:
             remaining.update(await self.find_receivers(_relay_of(source), workflow, list(source_rows)))
         return remaining
 
+    async def read_head(self, relay: str) -> Head:
+        """Return the stored head of a relay."""
+        return await read_relay_head(self._storage, relay)
+
     async def find_receivers(self, relay: str, workflow: str, keys: list[bytes]) -> list[bytes]:
         """Return the keys of the runs for which a relay has an undelivered message."""
         storage, sender = self._storage, Address(relay, 0, b"")
@@ -132,7 +136,7 @@ class RowSources:
             name = pair.encode()
             return bool(await storage.read(storage.store.scan(sender, "message", name, prefix_end(name), 1)))
 
-        if not (head := await read_relay_head(storage, relay)).unsent:
+        if not (head := await self.read_head(relay)).unsent:
             return []
         pairs = {pair_name(sender, workflow, key, "", head.series or 0).decode(): key for key in keys}
         return [pairs[pair] for pair, is_found in (await read_each(pairs, has_message)).items() if is_found]

@@ -189,6 +189,10 @@ class Membership:
         """The limit of keys per session, as this worker last knew it."""
         self._tasks: dict[asyncio.Task[None], None] = {}
 
+    def get_session(self) -> Session | None:
+        """Return the worker's session, or None while it is joining."""
+        return self._session
+
     # Joining
 
     async def start(self) -> None:

@@ -12,6 +12,7 @@ Pure: the table is fed with rows and events. All its rows share one prefix, so t
     live/drains/<worker>                a worker that has to hand over all its slots
     live/pauses/queue/<queue>           empty; no worker begins a task of that queue
     live/pauses/task/<task>             empty; the same for one task
+    live/stalls/<worker>                the name of a worker that has found it stalled; owned by that one's session
     live/incoming                       empty; the app has enqueued a task, so workers host the relay of such tasks
     live/certificates/<number>          a certificate for connections between workers, if they are encrypted
     live/receipts                       whether the receipts of messages are released; see formats.py
@@ -86,6 +87,7 @@ INDEXES: Final = "live/indexes/"
 CORDONS: Final = "live/cordons/"
 DRAINS: Final = "live/drains/"
 PAUSES: Final = "live/pauses/"
+STALL_MARKS: Final = "live/stalls/"
 HAS_INCOMING: Final = "live/incoming"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
@@ -158,6 +160,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """The process id in the worker's greeting, which is also its address in the tunnel. Empty before Quorate 0.7."""
     machine: str = ""
     """Identifies the worker's machine; see ``transport/machines.py``. Empty if the worker has no tunnel."""
+    heeds_stalls: bool = False
+    """Whether the worker follows the rows under ``STALL_MARKS``, and can be the deputy of the relay."""
 
     @property
     def route(self) -> str:
@@ -296,13 +300,16 @@ class Table:
         self.drains: set[str] = set()
         self.pauses: set[str] = set()
         """The rows under ``PAUSES``, without that prefix."""
+        self.stall_marks: dict[str, str] = {}
+        """The author of each worker's stall mark; see ``tasks/dispatch/stall_marks.py``."""
+        self._stall_changes = 0
         self.has_incoming = False
         """Whether the row ``HAS_INCOMING`` exists."""
         self.certificates: dict[int, bytes] = {}
         self.index_rows: dict[str, tuple[bytes, int]] = {}
         """The value and the revision of each component's row under ``INDEXES``."""
         self.placement_changes = 0
-        """Number of changes of anything but claims, processes and indexes."""
+        """Number of changes of anything but claims, processes, indexes and stall marks."""
         self.worker_changes = 0
         """Like ``placement_changes``, but without writes of plans. Only these changes can affect all components."""
         self.component_changes = 0
@@ -332,6 +339,11 @@ class Table:
     def _note_change(self, component: str) -> None:
         self._last_changes[component] = self.component_changes = self.component_changes + 1
         self._last_changes.move_to_end(component)
+
+    @property
+    def roster_changes(self) -> tuple[int, int]:
+        """A value that changes with ``worker_changes``, and with the stall marks."""
+        return self.worker_changes, self._stall_changes
 
     @property
     def format(self) -> int:
@@ -417,6 +429,10 @@ class Table:
             process = msgspec.json.decode(value, type=WorkerProcess)
             self.processes[name[len(PROCESSES) :]] = msgspec.structs.replace(process, revision=revision)
             return
+        if name.startswith(STALL_MARKS):
+            self.stall_marks[name[len(STALL_MARKS) :]] = value.decode()
+            self._stall_changes += 1
+            return
         self.placement_changes += 1
         self.worker_changes += not name.startswith(PLANS)
         if name.startswith(WORKERS):
@@ -475,6 +491,10 @@ class Table:
             return
         if name.startswith(PROCESSES):
             self.processes.pop(name[len(PROCESSES) :], None)
+            return
+        if name.startswith(STALL_MARKS):
+            self.stall_marks.pop(name[len(STALL_MARKS) :], None)
+            self._stall_changes += 1
             return
         self.placement_changes += 1
         self.worker_changes += 1

@@ -285,6 +285,8 @@ class Peers:
         suspended.
         """
         self._peers: dict[str, Peer] = {}
+        self.direct_routes: set[str] = set()
+        """The routes whose latest connection, which may have ended, did not need the tunnel."""
         self._replaced: set[Peer] = set()
         """Tunneled peers that a direct connection has replaced. Each is closed when its last call ends."""
         self._opening: dict[str, asyncio.Task[Peer]] = {}
@@ -383,6 +385,7 @@ class Peers:
         peer.channel = await self._answer_greeting(attempt, self._caller_ids.get(route, self._id))
         if peer.channel.open:
             self._peers[route] = peer
+            (self.direct_routes.discard if peer.is_tunneled else self.direct_routes.add)(route)
         if peer.is_tunneled and self.tunnel is not None:
             peer.suspension_count = self.tunnel.count_suspensions()
             self.tunnel.log_use(f"this process reaches no port of the worker {_describe(name, route)}")
@@ -422,6 +425,7 @@ class Peers:
         if answer is not None and not (former.has_ended or direct.has_ended):
             self._replaced.add(former)
             self._peers[direct.route] = direct
+            self.direct_routes.add(direct.route)
             return direct
         if not former.has_ended:
             self._peers[former.route] = former
@@ -519,6 +523,7 @@ class Peers:
         self.by_worker.clear()
         current = routes()
         self._router.keep_only(current)
+        self.direct_routes = {route for route in self.direct_routes if route in current or route in self._peers}
         self._caller_ids = {
             route: id for route, id in self._caller_ids.items() if route in current or route in self._peers
         }

@@ -52,6 +52,7 @@ def describe_worker(
         takes_over=True,
         format=NEWEST_FORMAT,
         orders_messages=True,
+        heeds_stalls=True,
         process="" if runs.engine is None else runs.engine.process,
         id=process_id(listener.stamper.id),
         machine="" if setup.peers.tunnel is None else listener.signs.machine,

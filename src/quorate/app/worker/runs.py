@@ -27,8 +27,10 @@ from quorate.app.tasks.children.pool import Processes, TaskChildren
 from quorate.app.tasks.counting.census import SearchableStore
 from quorate.app.tasks.counting.reporter import WorkerCounts
 from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
+from quorate.app.tasks.intake.deputy import RelayDeputy
 from quorate.app.tasks.intake.enqueuing import store_with_client
 from quorate.app.tasks.intake.pending import PendingStarts
+from quorate.app.tasks.intake.relay import IncomingTasks
 from quorate.app.tasks.programs import store_workflows_and_tasks
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.listener import WorkerListener
@@ -166,12 +168,15 @@ class WorkerRuns:
         ask_owners, wake = Inquiries(self.engine).ask_owners, self.engine.detached.has_new_doubts
         self._setup.cancel_at_stop(self._components.tasks.repeat(ask_owners, after=math.inf, wake=wake))
 
-    def start(self) -> None:
+    def start(self, membership: Membership, incoming: IncomingTasks | None) -> None:
         """Take new work, and check the waiting runs against this code."""
         stack = self._setup.stack
         if self.queues is not None:
-            self.queues.start()
+            assert self.engine is not None, "queues have an engine"
+            assert incoming is not None, "the app has tasks"
+            self.queues.start(self._setup.client, membership.get_session)
             stack.callback(self.queues.stop)
+            stack.callback(RelayDeputy(self.engine, self.queues.pings, incoming, self._components.row_sources).close)
         if self.engine is not None:
             stack.callback(self.engine.stop)
         if self.deployment is not None:

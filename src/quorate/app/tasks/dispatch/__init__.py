@@ -5,6 +5,7 @@
     worker_queues.py   puts the parts of one worker together, and answers other workers
     roster.py          which worker dispatches a queue, and which workers execute a task
     messages.py        what workers send each other;  messenger.py sends it
+    pings.py           finds a stalled worker;  stall_marks.py moves its dispatchers away
 
     dispatcher.py      serves one queue;  timers.py has its delays and deadlines
     choice.py          its choice of the next task

@@ -18,7 +18,9 @@ from quorate.app.model.retry import backoff
 from quorate.app.placement.table import Worker
 from quorate.app.tasks.dispatch.execution import Execution, ExecutorParts
 from quorate.app.tasks.dispatch.messages import Offers, Poll, TaskRow
+from quorate.app.tasks.dispatch.pings import CHECK_SECONDS
 from quorate.app.tasks.dispatch.roster import Roster
+from quorate.app.tasks.dispatch.stall_marks import StallMarks
 from quorate.app.workflows.journal.backlog import WAITING, lane_of
 from quorate.errors import QuorateError
 
@@ -48,12 +50,13 @@ class QueueLink:
     Otherwise the queue with the nearest dispatcher would get every place that becomes free.
     """
 
-    def __init__(self, queue: str, parts: ExecutorParts, shared_room: asyncio.Lock) -> None:
+    def __init__(self, queue: str, parts: ExecutorParts, shared_room: asyncio.Lock, stall_marks: StallMarks) -> None:
         self.served_at = 0
         """The number of the last poll that has brought a task."""
         self._queue = queue
         self._parts, self._admission = parts, parts.admission
         self._shared_room = shared_room
+        self._stall_marks = stall_marks
         self._worker: Worker | None = None
         self._dispatcher = ("", 0)
         """The name and the session of the dispatcher."""
@@ -72,7 +75,9 @@ class QueueLink:
         self._is_polling = False
         self._wake = asyncio.Event()
         self._removal_timer: asyncio.TimerHandle | None = None
-        self._poller = parts.engine.tasks.repeat(self._poll_once, after=math.inf, wake=self._wake)
+        self._stall_timer: asyncio.TimerHandle | None = None
+        """Runs from a poll until the dispatcher answers, through any failed polls in between."""
+        self._poller = self._start_polling()
 
     @property
     def is_idle(self) -> bool:
@@ -82,6 +87,7 @@ class QueueLink:
     def close(self) -> None:
         """Stop polling, and give the offers up."""
         self._poller.cancel()
+        self._end_stall_checks()
         for execution in self._held.values():
             execution.stop()
 
@@ -89,8 +95,14 @@ class QueueLink:
         """Follow a change of the app's workers or pauses. ``worker`` is this one, unless it has lost its session."""
         dispatcher, tasks = roster.dispatcher_of(self._queue), dict.fromkeys(roster.tasks[self._queue])
         new_tasks = {task: None for task in tasks if task not in self._tasks}
+        has_moved = (dispatcher.name, dispatcher.session) != self._dispatcher
+        if has_moved and self._stall_timer is not None:  # do not wait for the former dispatcher's answer
+            self._poller.cancel()
+            self._poller, self._failures = self._start_polling(), 0
+        if has_moved or worker is None:
+            self._end_stall_checks()
         # The former dispatcher may have got a report after the new one had read the store.
-        self._stale |= new_tasks if (dispatcher.name, dispatcher.session) == self._dispatcher else tasks
+        self._stale |= tasks if has_moved else new_tasks
         self._waiting |= new_tasks
         self._worker, self._dispatcher, self._tasks = worker, (dispatcher.name, dispatcher.session), tasks
         for row, execution in self._held.items():
@@ -148,7 +160,24 @@ class QueueLink:
         taking = states.count("taking")
         return min(TAKES_MAX - taking, STALLED_MAX - taking - states.count("stalled"))
 
+    # A dispatcher that does not answer
+
+    def _check_for_stall_later(self) -> None:
+        self._stall_timer = self._parts.engine.tasks.loop.call_later(CHECK_SECONDS, self._check_for_stall)
+
+    def _check_for_stall(self) -> None:
+        self._stall_marks.check(self._dispatcher[0])
+        self._check_for_stall_later()
+
+    def _end_stall_checks(self) -> None:
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
+
     # Polling
+
+    def _start_polling(self) -> asyncio.Task[None]:
+        return self._parts.engine.tasks.repeat(self._poll_once, after=math.inf, wake=self._wake)
 
     async def _poll_once(self) -> float:
         """Poll, and return the seconds until the next poll is due without a further reason."""
@@ -178,11 +207,14 @@ class QueueLink:
         room = self._admission.describe(self._queue, self._waiting | self._refused, self._count_wanted_offers())
         added, removed = ([row for row in changes if changes[row] is exists] for exists in (True, False))
         poll = Poll(self._queue, worker.session, number, room, list(self._held), added, removed, list(stale))
+        if self._stall_timer is None and self._dispatcher[0] != worker.name:
+            self._check_for_stall_later()
         try:
             offers: Offers = await self._parts.messenger.ask(self._dispatcher[0], poll, Offers)
         except BaseException:
             self._stale |= stale | dict.fromkeys(row.task for row in changes)
             raise
+        self._end_stall_checks()
         unreported = (row.task for row, exists in self._changes.items() if exists and row.name.startswith(WAITING))
         self._waiting = dict.fromkeys((*offers.waiting, *unreported))
         for row in offers.gone:

@@ -16,6 +16,7 @@ from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.placement.clock_offsets import owner_of
 from quorate.app.tasks.dispatch.messages import QueueRequest, TaskRow
+from quorate.app.tasks.dispatch.pings import CHECK_SECONDS, Pings
 from quorate.app.tasks.stand_ins import stand_in_definition
 from quorate.app.workflows.attempts.admission import Lease
 from quorate.app.workflows.attempts.engine import Engine
@@ -26,10 +27,13 @@ __all__ = ["Messenger", "ask_worker"]
 WORKER_SECONDS: Final = 5.0
 OWNER_SECONDS: Final = 10.0
 """The timeout of a request to an owner. It allows for a failover."""
-CHECK_SECONDS: Final = 0.2
-"""How often a worker that waits for an owner checks whether that owner is connected, and answers pings."""
-SILENCE_SECONDS: Final = 2.0
-"""How long an owner that has failed that check is not asked for tasks, unless it answers or leaves earlier."""
+CONNECT_SECONDS: Final = 0.2
+"""How long a worker keeps room free for a task whose owner is not connected."""
+PROMPT_SECONDS: Final = 0.3
+"""An owner that gives a task out within this time is not slow."""
+SILENCE_SECONDS: Final = 6.0
+"""How long an owner that does not answer is not asked for tasks, unless it answers or leaves earlier. Then its offers
+are given back, in case other workers reach it. That takes many polls, so a dead owner's lease should end first."""
 
 
 async def ask_worker(caller: Caller, worker: str, request: msgspec.Struct, result: Any, seconds: float) -> Any:
@@ -43,11 +47,15 @@ async def ask_worker(caller: Caller, worker: str, request: msgspec.Struct, resul
 class Messenger:
     """The requests of one worker. ``serve`` answers those to itself. All methods raise the errors of a call."""
 
-    def __init__(self, engine: Engine, serve: Callable[[QueueRequest], Awaitable[Any]]) -> None:
+    def __init__(self, engine: Engine, pings: Pings, serve: Callable[[QueueRequest], Awaitable[Any]]) -> None:
         self._engine = engine
+        self._pings = pings
         self._serve = serve
         self._silences: dict[str, asyncio.Task[None]] = {}
         """For each owner that does not answer, an asyncio task that ends when it may be asked again."""
+        self._slow_owners: set[str] = set()
+        """The owners that have not been prompt since their last silence. An overdue ping does not end a request to
+        them, or else an owner that is always slow could never give a task out."""
 
     async def ask(self, worker: str, request: QueueRequest, result: Any) -> Any:
         """Send a request to a worker, and return its answer as the type ``result``."""
@@ -57,14 +65,17 @@ class Messenger:
 
     async def take(self, row: TaskRow, runner: AttemptToken) -> Lease | None:
         """See :meth:`TaskRuns.take`. Does not wait for a frozen or dead owner, because the sender keeps room free."""
-        if self._owner_of(row) == runner.worker:
+        if (owner := self._owner_of(row)) == runner.worker:
             return await self._request_lease(row, runner)
         if self.find_silence(row) is None:
-            scope = CancelScope()
-            self._check_later(row, scope)
+            scope, began = CancelScope(), time.monotonic()
+            self._check_later(row, began, scope)
             try:
                 with scope:
-                    return await self._request_lease(row, runner)
+                    lease = await self._request_lease(row, runner)
+                    if time.monotonic() < began + PROMPT_SECONDS:
+                        self._slow_owners.discard(owner)
+                    return lease
             finally:
                 self._engine.deadlines.remove(scope)
         raise Unreachable(f"the worker that stores {row.task} {row.key.decode()!r} does not answer: try again")
@@ -83,24 +94,31 @@ class Messenger:
         """Return how many seconds the clock of a row's owner is ahead of this worker's."""
         return self._engine.environment.clock_offsets.of_owner(self._engine.table, row.task, row.key)
 
-    def _check_later(self, row: TaskRow, scope: CancelScope) -> None:
-        self._engine.deadlines.add(time.monotonic() + CHECK_SECONDS, functools.partial(self._check_owner, row), scope)
+    def _check_later(self, row: TaskRow, began: float, scope: CancelScope) -> None:
+        check = functools.partial(self._check_owner, row, began)
+        self._engine.deadlines.add(time.monotonic() + CHECK_SECONDS, check, scope)
 
-    def _check_owner(self, row: TaskRow, scope: CancelScope) -> None:
+    def _check_owner(self, row: TaskRow, began: float, scope: CancelScope) -> None:
         """Cancel the request in ``scope`` if the row's owner has stopped answering. Otherwise check again later."""
         owner = self._owner_of(row)
-        if owner not in self._silences and owner != self._engine.worker_name() and self._engine.caller.is_silent(owner):
+        if owner not in self._silences and owner != self._engine.worker_name() and self._is_silent(owner, began):
+            self._slow_owners = self._engine.table.workers.keys() & {owner, *self._slow_owners}
             silence = self._silences[owner] = self._engine.tasks.start(self._wait_for_end_of_silence(owner))
             silence.add_done_callback(lambda _: self._silences.pop(owner))
         if owner in self._silences:
             scope.cancel()
         else:
-            self._check_later(row, scope)
+            self._check_later(row, began, scope)
+
+    def _is_silent(self, owner: str, asked_at: float) -> bool:
+        if owner not in self._slow_owners and self._pings.is_overdue(owner):
+            return True
+        return time.monotonic() >= asked_at + CONNECT_SECONDS and self._engine.caller.is_silent(owner)
 
     async def _wait_for_end_of_silence(self, owner: str) -> None:
-        until = time.monotonic() + SILENCE_SECONDS
-        while time.monotonic() < until and self._engine.caller.is_silent(owner):
-            await self._engine.watcher.change(CHECK_SECONDS)
+        until, engine = time.monotonic() + SILENCE_SECONDS, self._engine
+        while time.monotonic() < until and owner in engine.table.workers and not await self._pings.answers(owner):
+            await engine.watcher.change(CHECK_SECONDS)
 
     async def check_times(self, row: TaskRow) -> bool:
         """See :meth:`TaskRuns.check_times`."""

@@ -35,17 +35,27 @@ class Roster:
             worker for worker in table.workers.values() if any(offer.task for offer in worker.offers.values())
         ]
         """The workers that have tasks. Each can dispatch any queue, because that needs no code of the app."""
+        # A worker of Quorate 0.7 ignores stall marks. Beside one, all others do too, so that they agree with it.
+        self._heeds_stalls = all(worker.heeds_stalls for worker in self.members)
+        self._marked = {one.name for one in self.members if self._heeds_stalls and one.name in table.stall_marks}
 
     def dispatcher_of(self, queue: str) -> Worker:
         """Return the dispatcher of a queue. This is rendezvous hashing, so most changes of workers do not move it."""
-        return max(
-            self.members,
-            key=lambda worker: (
-                not worker.leaving,
-                not worker.dedicated,
-                xxhash.xxh3_64_intdigest(f"{queue}/{worker.name}".encode()),
-            ),
-        )
+        return max(self.members, key=lambda worker: self._rank(worker, queue))
+
+    def deputy_of(self, relay_worker: str) -> str | None:
+        """Return the name of the worker that covers for the relay's worker; see ``intake/deputy.py``."""
+        others = [worker for worker in self.members if worker.heeds_stalls and worker.name != relay_worker]
+        return max(others, key=lambda worker: self._rank(worker, "")).name if others else None
+
+    def may_mark(self, author: str, worker: str) -> bool:
+        """Return whether one worker may give another a stall mark; see ``stall_marks.py``."""
+        has_room = len(self._marked) < len(self.members) // 2
+        return self._heeds_stalls and has_room and self._marked.isdisjoint((author, worker))
+
+    def _rank(self, worker: Worker, queue: str) -> tuple[int, ...]:
+        weight = xxhash.xxh3_64_intdigest(f"{queue}/{worker.name}".encode())
+        return not worker.leaving, worker.name not in self._marked, not worker.dedicated, weight
 
 
 def counters_of(table: Table) -> list[Worker]:

@@ -10,6 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, final
 
+from quorate.aio import Client, Session
 from quorate.app.core.records.slots import TaskOffer
 from quorate.app.limits.client import LimitClients, PermitClient
 from quorate.app.model.threads import StepThreads
@@ -24,8 +25,10 @@ from quorate.app.tasks.dispatch.execution import Execution, ExecutorParts, Spare
 from quorate.app.tasks.dispatch.link import QueueLink
 from quorate.app.tasks.dispatch.messages import Nudge, Offers, QueueRequest, TaskRow
 from quorate.app.tasks.dispatch.messenger import Messenger
+from quorate.app.tasks.dispatch.pings import Pings
 from quorate.app.tasks.dispatch.reader import QUEUED_RUNS, RUNNING_RUNS, BacklogReader
 from quorate.app.tasks.dispatch.roster import Roster, explain_wait, find_pause, may_execute
+from quorate.app.tasks.dispatch.stall_marks import StallMarks
 from quorate.app.tasks.intake.brake import StartBrake
 from quorate.app.tasks.intake.headroom import Headroom
 from quorate.app.workflows.attempts.admission import StartWaiter
@@ -55,6 +58,7 @@ class WorkerQueues:
         self.pending = pending
         self.offers: Final = {program.name: _describe_task(program) for program in tasks}
         self.was_finalized = False
+        self.pings: Final = Pings(engine)
         self._engine, self._table = engine, engine.table
         self._reader = BacklogReader(store)
         self._headroom: Headroom | None = None
@@ -72,12 +76,14 @@ class WorkerQueues:
         }
         programs = {program.name: program for program in tasks}
         spares = SparePlaces(self._admission, engine.tasks.loop)
-        self._parts = ExecutorParts(engine, self._admission, Messenger(engine, self.serve), programs, limits, spares)
+        messenger = Messenger(engine, self.pings, self.serve)
+        self._parts = ExecutorParts(engine, self._admission, messenger, programs, limits, spares)
+        self._stall_marks: StallMarks | None = None
         self._roster = Roster(self._table)
         self._links: dict[str, QueueLink] = {}
         self._dispatchers: dict[str, QueueDispatcher] = {}
         self._shared_room = asyncio.Lock()
-        self._seen_changes = -1
+        self._seen_changes: object = None
         self._may_advise = any(program.task_step.queue.concurrency is None for program in tasks)
         engine.queues, clients.count_waiting_tasks = self, self._count_at_limit
         engine.runtime.threads.on_lent = self._admission.note_lent_thread
@@ -112,8 +118,9 @@ class WorkerQueues:
 
     # Following the table
 
-    def start(self) -> None:
+    def start(self, client: Client, get_session: Callable[[], Session | None]) -> None:
         """Begin to poll and to dispatch. Call this once the worker has joined the app."""
+        self._stall_marks = StallMarks(self._engine, self.pings, client, get_session)
         self._engine.watcher.listen(self._follow_table)
         self._follow_table()
 
@@ -128,14 +135,15 @@ class WorkerQueues:
         self._keep_only((), ())
 
     def _reconsider_tasks(self) -> None:
-        self._seen_changes = -1
+        self._seen_changes = None
         self._follow_table()
 
     def _follow_table(self) -> None:
         table = self._table
-        if self._seen_changes == table.worker_changes or self._engine.queues is None:
+        if self._seen_changes == table.roster_changes or self._engine.queues is None or self._stall_marks is None:
             return
-        self._seen_changes = table.worker_changes
+        self._seen_changes = table.roster_changes
+        self._stall_marks.follow_table()
         if table.format < QUEUES_FORMAT:
             return
         self.was_finalized |= table.finalized_format >= QUEUES_FORMAT
@@ -157,7 +165,7 @@ class WorkerQueues:
             self._dispatchers[queue].set_roster(roster)
         for queue in roster.tasks:
             if queue not in self._links:
-                self._links[queue] = QueueLink(queue, self._parts, self._shared_room)
+                self._links[queue] = QueueLink(queue, self._parts, self._shared_room, self._stall_marks)
             self._links[queue].set_roster(roster, worker)
 
     def _keep_only(self, linked: Sequence[str], dispatched: Sequence[str]) -> None:

@@ -40,7 +40,7 @@ from quorate.app.workflows.workflow import ID_BYTES_MAX
 from quorate.errors import Moved, QuorateError
 from quorate.store import KeyValue, commands
 
-__all__ = ["RELAY", "IncomingTasks", "find_missing_relay"]
+__all__ = ["RELAY", "IncomingTasks", "find_missing_relay", "group_by_run"]
 
 RELAY: Final = "outbox::enqueue"
 """The name of the relay's component. No database can have the name ``:enqueue``."""
@@ -204,11 +204,7 @@ class IncomingRelay(Relay):
 
     def _choose_rows(self, rows: list[KeyValue]) -> list[RelayedRow]:
         """Decode the rows of a turn, and return them in the order in which they are relayed."""
-        # Of two rows with one id, the first to be stored has to win, even if the clocks of the senders differ.
-        by_run: dict[tuple[str, bytes], list[RelayedRow]] = {}
-        for row in sorted(rows, key=_create_revision):
-            relayed = _decode(row)
-            by_run.setdefault((relayed.message.component, relayed.message.key), []).append(relayed)
+        by_run = group_by_run(rows)
         moving = {task for task in {task for task, _ in by_run} if not self.incoming.has_all_owners(task)}
         by_first_name = {
             cast(bytes, same_run[0].id): same_run
@@ -267,6 +263,16 @@ class IncomingRelay(Relay):
         if not history.events:
             await asyncio.sleep(WAIT_SECONDS)
         self.wake.set()
+
+
+def group_by_run(rows: list[KeyValue]) -> dict[tuple[str, bytes], list[RelayedRow]]:
+    """Decode rows, and group them by the task and the key of their runs."""
+    # Of two rows with one id, the first to be stored has to win, even if the clocks of the senders differ.
+    by_run: dict[tuple[str, bytes], list[RelayedRow]] = {}
+    for row in sorted(rows, key=_create_revision):
+        relayed = _decode(row)
+        by_run.setdefault((relayed.message.component, relayed.message.key), []).append(relayed)
+    return by_run
 
 
 def _decode(row: KeyValue) -> RelayedRow:

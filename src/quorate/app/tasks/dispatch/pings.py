@@ -1,0 +1,73 @@
+"""Finds out within a fraction of a second whether another worker has *stalled*: it is frozen, dead or cut off.
+
+A late answer to a request does not show that, because the request may be waiting for the store. A ping needs only the
+worker's event loop. The wait for it is counted in ticks of this worker's own loop. So a worker that was frozen itself
+blames nobody for that time, and the busier a worker is, the longer it waits for others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Final, final
+
+from quorate.app.workflows.attempts.engine import Engine
+from quorate.errors import QuorateError
+
+__all__ = ["CHECK_SECONDS", "Pings"]
+
+CHECK_SECONDS: Final = 0.1
+"""How long a request waits before its receiver gets a ping, and between the checks that follow."""
+TICK_SECONDS: Final = 0.03
+DIRECT_TICKS: Final = 6
+"""After this many ticks, a ping to a worker's port is overdue."""
+INDIRECT_TICKS: Final = 33
+"""The same for the tunnel, which may poll for 0.2 s in each direction, and for the first connection to a worker."""
+PING_SECONDS: Final = 5.0
+"""How long a ping is awaited or repeated. After that, the next question about its worker begins anew."""
+RETRY_SECONDS: Final = 0.1
+
+
+@final
+class Pings:
+    """The pings of one worker. It sends them only when it is asked about a worker, and one at a time to each."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._verdicts: dict[str, asyncio.Future[bool]] = {}
+        """For each worker with a ping under way, whether the answer has come in time."""
+
+    def is_overdue(self, worker: str) -> bool:
+        """Return whether a worker's answer to a ping is overdue. If no ping is under way, send one for a later call."""
+        verdict = self._verdict_on(worker)
+        return verdict.done() and not verdict.result()
+
+    async def answers(self, worker: str) -> bool:
+        """Return whether a worker answers a ping in time."""
+        return await asyncio.shield(self._verdict_on(worker))
+
+    def _verdict_on(self, worker: str) -> asyncio.Future[bool]:
+        if worker not in self._verdicts:
+            verdict = self._verdicts[worker] = self._engine.tasks.loop.create_future()
+            self._count_down(verdict, DIRECT_TICKS if self._engine.caller.has_reached_port(worker) else INDIRECT_TICKS)
+            self._engine.tasks.start(self._ping(worker))
+        return self._verdicts[worker]
+
+    def _count_down(self, verdict: asyncio.Future[bool], ticks: int) -> None:
+        if verdict.done():
+            return
+        if ticks:
+            self._engine.tasks.loop.call_later(TICK_SECONDS, self._count_down, verdict, ticks - 1)
+        else:
+            verdict.set_result(False)
+
+    async def _ping(self, worker: str) -> None:
+        deadline, has_answered = time.monotonic() + PING_SECONDS, False
+        while worker in self._engine.table.workers and (time.monotonic() < deadline or not self.is_overdue(worker)):
+            with contextlib.suppress(QuorateError):
+                if has_answered := await self._engine.caller.ping(worker, PING_SECONDS):
+                    break
+            await asyncio.sleep(RETRY_SECONDS)
+        if not (verdict := self._verdicts.pop(worker)).done():
+            verdict.set_result(has_answered)
