@@ -1,6 +1,7 @@
 """Tasks where teams really run them: `python -m bench hosting`.
 
     events   repeated and lost tasks, and waits, when the database or a worker fails
+    stalls   the rate and the waits of a queue whose dispatcher or relay stalls or is killed
     tunnel   workers without ports, next to workers with ports
 
 It needs PostgreSQL and asyncpg. The peers need more:
@@ -16,9 +17,9 @@ import argparse
 import asyncio
 
 from common.output import machine
-from hosting import comparison, tunnel
+from hosting import comparison, stalls, tunnel
 
-PARTS = {"events": comparison, "tunnel": tunnel}
+PARTS = {"events": comparison, "stalls": stalls, "tunnel": tunnel}
 """Each module has ``add_options(parser)``, and ``async measure(options)``, which prints Markdown."""
 
 
