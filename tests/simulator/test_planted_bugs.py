@@ -6,7 +6,7 @@ from simulator.bugs.mutations import applied
 from simulator.bugs.planted_bugs import PLANTED_BUGS
 from simulator.playing.play import judge
 from simulator.stories.story import Event, Node, Story
-from simulator.subjects import chains, enqueuing
+from simulator.subjects import chains, enqueuing, stalls
 
 MUTATIONS = {mutation.name: mutation for mutation in PLANTED_BUGS}
 START = Event(0, "start", run="A/r1")
@@ -88,6 +88,33 @@ STORIES = {
             workers=1, store="database",
         ),
         {"result-expires-during-outage": "an effect is stored once"},
+    ),
+    "tasks are started while their dispatcher is frozen": (
+        stalls.build_story(
+            [
+                Event(3, "pause", worker="dispatcher", seconds=4),
+                *(Event(3.1, "start", run=f"T/r{number}") for number in range(9)),
+            ],
+            knobs={stalls.MARK_KNOB: 5.0},
+        ),
+        {"roster-ignores-stall-marks": "a stalled worker stops no queue", "stall-mark-stays": "a stall mark expires"},
+    ),
+    "tasks are enqueued in an idle app whose relay is frozen, and end at once": (
+        stalls.build_story(
+            [Event(6, "pause", worker="relay", seconds=4), Event(6.1, "enqueue", run="T/", count=6)], retention=0
+        ),
+        {"deputy-does-nothing": "a stalled relay delays only its own runs"},
+    ),
+    "the relay freezes while a failed start is a message, and a second row for that id follows": (
+        stalls.build_story(
+            [
+                *(Event(2, "spoil", cue="commit", of="T/r2", fate="refused", skip=skip) for skip in range(4)),
+                Event(2, "pause", cue="commit", of="T/r2", skip=3, worker="relay", seconds=4),
+                Event(2, "enqueue", cue="commit", run="T/r2", skip=3),
+                Event(3, "enqueue", run="T/r2"),
+            ],
+        ),
+        {"deputy-overtakes-message": "the first row of an id wins"},
     ),
 }  # fmt: skip
 """Each story with the bugs that it catches, and the rule that each of them breaks."""

@@ -6,6 +6,7 @@ ATTEMPT = "quorate.app.workflows.attempts.attempt"
 BACKLOG = "quorate.app.tasks.dispatch.choice"
 CALLER = "quorate.app.calling.caller"
 COMMITS = "quorate.app.workflows.machine.commits"
+DEPUTY = "quorate.app.tasks.intake.deputy"
 DETACHED = "quorate.app.workflows.attempts.detached"
 DISPATCHER = "quorate.app.tasks.dispatch.dispatcher"
 DRIVER = "quorate.app.workflows.operations.driver"
@@ -27,8 +28,10 @@ PERMITS = "quorate.app.workflows.attempts.permits"
 QUEUES = "quorate.app.tasks.dispatch.worker_queues"
 RELAY = "quorate.app.delivery.relay"
 REQUESTS = "quorate.app.workflows.machine.requests"
+ROSTER = "quorate.app.tasks.dispatch.roster"
 ROWS = "quorate.app.workflows.journal.backlog"
 ROW_STARTS = "quorate.app.delivery.row_starts"
+STALL_MARKS = "quorate.app.tasks.dispatch.stall_marks"
 START_SENDER = "quorate.app.delivery.start_sender"
 STEPS = "quorate.app.workflows.machine.steps"
 TURNS = "quorate.app.tasks.intake.turns"
@@ -326,6 +329,26 @@ BUGS_WITH_STORIES = (
         "An idempotent call of a task takes effect twice if its answer is lost before an outage of minutes.",
         Edit(CALLER, "min(wait.seconds_left, RETENTION_SECONDS)", "0.0"),
         Edit(CALLER, "outgoing.call.sent_at + outgoing.call.extra.retention", "math.inf"),
+    ),
+    _plant(
+        "roster-ignores-stall-marks",
+        "A queue stands still while its dispatcher is frozen.",
+        Edit(ROSTER, " worker.name not in self._marked,", ""),
+    ),
+    _plant(
+        "stall-mark-stays",
+        "A worker that has stalled once never dispatches again.",
+        Edit(STALL_MARKS, "op.delete(key)", "op.get(key)"),
+    ),
+    _plant(
+        "deputy-does-nothing",
+        "No enqueued task begins while the worker of the relay is frozen.",
+        Edit(DEPUTY, "await self._cover_for(worker)", "pass"),
+    ),
+    _plant(
+        "deputy-overtakes-message",
+        "While the relay is frozen, the second row of an id starts the run, and the first is set aside.",
+        Edit(DEPUTY, " if run not in behind_messages", ""),
     ),
 )
 """``test_planted_bugs.py`` has a story for each of these, so they need no seed."""

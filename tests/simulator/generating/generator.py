@@ -27,6 +27,7 @@ from simulator.subjects import (
     policies,
     queues,
     schedules,
+    stalls,
     tasks,
 )
 
@@ -58,6 +59,8 @@ def generate(seed):
 
 
 def generate_with_starts(seed):
+    if seed >= stalls.SEEDS.start:
+        return stalls.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= chains.SEEDS.start:
         return chains.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= defaults.SEEDS.start:

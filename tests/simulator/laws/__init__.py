@@ -8,6 +8,7 @@ The checks use only Quorate's API, what user code saw, and the stored rows. Belo
                    check the whole history when the story (one test case) is over
     attempts.py    checks *alone* and *policy*;  queues.py: *bounds*, *order* and *no idle worker*
     absences.py    checks the wait for a worker without a session;  keeping.py says which attempts it has to keep
+    stalls.py      checks stall marks, and that a stalled worker delays only its own runs
     limit_order.py checks *order* for steps, and for tasks with a limit
     progress.py    finds overdue work after the faults have ended, and runs that are stuck without a valid reason
     audit.py       compares status, listings, health and limits with the rows, for *truth* and *permits*
@@ -38,6 +39,7 @@ from simulator.laws import (
     readers,
     retention,
     same_story,
+    stalls,
     tasks,
     time,
     transactions,
@@ -59,6 +61,7 @@ def check_history(judge):
         attempts,
         absences,
         queues,
+        stalls,
         limit_order,
         durable_first,
         cancel,

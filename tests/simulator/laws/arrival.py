@@ -25,6 +25,7 @@ class Wait(NamedTuple):
     """The time from the commit of a row to that of its run."""
 
     row: object
+    run: object
     since: float
     until: float
 
@@ -33,7 +34,7 @@ def check(judge):
     for row in judge.stage.enqueued_rows:
         yield from _check_outcome(judge, row)
         yield from _check_early_requests(judge, row)
-    waits = sorted(_find_waits(judge), key=lambda wait: wait.until)
+    waits = sorted(find_waits(judge), key=lambda wait: wait.until)
     for wait in waits:
         yield from _check_pace(judge, wait, waits)
         yield from _check_order(judge, wait, waits)
@@ -121,11 +122,11 @@ def _check_repeated_ids(judge):
 # The order
 
 
-def _find_waits(judge):
+def find_waits(judge):
     """Yield the wait of each row that has an id to itself."""
     for row in judge.stage.enqueued_rows:
         if (runs := rows.runs_of(judge, row)) and _is_only_start(judge, row) and not rows.is_id_taken(judge, row):
-            yield Wait(row, _stored_at(judge, row), runs[0].since)
+            yield Wait(row, runs[0], _stored_at(judge, row), runs[0].since)
 
 
 def _relay_seconds(story):

@@ -41,7 +41,7 @@ def check(judge):
     yield from _check_bounds(judge)
     executions = find_stays(judge, "executing")
     for wait in find_stays(judge, "waiting"):
-        if not _has_limit(judge, wait.task):
+        if not has_limit(judge, wait.task):
             yield from _check_idle_workers(judge, wait, executions)
             yield from _check_order(judge, wait, executions)
 
@@ -90,7 +90,7 @@ def has_room(judge, worker, task, running_tasks):
     return has_queue and all(sum(map(tasks.count, running_tasks)) < size for size, tasks in bounds_of(judge, task))
 
 
-def _has_limit(judge, task):
+def has_limit(judge, task):
     return judge.program.steps[task].get("limit") and judge.story.pool is not None
 
 
@@ -176,7 +176,7 @@ def _check_order(judge, wait, executions):
     has_few_lanes = "tasks.dispatch.choice.TASK_LANES_MAX" in judge.story.knobs
     for other in sorted(executions, key=lambda stay: stay.since):
         begin, end = other.since - seconds, other.since + seconds
-        is_rival = queue_of(judge, other.task) == queue_of(judge, wait.task) and not _has_limit(judge, other.task)
+        is_rival = queue_of(judge, other.task) == queue_of(judge, wait.task) and not has_limit(judge, other.task)
         if not (is_rival and wait.since < begin and end < wait.until and is_calm(judge, wait, begin, end)):
             continue
         if other.task != wait.task and "concurrency" in judge.program.steps[wait.task]:
@@ -196,7 +196,7 @@ def _check_order(judge, wait, executions):
             begin, end = turn.since - seconds, later[1].since + seconds
             # A task with a limit uses the turn of its group when it is offered, which may be long before it begins.
             if not any(
-                begin < one.since and (one.history.since if _has_limit(judge, one.task) else one.since) < end
+                begin < one.since and (one.history.since if has_limit(judge, one.task) else one.since) < end
                 for one in executions
                 if one.record.group == wait.record.group
             ):

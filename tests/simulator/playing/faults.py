@@ -52,13 +52,18 @@ class Faults:
 
         ``number`` is an index into the live workers, or "stopping" for a worker that is shutting down. If it is None,
         choose the worker that triggered the event (``cued_process``), or else the first live worker. A key of
-        ``RELAYS`` stands for the worker that hosts that relay.
+        ``RELAYS`` stands for the worker that hosts that relay. "dispatcher" is that of the queue "jobs", and "executor"
+        is any other worker.
         """
         workers = self._stage.live_workers()
         if number == "stopping":
             return next(
                 (worker for worker in self._stage.workers if not worker.is_dead and worker not in workers), None
             )
+        if number in ("dispatcher", "executor"):
+            choices = [tenure for worker in workers for tenure in self._stage.dispatchers[worker, "jobs"][-1:]]
+            name = max(choices, key=lambda tenure: tenure.since).worker if choices else ""
+            return next((worker for worker in workers if (worker.name == name) == (number == "dispatcher")), None)
         if number in RELAYS:
             owner = self._stage.placement.owners.get((RELAYS[number], 0))
             return next((worker for worker in workers if worker.name == owner), None)

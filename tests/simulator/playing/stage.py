@@ -24,6 +24,7 @@ from simulator.machines.world import Process, World
 from simulator.playing import incoming, shortcuts
 from simulator.playing.faults import Fate
 from simulator.recording.presence import Presence
+from simulator.recording.stall_marks import StallMarks
 from simulator.recording.store_history import StoreHistory
 from simulator.recording.tenures import Tenures
 from simulator.recording.witness import Witness
@@ -133,11 +134,13 @@ class Stage:
         self.caller = self.admin = None
         self.placement = Placement(self)
         self.presence = Presence(world, self.workers, self._note_wait)
+        self.stall_marks = StallMarks(world, self.workers)
         self._waits = {}
         self.cluster.on_placement, self.cluster.has_local_node = self._note_placement, story.has_local_node
 
     def _note_placement(self, event):
         self.placement.on_change(event)
+        self.stall_marks.on_change(event)
         self.presence.on_change(event, self.cluster.sender[0])
 
     def _note_wait(self, term):

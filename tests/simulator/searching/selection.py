@@ -22,11 +22,13 @@ from simulator.subjects import (
     policies,
     queues,
     schedules,
+    stalls,
     tasks,
 )
 
 _EXTENSIONS = (
     schedules, outbox, tasks, policies, queues, enqueuing, arrivals, hosting, coincidences, erasures, defaults, chains,
+    stalls,
 )  # fmt: skip
 ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")
