@@ -172,10 +172,9 @@ class WorkerRuns:
         """Take new work, and check the waiting runs against this code."""
         stack = self._setup.stack
         if self.queues is not None:
-            assert self.engine is not None, "queues have an engine"
-            assert incoming is not None, "the app has tasks"
             self.queues.start(self._setup.client, membership.get_session)
             stack.callback(self.queues.stop)
+        if self.engine is not None and self.queues is not None and incoming is not None:
             stack.callback(RelayDeputy(self.engine, self.queues.pings, incoming, self._components.row_sources).close)
         if self.engine is not None:
             stack.callback(self.engine.stop)
