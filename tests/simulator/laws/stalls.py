@@ -13,6 +13,8 @@ from simulator.subjects.stalls import MARK_KNOB
 
 LAW = "stalls"
 MARK_SECONDS = 30.0
+PING_SECONDS = 0.18
+"""After this time a ping is overdue, also if a slow network is the only reason."""
 NOTICE_SECONDS = 0.8
 """The time to notice that the dispatcher has stalled, and then the same of an owner."""
 
@@ -28,6 +30,8 @@ def check(judge):
 def _check_mark(judge, mark):
     stage = judge.stage
     has_cause = any(_may_cause(fault, mark) for fault in stage.fault_intervals if fault.since <= mark.since)
+    ways = (mark.author, mark.worker), (mark.worker, mark.author)
+    has_cause |= sum(stage.network.longest_delays.get(way, 0.0) for way in ways) >= PING_SECONDS
     if not (has_cause or stage.had_change_of_workers(mark.since, mark.since)):
         yield Violation(LAW, "a worker that answers gets no stall mark", f"{mark} has no cause")
     if any(other.worker is mark.author and other.since < mark.since < other.until for other in stage.stall_marks):
@@ -55,6 +59,7 @@ def _find_first_stall(stage):
     if end < math.inf and (begin, end) not in worker.stalls:
         return None
     ends = [term.left_at for term in stage.presence.terms] + [fault.since for fault in faults[1:]]
+    ends += [mark.since for mark in stage.stall_marks if mark.worker is not worker]
     end = min(end, *ends, *(one.started_at for one in stage.workers if one.started_at > begin)) - 0.01
     return None if stage.had_change_of_workers(begin, end) else (worker, begin, end)
 

@@ -21,6 +21,8 @@ class Network:
     def __init__(self, world, latency):
         self.world = world
         self.latency = latency
+        self.longest_delays = {}
+        """By sender and receiver, the longest time that a frame has taken."""
         self.listeners = {}
         self.sockets = {}
 
@@ -111,6 +113,8 @@ class Socket(asyncio.Transport):
     def _send(self, data):
         other, world = self.other, self._network.world
         arrives_at = world.now + max(end.process.latency(self._network.latency) for end in (self, other))
+        delays, way = self._network.longest_delays, (self.process, other.process)
+        delays[way] = max(delays.get(way, 0.0), arrives_at - world.now)
         other._incoming.append((arrives_at, data))
         world.at(arrives_at, other.process.loop.call_soon, other._read)
 
