@@ -67,8 +67,6 @@ def is_costly(name: str) -> bool:
 def mark_tiers(items: list[pytest.Item]) -> None:
     functions = collections.defaultdict(dict)
     for item in items:
-        if item.get_closest_marker("long") or item.get_closest_marker("repetition"):
-            item.add_marker("slow")
         if not item.get_closest_marker("slow"):
             function, _, case = item.nodeid.partition("[")
             functions[function][case] = item

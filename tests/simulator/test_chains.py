@@ -7,7 +7,7 @@ from simulator.stories.attempt_requests import KINDS
 from simulator.stories.story import Event
 from simulator.subjects.chains import build_story
 
-repetition = pytest.mark.repetition
+repetition = pytest.mark.slow
 
 
 def away(action, seconds=14):

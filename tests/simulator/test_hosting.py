@@ -6,7 +6,7 @@ from simulator.playing.play import judge
 from simulator.stories.story import Event, Node, Story
 
 OLD_FORMAT = {"placement.membership.NEW_APP_FORMAT": 6}
-each_kind = pytest.mark.parametrize("kind", ["workflow", pytest.param("task", marks=pytest.mark.repetition)])
+each_kind = pytest.mark.parametrize("kind", ["workflow", pytest.param("task", marks=pytest.mark.slow)])
 
 
 def hit(action, delay=0.5, **options):

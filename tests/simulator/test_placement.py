@@ -37,7 +37,7 @@ def test_join_may_be_disturbed(trouble):
         disturb_join(trouble, milliseconds)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("trouble", TROUBLES)
 def test_join_may_be_disturbed_at_any_moment(trouble):
@@ -91,7 +91,7 @@ def replace_dead_workers(count, slots):
 
 
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize(("count", "slots"), [(20, 64), pytest.param(500, 1024, marks=pytest.mark.long)])
+@pytest.mark.parametrize(("count", "slots"), [(20, 64), pytest.param(500, 1024, marks=pytest.mark.slow)])
 def test_many_workers_share_the_slots_and_replace_those_that_die(count, slots, monkeypatch):
     monkeypatch.setattr(seam, "PROCESSOR_SECONDS_MAX", 3000)
     seam.isolated(replace_dead_workers, count, slots)

@@ -21,9 +21,7 @@ TESTS = Path(__file__).parents[1]
 
 @pytest.mark.timeout(1800)  # shrinking a failure plays hundreds of stories
 @pytest.mark.parametrize("part", range(PARTS))
-@pytest.mark.parametrize(
-    "seeds", [selection.gate_seeds, pytest.param(selection.nightly_seeds, marks=pytest.mark.repetition)]
-)
+@pytest.mark.parametrize("seeds", [selection.gate_seeds, pytest.param(selection.nightly_seeds, marks=pytest.mark.slow)])
 def test_stories_keep_the_laws(seeds, part):
     if failure := search.first_failure(seeds()[part::PARTS]):
         pytest.fail(search.describe_failure(*failure), pytrace=False)
@@ -64,8 +62,8 @@ def digests_in_new_process(seeds, hash_seed):
     "seeds",
     [
         [0, 1, hosting.SEEDS[5]],
-        pytest.param(range(2, 8), marks=pytest.mark.repetition),
-        pytest.param(range(8, 500), marks=pytest.mark.long),
+        pytest.param(range(2, 8), marks=pytest.mark.slow),
+        pytest.param(range(8, 500), marks=pytest.mark.slow),
     ],
 )
 @pytest.mark.timeout(3600)
