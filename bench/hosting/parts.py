@@ -2,6 +2,7 @@
 
     events   repeated and lost tasks, and waits, when the database or a worker fails
     stalls   the rate and the waits of a queue whose dispatcher or relay stalls or is killed
+    standby  writes of 1 and 16 processes with a distant synchronous standby; it needs Django and psycopg
     tunnel   workers without ports, next to workers with ports
 
 It needs PostgreSQL and asyncpg. The peers need more:
@@ -17,9 +18,10 @@ import argparse
 import asyncio
 
 from common.output import machine
-from hosting import comparison, stalls, tunnel
+from common.private_network import isolate_network
+from hosting import comparison, stalls, standby, tunnel
 
-PARTS = {"events": comparison, "stalls": stalls, "tunnel": tunnel}
+PARTS = {"events": comparison, "stalls": stalls, "standby": standby, "tunnel": tunnel}
 """Each module has ``add_options(parser)``, and ``async measure(options)``, which prints Markdown."""
 
 
@@ -29,6 +31,8 @@ def main() -> None:
     for part in PARTS.values():
         part.add_options(parser)
     options = parser.parse_args()
+    if options.celery or options.procrastinate:
+        isolate_network()
     print(machine())
     for name in options.only:
         print(flush=True)
