@@ -161,3 +161,18 @@ def test_role_that_may_not_update_the_history_still_writes(synchronous, alone):
     with writers(alone, 1) as [client]:
         primary.sql(f"REVOKE UPDATE ON {schema}.quorate_kv_history FROM {schema}")
         assert client.put("k", b"") + 1 == client.put("k", b"") == client.get("k").mod_revision
+
+
+@pytest.mark.parametrize("action", ["put", "close"])
+def test_client_that_commits_locally_does_not_confirm_the_writes_of_others(synchronous, alone, action):
+    with writers(alone, 2) as (writer, reader), writers(f"{alone}&synchronous_commit=local", 1) as [local]:
+        put = partial(local.put, "other", b"")
+        with stopped(synchronous.standby):
+            put()  # nothing is pending, so it does not need the standby
+            [write] = hold_up(synchronous, alone, [partial(writer.put, "k", b"")])
+            call = ThreadCall(put if action == "put" else local.close)
+            routines = ("quorate_kv_commit", "quorate_kv_end")
+            until(lambda: not call.waits or sum(len(waiting(synchronous, alone, routine=one)) for one in routines) > 1)
+            assert reader.get("k") is None
+        call.result()
+        assert write.result() == reader.get("k").mod_revision

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["CONFIRM", "CONFIRMED_BY_ROW", "FIND_CONFIRMED", "MARK_PENDING", "PENDING_MAX"]
+__all__ = ["AWAIT_PENDING", "CONFIRM", "CONFIRMED_BY_ROW", "FIND_CONFIRMED", "MARK_PENDING", "PENDING_MAX"]
 
 PENDING_MAX: Final = 32
 """The most pending revisions. The next writer keeps the head locked.
@@ -38,6 +38,11 @@ CONFIRMED_BY_ROW: Final = "coalesce(CASE WHEN l.key IS NULL THEN l.created END, 
 FIND_CONFIRMED: Final = """IF _confirmed < _revision THEN
         SELECT greatest(max(l.created), _confirmed) INTO _confirmed FROM {schema}.quorate_kv_history l
         WHERE l.revision > _confirmed AND l.key IS NULL;
+    END IF;"""
+
+# Every new revision confirms the pending ones. So even a client that commits locally must then wait for the standby.
+AWAIT_PENDING: Final = """IF _confirmed < _revision AND current_setting('synchronous_commit') = 'local' THEN
+        PERFORM set_config('synchronous_commit', 'on', true);
     END IF;"""
 
 # Marks the new `_revision` as pending if it may be, and then sets `_mark` to the mark's `total_bytes`.

@@ -442,6 +442,7 @@ CREATE PROCEDURE {schema}.quorate_kv_commit(
 DECLARE
     _result record;
     _mark bigint;
+    _is_local boolean := current_setting('synchronous_commit') = 'local';
     _news text;
 BEGIN
     {read_committed}
@@ -455,7 +456,7 @@ BEGIN
     _seen_values := _result._seen_values;
     _seen_numbers := _result._seen_numbers;
     _news := current_setting('quorate.news', true);
-    IF _numbers <> '{}' AND current_setting('synchronous_standby_names') <> '' THEN
+    IF _numbers <> '{}' AND NOT _is_local AND current_setting('synchronous_standby_names') <> '' THEN
         {mark_pending}
     END IF;
     IF _mark IS NOT NULL THEN
@@ -608,7 +609,7 @@ def create_statement(max_lease: float) -> str:
     for placeholder, text in (
         ("{reads}", _READ_HEADER),
         ("{check}", _CHECK_HEAD.replace("{lock}", "") + pending.FIND_CONFIRMED),
-        ("{check_locked}", _CHECK_HEAD.replace("{lock}", "FOR UPDATE OF h")),
+        ("{check_locked}", _CHECK_HEAD.replace("{lock}", "FOR UPDATE OF h") + pending.AWAIT_PENDING),
         ("{confirmed_by_row}", pending.CONFIRMED_BY_ROW),
         ("{mark_pending}", pending.MARK_PENDING),
         ("{confirm}", pending.CONFIRM),
