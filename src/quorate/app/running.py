@@ -38,9 +38,7 @@ from quorate.app.model.topics import encode_broadcast
 from quorate.app.placement.certificates import load_encryption, uses_secret
 from quorate.app.placement.copies import ClusterStamps
 from quorate.app.placement.membership import Membership
-from quorate.app.placement.table import (
-    SECRET,
-)
+from quorate.app.placement.table import SECRET
 from quorate.app.placement.tunnels import new_tunnel
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host

@@ -268,7 +268,7 @@ class Rig:
         self.link = await enter(Link())
         options = {"listen": self.link.listen, "advertise": self.link.advertise, "ttl": ttl, "stop_seconds": 1}
         if (tapped or self.store) and os.environ.get("QUORATE_APP_STORE"):
-            self.monkeypatch.setattr(inspect.getmodule(q.Running), "open_store", self._open_tapped_store)
+            self.monkeypatch.setattr("quorate.app.worker.storage.open_store", self._open_tapped_store)
         elif tapped or self.store:
             self.store = options["store"] = TappedStore(ClusterStore(self.space))
         self.worker = await enter(self.app.run(self.client, name="w1", **options))
@@ -278,7 +278,7 @@ class Rig:
     @contextlib.asynccontextmanager
     async def _open_tapped_store(self, *arguments, **options):
         """Tap a store that the worker opens by its URL."""
-        self.monkeypatch.setattr(inspect.getmodule(q.Running), "open_store", open_store)
+        self.monkeypatch.setattr("quorate.app.worker.storage.open_store", open_store)
         async with open_store(*arguments, **options) as binding:
             self.store = TappedStore(binding.store)
             yield binding._replace(store=self.store)

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import (
-    Any,
-    Final,
-    final,
-)
+from typing import Any, Final, final
 
 from quorate.app.core._core import digest_of_scalars
 from quorate.app.core.records.call_id import CallId

@@ -22,9 +22,7 @@ from quorate.app.model.component import Component
 from quorate.app.model.definition import Definition
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.signals import DeclaredSignals
-from quorate.app.placement.table import (
-    Table,
-)
+from quorate.app.placement.table import Table
 from quorate.app.runtime.environment import Environment
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.late import LateComponents

@@ -15,10 +15,7 @@ from quorate.app.placement.copies import ListedWorker, keep_listed_in_store
 from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.own_process import OwnProcess
-from quorate.app.placement.table import (
-    NEWEST_FORMAT,
-    Worker,
-)
+from quorate.app.placement.table import NEWEST_FORMAT, Worker
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.runs import WorkerRuns

@@ -18,9 +18,7 @@ from quorate.app.limits.client import LimitClients
 from quorate.app.model.outages import OutageSources
 from quorate.app.placement.absences import Absences
 from quorate.app.placement.membership import Membership
-from quorate.app.placement.table import (
-    Worker,
-)
+from quorate.app.placement.table import Worker
 from quorate.app.state.store import Address, IndexStore
 from quorate.app.stores.reserve import client_name
 from quorate.app.tasks.children.pool import Processes, TaskChildren

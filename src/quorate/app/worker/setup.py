@@ -20,9 +20,7 @@ from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
 from quorate.app.model.resources import Lifespan, Provided, Resources
 from quorate.app.model.topics import Subscription
-from quorate.app.placement.table import (
-    Worker,
-)
+from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.schedules.client import Schedules
 from quorate.app.state.store import StateStore
