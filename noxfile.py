@@ -143,7 +143,9 @@ def upgrades(session: nox.Session) -> None:
         scripts = [mixed, [*mixed, "--postgres"], ["tests/nightly/arrivals", old_python, "--kills=3"]]
         for output in pool.map(lambda script: session.run("python", *script, silent=True), scripts):
             report(output.splitlines())
-        run_tests(session, "tests/node/test_earlier_release.py", "-m", "slow")
+        run_tests(
+            session, "tests/node/test_earlier_release.py", "tests/backends/test_earlier_routines.py", "-m", "slow"
+        )
 
 
 @nox.session
