@@ -127,17 +127,17 @@ class _Cover:
 
     def __init__(self, engine: Engine, incoming: IncomingTasks, sources: RowSources, stalled: str) -> None:
         self._engine, self._incoming, self._sources, self._stalled = engine, incoming, sources, stalled
-        self._turns = FairRowReader(incoming.client, self)
         self._starts = StartSender(incoming.outbox, engine.tasks, lambda: None)
         self._seen_rows: set[bytes] = set()
         self._seen_runs: set[tuple[str, bytes]] = set()
         self._seen_bytes = 0
+        self._turns = FairRowReader(incoming.client, self, self._seen_rows)
 
     async def send_next_rows(self) -> bool:
         """Send the starts of one turn, and return whether it had rows. Raises the errors of the stores."""
         if len(self._seen_rows) >= ROWS_MAX or self._seen_bytes >= BYTES_MAX:
             return False
-        rows = (await self._turns.read_next(self._seen_rows)).rows
+        rows = (await self._turns.read_next(())).rows
         self._seen_rows.update(row.key for row in rows)
         self._seen_bytes += sum(len(row.value) for row in rows)
         by_run = group_by_run(rows)

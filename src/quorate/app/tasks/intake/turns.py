@@ -78,12 +78,16 @@ class _SectionCursor:
 
 @final
 class FairRowReader:
-    """Reads one relay's rows, a turn at a time. ``client`` is in the app's namespace."""
+    """Reads one relay's rows, a turn at a time. ``client`` is in the app's namespace.
 
-    def __init__(self, client: Client, filter: RowFilter) -> None:
+    Rows whose names are in ``hidden_names`` count as deleted. The caller may add names between turns.
+    """
+
+    def __init__(self, client: Client, filter: RowFilter, hidden_names: Collection[bytes] = ()) -> None:
         self._name_cache = name_cache_of(client)
         self._reader: RowReader = self._name_cache or client
         self._filter = filter
+        self._hidden_names = hidden_names
         self._position = INCOMING
         """Where the next turn begins to read."""
         self._page_rows = FIRST_PAGE_ROWS
@@ -135,16 +139,28 @@ class FairRowReader:
 
     async def _read(self, start: bytes, end: bytes, count: int) -> Found:
         """Return at least ``count`` rows, if the range has that many. Rows with unanswered starts do not count."""
-        page = await self._reader.range(start, end, limit=count)
+        page = await self._read_visible(start, end, count)
         if page.more and page[0].key in self._unanswered_names:
             lane = lane_of(page[0].key)
-            page = await self._reader.range(
-                start, end, limit=count + sum(name.startswith(lane) for name in self._unanswered_names)
+            page = await self._read_visible(
+                start, end, count + sum(name.startswith(lane) for name in self._unanswered_names)
             )
         if page:
             fitting = 1 + COMMIT_BYTES // max([len(row.value) + 1 for row in page])
             self._page_rows = min(PAGE_ROWS, 2 * self._page_rows, fitting)
         return page
+
+    async def _read_visible(self, start: bytes, end: bytes, count: int) -> Found:
+        """Return the first ``count`` rows of a range that are not hidden."""
+        first = page = await self._reader.range(start, end, limit=count)
+        if not self._hidden_names:
+            return page
+        rows: list[KeyValue] = []
+        while True:
+            rows += [row for row in page if row.key not in self._hidden_names]
+            if len(rows) >= count or not page.more:
+                return Found(rows[:count], more=page.more or len(rows) > count, revision=first.revision)
+            page = await self._reader.range(page[-1].key + b"\0", end, limit=min(2 * len(page), PAGE_ROWS))
 
     def _select(self, rows: list[KeyValue]) -> list[KeyValue]:
         tasks = [task_of(row.key) for row in rows]
