@@ -99,9 +99,9 @@ STORIES = {
         ),
         {"roster-ignores-stall-marks": "a stalled worker stops no queue", "stall-mark-stays": "a stall mark expires"},
     ),
-    "tasks are enqueued in an idle app whose relay is frozen, and end at once": (
+    "tasks are enqueued in an idle app whose relay is frozen": (
         stalls.build_story(
-            [Event(6, "pause", worker="relay", seconds=4), Event(6.1, "enqueue", run="T/", count=6)], retention=0
+            [Event(6, "pause", worker="relay", seconds=4), Event(6.1, "enqueue", run="T/", count=6)]
         ),
         {"deputy-does-nothing": "a stalled relay delays only its own runs"},
     ),

@@ -12,6 +12,7 @@ from quorate.app.calling.caller import Caller
 from quorate.app.placement.clock_offsets import owner_of
 from quorate.app.tasks.intake import turns
 from quorate.app.tasks.intake.relay import IncomingRelay
+from quorate.app.workflows.journal import retention
 from quorate.testing import run_app
 
 
@@ -56,3 +57,18 @@ async def test_rows_that_the_deputy_has_started_hide_no_others(monkeypatch):
             await shop.work.at(id, priority=number % 2, group=str(number % 3)).aenqueue(id)
         await until(lambda: sorted(shop.begun), owned_elsewhere("work", ids))
     assert sorted(shop.begun) == ids
+
+
+@in_event_loop
+async def test_task_without_retention_begins_after_the_last_enqueue_of_its_id(monkeypatch):
+    shop = Shop(retention=0)
+    monkeypatch.setattr(retention, "ROW_PAUSES_SECONDS", ())  # a real stall outlasts them
+    async with stalled_relay(shop, monkeypatch) as owned_elsewhere:
+        id = owned_elsewhere("work", names(40))[0]
+        await shop.work.at(id).aenqueue("refresh")
+        for later in owned_elsewhere("other", names(40))[:2]:  # after these, the deputy has passed the first row
+            await shop.other.at(later).aenqueue(later)
+            await until(lambda later=later: later in shop.begun)
+        shop.begun.clear()
+        await shop.work.at(id).aenqueue("refresh")
+    assert "refresh" in shop.begun

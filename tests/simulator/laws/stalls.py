@@ -17,6 +17,8 @@ PING_SECONDS = 0.18
 """After this time a ping is overdue, also if a slow network is the only reason."""
 NOTICE_SECONDS = 0.8
 """The time to notice that the dispatcher has stalled, and then the same of an owner."""
+RETENTION_SECONDS_MIN = 60.0
+"""The deputy starts no task with a shorter retention."""
 
 
 def check(judge):
@@ -89,8 +91,15 @@ def _check_new_rows(judge, stalled, begin, end):
         return
     seconds = NOTICE_SECONDS + 2 * queues.hand_out_seconds(story) + story.message_seconds
     for wait in arrival.find_waits(judge):
+        if _has_short_retention(story.workflows[wait.run.workflow].options):
+            continue
         if begin < wait.since < min(wait.until, end) - seconds and not _owns(judge, stalled, wait.run, begin, end):
             yield Violation(LAW, "a stalled relay delays only its own runs", f"{wait.row} has waited for it")
+
+
+def _has_short_retention(options):
+    retentions = options.get("retention"), options.get("failed_retention")
+    return any(seconds is not None and seconds < RETENTION_SECONDS_MIN for seconds in retentions)
 
 
 def _owns(judge, worker, history, begin, end):

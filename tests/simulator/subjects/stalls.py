@@ -12,7 +12,7 @@ STALL_AT = 3.0
 _SECOND_FAULTS = ("pause", "block", "isolate", "cut_off", "lag", "outage", "kill", "stop", "end_session", "reset")
 
 
-def build_story(events, *, retention=5, **settings):
+def build_story(events, *, retention=60, **settings):
     """Return a story with a short task, of which each worker executes one at a time."""
     workflows = {TASK: Node("task", [Node("step", seconds=0.1)], slots=6, retention=retention)}
     settings = {"workers": 3, "seconds": 12.0, "queues": {"concurrency": 1}, "has_local_node": False} | settings
@@ -34,4 +34,4 @@ def draw_story(seed, settings):
         events.append(Event(at, action, **options))
     knobs = settings["knobs"] | ({MARK_KNOB: 4.0} if features.happens(0.5) else {})
     settings = settings | {"seed": seed, "workers": features.one_of(2, 3, 3, 4), "knobs": knobs}
-    return build_story(sorted(events, key=lambda event: event.at), retention=features.one_of(0, 5), **settings)
+    return build_story(sorted(events, key=lambda event: event.at), retention=features.one_of(0, 60), **settings)

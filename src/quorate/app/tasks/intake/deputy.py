@@ -47,6 +47,9 @@ RETRY_SECONDS: Final = 1.0
 ROWS_MAX: Final = 4096
 BYTES_MAX: Final = 8 << 20
 """Limits on the rows of one stall. They are not deleted, so each read has to pass them. Further rows wait."""
+RETENTION_SECONDS_MIN: Final = 60.0
+"""A task with a shorter retention is left to the relay. A run is not erased before its row, so it would outlast its
+retention, and the next ``enqueue`` of its id would count as a duplicate."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -165,7 +168,11 @@ class _Cover:
         return [by_name[name] for name in in_fair_order(list(by_name)) if name not in settled]
 
     def may_start(self, task: str) -> bool:
-        return not self._incoming.find_obstacle(task)
+        if self._incoming.find_obstacle(task):
+            return False
+        # The retention of a task that only other workers declare is unknown.
+        program = getattr(self._incoming.outbox.definitions[task].cls, "__quorate_program__", None)
+        return program is not None and min(program.retention, program.failed_retention) >= RETENTION_SECONDS_MIN
 
     def is_blocked(self, row: KeyValue) -> bool:
         return False
