@@ -204,6 +204,7 @@ async def test_only_the_death_of_its_executor_repeats_an_attempt(victim, attempt
 
 @in_event_loop
 async def test_tasks_of_a_frozen_owner_hold_up_no_others(monkeypatch):
+    monkeypatch.setattr(Roster, "may_mark", lambda *_: False)  # on a slow machine, the dispatcher could move
     monkeypatch.setattr(messenger, "OWNER_SECONDS", 10 * PATIENCE)
     monkeypatch.setattr(link, "TAKES_MAX", 2)
     shop = Shop()
