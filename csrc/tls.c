@@ -161,10 +161,11 @@ static SSL_SESSION *session_for(tls *connection, SSL *ssl, const uint8_t key[SEC
     return session_of(&connection->secret->ssl, ssl, key);
 }
 
-static void *(*extra_data)(const SSL *, int); /* the same function for every secret of this module */
+/* The same function for every secret of this module. Each new secret stores it, while other threads may call it. */
+static void *(*extra_data)(const SSL *, int);
 
 static int server_finds(SSL *ssl, const unsigned char *text, size_t length, SSL_SESSION **session) {
-    tls *connection = (tls *)extra_data(ssl, 0);
+    tls *connection = (tls *)__atomic_load_n(&extra_data, __ATOMIC_RELAXED)(ssl, 0);
     uint8_t key[SECRET_KEY];
     *session = NULL;
     if (identity_parse(text, length, &connection->peer)) return 1;
@@ -177,7 +178,7 @@ static int server_finds(SSL *ssl, const unsigned char *text, size_t length, SSL_
 
 static int client_uses(SSL *ssl, const EVP_MD *hash, const unsigned char **text, size_t *length,
                        SSL_SESSION **session) {
-    tls *connection = (tls *)extra_data(ssl, 0);
+    tls *connection = (tls *)__atomic_load_n(&extra_data, __ATOMIC_RELAXED)(ssl, 0);
     *session = NULL;
     if (hash && hash != connection->secret->ssl.EVP_sha256()) return 1;
     *text = (const unsigned char *)connection->identity;
@@ -188,7 +189,7 @@ static int client_uses(SSL *ssl, const EVP_MD *hash, const unsigned char **text,
 
 static int make_context(tls_secret *secret) {
     const openssl *api = &secret->ssl;
-    extra_data = api->SSL_get_ex_data;
+    __atomic_store_n(&extra_data, api->SSL_get_ex_data, __ATOMIC_RELAXED);
     secret->context = api->SSL_CTX_new(api->TLS_method());
     if (!secret->context) return -1;
     api->SSL_CTX_ctrl(secret->context, CTRL_MIN_VERSION, TLS1_3, NULL);
