@@ -94,8 +94,7 @@ class FakeNode:
             connections, self.connections = self.connections, []
         for connection in connections:
             with contextlib.suppress(OSError):
-                connection.shutdown(socket.SHUT_RDWR)
-            connection.close()
+                connection.shutdown(socket.SHUT_RDWR)  # its thread closes it, or could read from a reused descriptor
 
     def announce(self, leader: int, term: int) -> None:
         """Send news of a leader and term on all connections."""
