@@ -10,6 +10,7 @@
     monitoring.py  health checks and metrics
     listener.py    the port or tunnel through which calls arrive
     joining.py     the worker's entry in the app's table, and its session
+    stopping.py    how long it waits for its attempts when it leaves
 
 Whatever starts something puts the matching stop on ``WorkerSetup.stack``, so a failed start cleans up as a stop does.
 """

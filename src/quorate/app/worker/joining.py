@@ -20,9 +20,9 @@ from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.runs import WorkerRuns
 from quorate.app.worker.setup import WorkerSetup
+from quorate.app.worker.stopping import UnfinishedAttempts
 from quorate.app.worker.storage import WorkerStorage
 from quorate.app.workflows.attempts.engine import Engine
-from quorate.app.workflows.attempts.stopping import UnfinishedAttempts
 
 __all__ = ["describe_worker", "join", "new_membership"]
 
