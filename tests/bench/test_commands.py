@@ -44,7 +44,8 @@ def test_exit_code_is_that_of_the_benchmark():
 
 def test_every_main_function_has_a_name():
     modules = {file[:-3].replace("/", ".") for file, text in SOURCES.items() if "\ndef main(" in text}
-    modules -= {"common.commands", "common.native_node", "peers.harness.worker"}  # not benchmarks
+    modules -= {"common.commands", "common.native_node"}  # not benchmarks
+    modules -= {"peers.harness.worker", "hosting.website.writer"}  # benchmarks start these as processes
     assert {f"{module}:main" for module in modules} <= set(FUNCTIONS.values())
 
 
