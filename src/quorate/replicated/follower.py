@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import enum
 import logging
@@ -26,8 +27,10 @@ from quorate.client.flow import Flow, Pause
 from quorate.client.rollback import HistoryMark
 from quorate.engine.shutdown import is_over
 from quorate.errors import (
+    AccessDenied,
     Indeterminate,
     InvalidArgument,
+    LimitExceeded,
     NotHappened,
     QuorateError,
     Rejected,
@@ -143,13 +146,16 @@ class Follower:
                 f"cannot upgrade {self.storage.name} to version {version}: this code has version {self._code_version}, "
                 f"and would stop; deploy a class with @quorate.command(since={version}), or pass version={version}"
             )
+        entry = records.encode_upgrade(version)
         if version > self.position.version:
-            entry = records.encode_upgrade(version)
             yield from self.storage.append(self._sender.new_key(), entry, self.storage.timeout)
             try:
                 yield from self.catch_up()
             except NotHappened:
                 raise self._too_slow() from None  # the upgrade itself has happened
+        elif version > 1 and self.storage.may_show_unconfirmed:
+            with contextlib.suppress(AccessDenied, LimitExceeded):  # a reader or a full store cannot confirm it
+                yield from self.storage.append(self._sender.new_key(), entry, self.storage.timeout)
 
     def delete(self) -> Flow[None]:
         """Close this replica, and delete the object."""
@@ -337,8 +343,8 @@ class Follower:
         position.entries += 1
         position.last_entry = record.key.decode()
         position.log_bytes += len(record.value) + records.ENTRY_OVERHEAD
-        if results and (futures := self._sender.take(record.key)):
-            self._host.settle(futures, results)
+        if results:
+            self._sender.on_applied(record.key, results)
 
     def _check_code(self, version: int) -> None:
         if version > self._code_version:

@@ -2,8 +2,11 @@
 
 One entry is written at a time, which keeps the commands in order. Those that arrive meanwhile share the next one::
 
-    queued ──> sent ──> applied by the follower, which takes the futures
+    queued ──> sent ──> both confirmed by the store and applied by the follower, in either order
        └─────────┴────> failed: refused, timed out, or the replica has ended
+
+That an entry is applied does not prove that it is durable: PostgreSQL shows a commit whose wait for the standby was
+canceled. Only the answer to the write proves it.
 """
 
 from __future__ import annotations
@@ -42,6 +45,8 @@ class _Batch:
     commands: list[bytes] = field(default_factory=list)
     futures: list[Any] = field(default_factory=list)
     size: int = 0
+    is_confirmed: bool = False
+    results: list[Any] | None = None  # once it is applied
     cancel_timer: Callable[[], None] | None = None
 
 
@@ -116,6 +121,17 @@ class Sender:
         """Return whether futures wait for an entry."""
         return key in self._sent
 
+    def on_applied(self, key: bytes, results: list[Any]) -> None:
+        """Pass the results of an entry to its futures, as soon as its write is confirmed."""
+        if (batch := self._sent.get(key)) is not None:
+            batch.results = results
+            self._settle_if_complete(key, batch)
+
+    def _settle_if_complete(self, key: bytes, batch: _Batch) -> None:
+        # Two threads each set their field before they come here, so at least one of them sees both.
+        if batch.is_confirmed and batch.results is not None and (futures := self.take(key)):
+            self._host.settle(futures, batch.results)
+
     def take(self, key: bytes) -> list[Any]:
         """Return the futures that wait for an entry. The caller has to settle them."""
         batch = self._sent.pop(key, None)
@@ -130,17 +146,20 @@ class Sender:
         self._host.settle(futures, [Failure(copy.copy(error)) for _ in futures])
 
     def fail_all(self, unsent: QuorateError, sent: QuorateError) -> None:
-        """End the wait of every command."""
+        """End the wait of every command, except those that are applied and only await the answer to their write."""
         with self._lock:
             while self._queued:
                 self.fail(self._queued.popleft().futures, unsent)
-            for key in list(self._sent):
-                self.fail(self.take(key), sent)
+            for key, batch in self._sent.copy().items():
+                if batch.results is None:
+                    self.fail(self.take(key), sent)
 
     def abandon_after_fork(self) -> None:
         """In a forked child, end the wait for the commands of the parent."""
         self._lock = threading.RLock()
         error = Indeterminate("this command was submitted before a fork, so only the parent process gets its outcome")
+        for batch in self._sent.values():
+            batch.results = None
         self.fail_all(error, error)
 
     def _start(self, at_once: bool) -> None:
@@ -196,6 +215,8 @@ class Sender:
         if left <= 0:
             raise NotHappened("the command was not sent, because earlier commands used up its timeout; try again")
         yield from self._storage.append(key, records.encode_commands(batch.commands), left)
+        batch.is_confirmed = True
+        self._settle_if_complete(key, batch)
         if key in self._sent:
             try:
                 batch.cancel_timer = self._host.at(deadline, lambda: self._expire(key))

@@ -67,6 +67,11 @@ class Storage:
         self._created = 0  # its revision
         self._exists = b""  # the condition that it is unchanged
 
+    @property
+    def may_show_unconfirmed(self) -> bool:
+        """Whether reads and watches may report a write that a failover can still lose."""
+        return self.backend.capabilities.service == "postgresql"
+
     def open(self, encoding: str) -> Flow[None]:
         """Find the object, or create it."""
         if self.backend.capabilities.watch != "every":
