@@ -143,9 +143,8 @@ def upgrades(session: nox.Session) -> None:
         scripts = [mixed, [*mixed, "--postgres"], ["tests/nightly/arrivals", old_python, "--kills=3"]]
         for output in pool.map(lambda script: session.run("python", *script, silent=True), scripts):
             report(output.splitlines())
-        run_tests(
-            session, "tests/node/test_earlier_release.py", "tests/backends/test_earlier_routines.py", "-m", "slow"
-        )
+        files = "tests/node/test_earlier_release.py", "tests/backends/test_earlier_routines.py"
+        run_tests(session, *files, "-m", "slow", "-k", LAST_RELEASE)
 
 
 @nox.session

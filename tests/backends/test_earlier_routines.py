@@ -1,4 +1,4 @@
-"""PostgreSQL's routines are replaced while programs of Quorate 0.7.0 use them, with a synchronous standby."""
+"""PostgreSQL's routines are replaced while programs of an earlier release use them, with a synchronous standby."""
 
 import contextlib
 import json
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from earlier import release
 from polling import until
 from postgres import noting_app
 from postgres.conftest import synchronous
@@ -21,9 +22,7 @@ from recipes.waiting import ThreadCall
 
 __all__ = ["synchronous"]
 
-OLD_PYTHON = os.environ.get("QUORATE_8FF98B20_PYTHON")
-
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not OLD_PYTHON, reason="set QUORATE_8FF98B20_PYTHON")]
+pytestmark = pytest.mark.slow
 
 
 @contextlib.contextmanager
@@ -38,7 +37,10 @@ def program(url, *arguments):
             process.kill()
 
 
-def test_routines_are_replaced_under_enqueuers_and_a_worker_of_the_earlier_release(synchronous):
+@pytest.mark.parametrize(("old_python", "old_version"), [release("8ff98b20", 3), release("8cc7a125", 4)])
+def test_routines_are_replaced_under_enqueuers_and_a_worker_of_the_earlier_release(
+    synchronous, old_python, old_version
+):
     primary, url = synchronous.primary, patient_url(synchronous)
     schema, role, sent = role_of(url), role_of(primary.limited_url()), []
 
@@ -51,9 +53,9 @@ def test_routines_are_replaced_under_enqueuers_and_a_worker_of_the_earlier_relea
         return json.loads(primary.sql(f"CALL {schema}.quorate_kv_attach(NULL, '{schema}', 0)"))["routines"]
 
     with contextlib.ExitStack() as stack:
-        run = (OLD_PYTHON, "-m", "quorate", "app", "run", "noting_app:app", "--listen=127.0.0.1:0")
+        run = (old_python, "-m", "quorate", "app", "run", "noting_app:app", "--listen=127.0.0.1:0")
         worker = stack.enter_context(program(url, *run))
-        enqueue(owner := stack.enter_context(program(url, OLD_PYTHON, "noting_app.py")))
+        enqueue(owner := stack.enter_context(program(url, old_python, "noting_app.py")))
         primary.sql(
             f"GRANT USAGE ON SCHEMA {schema} TO {role}",
             f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {role}",
@@ -61,9 +63,9 @@ def test_routines_are_replaced_under_enqueuers_and_a_worker_of_the_earlier_relea
             f"REVOKE EXECUTE ON ALL ROUTINES IN SCHEMA {schema} FROM PUBLIC",
         )
         guest_url = url.replace(f"//{schema}:", f"//{role}:")
-        enqueue(old := stack.enter_context(program(guest_url, OLD_PYTHON, "noting_app.py")))
+        enqueue(old := stack.enter_context(program(guest_url, old_python, "noting_app.py")))
         enqueue(new := stack.enter_context(program(guest_url, sys.executable, "noting_app.py")))
-        assert version() == 3
+        assert version() == old_version
         upgrade = ThreadCall(partial(count_rows, url))
         while upgrade.waits:
             enqueue(old)
@@ -72,7 +74,7 @@ def test_routines_are_replaced_under_enqueuers_and_a_worker_of_the_earlier_relea
             calls = hold_up(synchronous, url, [partial(enqueue, process) for process in (owner, old, new)])
         for call in calls:
             call.result()
-        enqueue(stack.enter_context(program(url, OLD_PYTHON, "noting_app.py")))
+        enqueue(stack.enter_context(program(url, old_python, "noting_app.py")))
         assert version() == ROUTINES_VERSION
         attempts = (line for line in worker.stdout if line.startswith("task-"))
         assert sorted(next(attempts) for _ in sent) == sorted(sent)

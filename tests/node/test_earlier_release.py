@@ -1,6 +1,5 @@
-"""Nodes go back and forth between Quorate 0.7.0 and this build, under writes and snapshots, without an alarm."""
+"""Nodes go back and forth between an earlier release and this build, under writes and snapshots, without an alarm."""
 
-import os
 import subprocess
 import sys
 
@@ -8,21 +7,22 @@ import pytest
 
 import quorate
 from cli.running import PATIENCE
+from earlier import release
 from node.served import SHORT_LOGS, Served
 from polling import until
 from quorate.errors import Unsupported
 from recipes.test_full_lease import ENDINGS, check_process
 
-OLD_PYTHON = os.environ.get("QUORATE_8FF98B20_PYTHON")
+pytestmark = pytest.mark.slow
+each_release = pytest.mark.parametrize("old_python", [release("8ff98b20"), release("8cc7a125")])
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not OLD_PYTHON, reason="set QUORATE_8FF98B20_PYTHON")]
 
-
-def test_nodes_are_upgraded_rolled_back_and_upgraded_again(tmp_path):
+@each_release
+def test_nodes_are_upgraded_rolled_back_and_upgraded_again(tmp_path, old_python):
     with Served(tmp_path, SHORT_LOGS) as cluster:
-        cluster.start("abc", OLD_PYTHON)
+        cluster.start("abc", old_python)
         cluster.settle("abc")
-        for round, python in enumerate((sys.executable, OLD_PYTHON, sys.executable)):
+        for round, python in enumerate((sys.executable, old_python, sys.executable)):
             for name in "abc":
                 cluster.stop(name)
                 assert not [line for line in cluster.nodes[name].lines() if " ERROR " in line]
@@ -49,13 +49,14 @@ def lead(cluster, name):
             client.transfer_leadership(name, timeout=PATIENCE)
 
 
-def test_node_can_be_rolled_back_until_the_first_key_with_a_ttl(tmp_path):
+@pytest.mark.parametrize("old_python", [release("8ff98b20")])
+def test_node_can_be_rolled_back_until_the_first_key_with_a_ttl(tmp_path, old_python):
     with Served(tmp_path) as cluster:
         cluster.start("abc")
         cluster.put("before")
         until(lambda: all(status["store"]["version"] == 4 for status in cluster.statuses("abc")))
         cluster.stop("c")
-        cluster.start("c", OLD_PYTHON)
+        cluster.start("c", old_python)
         for leader in "ca":
             lead(cluster, leader)
             for address in cluster.addresses.values():
@@ -64,7 +65,7 @@ def test_node_can_be_rolled_back_until_the_first_key_with_a_ttl(tmp_path):
                         client.put("refused", b"", ttl=3600)
                     client.put("next", b"")
                     assert client.get("refused") is None
-        for python in (sys.executable, OLD_PYTHON, sys.executable):  # refused writes are not a use
+        for python in (sys.executable, old_python, sys.executable):  # refused writes are not a use
             cluster.stop("c")
             cluster.start("c", python)
             cluster.put("between")
@@ -72,14 +73,15 @@ def test_node_can_be_rolled_back_until_the_first_key_with_a_ttl(tmp_path):
         with quorate.connect(cluster.url, timeout=PATIENCE) as client:
             client.put("long", b"value", ttl=3600)
             revision = client.put("short", b"", ttl=0.1)
-        old_client = [OLD_PYTHON, "-I", "-c", OLD_CLIENT, cluster.url, str(revision)]
+        old_client = [old_python, "-I", "-c", OLD_CLIENT, cluster.url, str(revision)]
         assert subprocess.check_output(old_client, text=True, timeout=2 * PATIENCE) == "EXPIRE value\n"
         assert cluster.command("status", "--verify").exit_code == 0
 
 
-def test_upgraded_member_gets_the_ttl_by_a_snapshot_and_keeps_it_over_a_restart(tmp_path):
+@each_release
+def test_upgraded_member_gets_the_ttl_by_a_snapshot_and_keeps_it_over_a_restart(tmp_path, old_python):
     with Served(tmp_path, SHORT_LOGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
-        for python in (OLD_PYTHON, sys.executable):
+        for python in (old_python, sys.executable):
             cluster.stop(cluster.nodes)
             cluster.start("abc", python)
             cluster.put("filler", 40)
@@ -97,9 +99,10 @@ def test_upgraded_member_gets_the_ttl_by_a_snapshot_and_keeps_it_over_a_restart(
         assert cluster.command("status", "--verify").exit_code == 0
 
 
-def test_earlier_nodes_keep_a_full_lease_until_it_has_passed(tmp_path):
+@each_release
+def test_earlier_nodes_keep_a_full_lease_until_it_has_passed(tmp_path, old_python):
     with Served(tmp_path) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
-        cluster.start("abc", OLD_PYTHON)
+        cluster.start("abc", old_python)
         cluster.settle("abc")
         for ending in ENDINGS:
             opening = f"client = quorate.connect({cluster.url!r}, timeout=30).namespace('{ending}/')"
