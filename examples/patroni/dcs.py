@@ -101,7 +101,8 @@ class Quorate(dcs.AbstractDCS):
         return self._lead_if(op.missing(self.leader_path))
 
     def _update_leader(self, leader):
-        return self._lead_if(op.value(self.leader_path) == self._name.encode())
+        # The key may have expired since Patroni read it. Unless another member was faster, the primary takes it again.
+        return self._lead_if(op.value(self.leader_path) == self._name.encode()) or self.attempt_to_acquire_leader()
 
     def _delete_leader(self, leader):
         return self._commit(op.delete(self.leader_path), op.value(self.leader_path) == self._name.encode())
