@@ -19,10 +19,20 @@ def check_switch(name: str, value: object, error: type[QuorateError] = InvalidAr
     """Raise ``error`` for text such as ``"false"``, which would turn the option on.
 
     Such text usually comes from an environment variable. Values such as 1, None and ``"true"`` are accepted, because
-    their truth value is the intended one and existing programs pass them.
+    their truth value is the intended one and existing programs pass them. An amount, as in ``full_lease=30``, also
+    counts as True, with a warning.
     """
     if isinstance(value, str) and value.strip().lower() in _WORDS_FOR_FALSE:
         raise error(f"invalid {name}={value!r}: expected True or False, because this text would count as True")
+    if value is not True and _is_amount(value):
+        advice = ", and the seconds as lease=, or as a session's ttl=" if name == "full_lease" else ""
+        warn_caller(f"{name}={value!r} counts as True, and its amount is ignored: pass True{advice}")
+
+
+def _is_amount(value: object) -> bool:
+    if isinstance(value, str):
+        return value[:1].isdigit() and value.strip() != "1"
+    return (isinstance(value, (int, float)) or hasattr(value, "total_seconds")) and bool(value) and value != 1
 
 
 def warn_if_boolean(name: str, value: object) -> None:

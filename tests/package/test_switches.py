@@ -1,6 +1,7 @@
 """No option takes text such as "false" for True, and none silently takes a boolean for a number."""
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
@@ -67,6 +68,17 @@ def test_text_for_false_is_refused(client, name):
 def test_values_that_do_what_they_say_are_accepted(value):
     app = q.App("shop")
     assert app.task(lambda: None, name="work", queue=app.queue("mail", process=value))._in_process is bool(value)
+
+
+@pytest.mark.parametrize("amount", [30, 0.5, "30", timedelta(seconds=30)])
+def test_amount_for_a_switch_gets_a_warning_and_counts_as_true(client, amount):
+    with pytest.warns(RuntimeWarning, match="full_lease=.* counts as True.* lease=") as caught:
+        assert client.election("e", full_lease=amount)._options.full_lease
+    assert caught[0].filename == __file__
+    with pytest.warns(RuntimeWarning, match="full_lease=.* ttl="):
+        client.session(full_lease=amount).close()
+    with pytest.warns(RuntimeWarning, match="process=.* counts as True"):
+        q.App("shop").queue("mail", process=amount)
 
 
 NUMBERS = {

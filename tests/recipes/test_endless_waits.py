@@ -46,6 +46,29 @@ def start_waits(client: Any, lease: float, before: Callable[[], Any] = lambda: N
     return [ThreadCall(wait) for wait in waits]
 
 
+def test_negative_timeout_is_told_of_infinity(threads: quorate.Client) -> None:
+    with threads.watch("key") as watch, threads.election("e").candidate() as candidate:
+        for wait in (
+            lambda timeout: threads.lock("lock", timeout=timeout),
+            threads.lock("lock").acquire,
+            threads.multi_lock(["a", "b"]).acquire,
+            threads.sticky_lock("sticky").acquire,
+            threads.rwlock("rwlock").write().acquire,
+            threads.semaphore("semaphore", 1).acquire,
+            threads.election("e").campaign,
+            threads.queue("queue").get,
+            threads.barrier("barrier", 2).wait,
+            threads.double_barrier("double", 2).enter,
+            threads.group("group").watch().next,
+            threads.wait_ready,
+            candidate.wait,
+            watch.next,
+            quorate.DistributedLock,
+        ):
+            with pytest.raises(quorate.InvalidArgument, match=r"timeout -1: .* math\.inf"):
+                wait(timeout=-1)
+
+
 def hold_all(client: quorate.Client) -> ExitStack:
     stack = ExitStack()
     stack.enter_context(client.multi_lock(PERMITS[:5], lease=30))

@@ -12,7 +12,16 @@ from typing import Final, TypeVar
 
 from quorate.backends.service import NoSpace
 from quorate.client.flow import Flow, Pause, seconds
-from quorate.errors import AccessDenied, Indeterminate, NotHappened, QuorateError, Rejected, SessionLost, Unsupported
+from quorate.errors import (
+    AccessDenied,
+    Indeterminate,
+    InvalidArgument,
+    NotHappened,
+    QuorateError,
+    Rejected,
+    SessionLost,
+    Unsupported,
+)
 
 __all__ = ["LONG_SECONDS", "is_endless", "is_temporary", "outlast", "wait_limit", "within"]
 
@@ -25,12 +34,20 @@ RETRY_SECONDS: Final = 0.1
 
 
 def is_endless(timeout: object) -> bool:
-    """Return whether a timeout means no limit.
+    """Return whether the timeout of a wait means no limit.
+
+    Raises InvalidArgument for a negative one, by which users of `threading.Lock` ask for that.
 
     >>> is_endless(math.inf), is_endless(10**9), is_endless(3600), is_endless(None)
     (True, True, False, False)
     """
-    return isinstance(timeout, (int, float)) and timeout > LONG_SECONDS
+    if not isinstance(timeout, (int, float)):
+        return False
+    if timeout < 0:
+        raise InvalidArgument(
+            f"invalid timeout {timeout!r}: expected a finite number of seconds, at least 0, or math.inf for no limit"
+        )
+    return timeout > LONG_SECONDS
 
 
 def wait_limit(timeout: float) -> float:

@@ -37,6 +37,9 @@ def to_seconds(duration: Duration, name: str, *, may_be_infinite: bool = False) 
     if not isinstance(seconds, (int, float)) or not 0 <= seconds < math.inf:
         if may_be_infinite and seconds == math.inf:
             return FOREVER_SECONDS
-        raise InvalidArgument(f"invalid {name}={duration!r}: expected a number of seconds or a timedelta, at least 0")
+        endless = ", or math.inf for no limit" if may_be_infinite else ""
+        raise InvalidArgument(
+            f"invalid {name}={duration!r}: expected a number of seconds or a timedelta, at least 0{endless}"
+        )
     warn_if_boolean(name, seconds)
     return float(seconds)
