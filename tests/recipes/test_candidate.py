@@ -106,7 +106,8 @@ def test_refused_campaign_is_reported_and_repeated(caplog: pytest.LogCaptureFixt
         with pytest.raises(quorate.LimitExceeded, match="SESSIONS"):
             candidate.wait(math.inf)
         client.set_limits(sessions=100)
-        until(lambda: candidate.term)
+        term = until(lambda: candidate.term)
+        assert candidate.wait(math.inf) is term  # the refusal is forgotten
     assert caplog.text.count("cannot campaign") == 1
 
 

@@ -12,6 +12,7 @@ import pytest
 from quorate.backends.reply import Reply
 from quorate.client.flow import Flow, Pause
 from quorate.recipes._sync.election import Term
+from quorate.recipes.calls import Caller, Outcome
 from quorate.recipes.candidacy import Candidacy
 from quorate.recipes.context import ThreadRunner
 from quorate.recipes.multi_lock import MultiHolders
@@ -26,7 +27,7 @@ from recipes.waiting import AT_ONCE
 LEASE = 2.0
 
 
-class Process:
+class Process(Caller):
     """A candidate whose callbacks take one step of the rig each."""
 
     def __init__(self, rig: FlowRig) -> None:
@@ -36,8 +37,8 @@ class Process:
         options = permit_options(self.client, PermitKind.ELECTION, "the election", "e", lease=LEASE)
         self.candidacy = Candidacy(options, AT_ONCE, self, lambda holders: Term(holders, ThreadRunner()), None, None)
 
-    def start(self, name: str, callback: Callable[..., Any], *arguments: Any) -> Reply[bool]:
-        ended: Reply[bool] = Reply()
+    def start(self, name: str, callback: Callable[..., Any], *arguments: Any, is_vital: bool = False) -> Reply[Outcome]:
+        ended: Reply[Outcome] = Reply()
 
         def call() -> Flow[None]:
             assert not self.is_calling, "callbacks overlap"
@@ -47,20 +48,24 @@ class Process:
             yield Pause(0.0)
             self.is_calling, self.is_working = False, name.startswith("on_elected")
             fails, self.fails = self.fails, False
-            ended.set(not fails)
+            ended.set(Outcome.RAISED if fails else Outcome.RETURNED)
 
         if not self.client.dead:
             self.client.spawn(call(), name)
         return ended
 
-    def cancel(self) -> None:
-        pass
-
     def is_inside(self) -> bool:
         return False
 
-    def is_closed(self) -> bool:
-        return False
+    def suspend(self) -> None:
+        resumed: Reply[None] = Reply()
+
+        def stop_node() -> Flow[None]:
+            yield from self.candidacy.suspend(resumed)
+            assert not self.is_working
+            resumed.set(None)
+
+        self.client.spawn(stop_node(), "suspend")
 
     def do(self, request: str) -> Any:
         return self.client.spawn(getattr(self.candidacy, request)(), request)
@@ -74,6 +79,8 @@ def end_sessions(client: FlowClient) -> None:
 ORDERLY: dict[str, Callable[[Process], Any]] = {
     "close": lambda process: process.do("close"),
     "interrupted close": lambda process: process.do("close").cancel(KeyboardInterrupt()),
+    "close by an exit": lambda process: process.do("retire"),
+    "stop of the node": Process.suspend,
     "resign": lambda process: process.do("resign"),
     "interrupted resign": lambda process: process.do("resign").cancel(),
     "failing callback": lambda process: setattr(process, "fails", True),
@@ -126,7 +133,7 @@ def play(event: str, position: int, seed: int) -> bool:
         closings = [process.do("close") for process in living]
         run(0.25)
         assert all(closing.done for closing in closings)
-        assert not any(process.is_working or process.client.closers for process in living)
+        assert not any(process.is_working or not process.candidacy.closed.done for process in living)
         assert rig.store.reader.permit(b"e").queue == ()
     return True
 

@@ -96,23 +96,22 @@ def test_loss_is_reported_before_the_keys_are_freed(client: Any) -> None:
     until(lambda: not client.get("key"), 15)
 
 
-def test_end_of_the_event_loop_releases_no_term_whose_work_was_not_stopped(one_node: Any) -> None:
-    loop_has_ended = threading.Event()
+def test_end_of_the_event_loop_stops_the_work_and_keeps_the_term(one_node: Any) -> None:
+    deposed = threading.Event()
 
     async def main() -> Any:
         client, started = await quorate.aio.connect(url_of(one_node)), asyncio.Event()
 
         async def work(term: Any) -> None:
-            client._core.backend.background.call(loop_has_ended.wait, 30)  # so on_deposed comes too late
             started.set()
             await asyncio.Event().wait()
 
-        client.election("full-loop", full_lease=True).candidate(on_elected=work)
+        client.election("full-loop", full_lease=True).candidate(on_elected=work, on_deposed=deposed.set)
         await started.wait()
         return client
 
     client = asyncio.run(main())
-    loop_has_ended.set()
+    assert deposed.is_set()
     with one_node.client() as other:
         with pytest.raises(quorate.NotHappened):
             other.election("full-loop").campaign(timeout=0.5)

@@ -8,6 +8,7 @@ import pytest
 
 import quorate
 import quorate.aio
+from quorate.client.flow import run
 from quorate.recipes import grant_watcher, permits
 from quorate.recipes.grant_watcher import GrantWatcher
 from quorate.store import commands
@@ -106,6 +107,31 @@ def test_max_hold_of_one_lock_ends_no_other_although_they_reuse_sessions(threads
             until(lambda: reasons)
         with threads.lock("next", max_hold=600.0) as following:
             assert (long.held, following.held) == (True, True)
+
+
+@pytest.mark.parametrize("full_lease", [False, True])
+def test_sessions_of_a_burst_are_closed_although_light_use_goes_on(monkeypatch, full_lease):
+    monkeypatch.setattr("quorate.recipes.spare_sessions.IDLE_SECONDS", 0.2)
+    with quorate.local() as client:
+        states = []
+        client.on_state(states.append)
+        locks = [client.lock(f"burst/{n}", lease=300, max_hold=600, full_lease=full_lease) for n in range(300)]
+        assert all(lock.acquire(30) for lock in locks)
+        sessions = {lock.holders()[0].session for lock in locks}
+
+        def count_open():
+            return sum(run(client._core.backend.session_view(session, 30)) is not None for session in sessions)
+
+        def is_trimmed():
+            with locks[0]:
+                return count_open() <= 1
+
+        assert count_open() == 300
+        for lock in locks:
+            lock.release()
+        until(is_trimmed)
+        until(lambda: count_open() == 0)
+        assert quorate.State.LOST not in states
 
 
 def test_lock_with_a_spare_session_reports_an_outage_as_any_other_lock_does():

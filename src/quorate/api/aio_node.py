@@ -3,6 +3,7 @@ free."""
 
 from __future__ import annotations
 
+import contextvars
 from types import TracebackType
 from typing import Any, final
 
@@ -56,7 +57,8 @@ class Node:
 
     async def stop(self) -> None:
         """Stop the node and close its data. A second call does nothing."""
-        await in_thread(self._node.stop)
+        context = contextvars.copy_context()  # shows whether a candidate's callback is the caller
+        await in_thread(lambda: context.run(self._node.stop))
 
     async def reload_secret(self) -> bool:
         """Read the file with the secret again, after it was replaced. Return whether it has changed."""

@@ -14,10 +14,12 @@ from quorate.api._sync.watch import Watch
 from quorate.api.core import Committed, Core, Found, TransactionParts
 from quorate.client._keys import read_key
 from quorate.client.backend import Member, State
+from quorate.client.callbacks import CallbackThread
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Future
 from quorate.client.keys import Fence, Key, Value
 from quorate.engine.fork_delay import lazy_import
+from quorate.recipes.candidates import close_candidates
 from quorate.recipes.context import ThreadRunner
 from quorate.recipes.options import permit_options
 from quorate.store import KeyValue
@@ -736,15 +738,23 @@ class Client:
         """Close the client and its sessions. A second call does nothing.
 
         It first closes its candidates, and waits for releases in the background, at most for the client's timeout.
+        While a candidate's callback still runs, as when that is the caller, the client stays open until it returns.
         """
         if self._owns:
-            closings = [close() for close in self._core.closers.copy()]  # all begin before the first wait
-            for closing in closings:
-                self._runner.run(closing)
+            closing = close_candidates(self._core.backend, self._close_in_background)
+            if closing is not None and not self._runner.run(closing):
+                return
             if self._services is not None:
                 self._services._end()
             self._runner.call(self._core.close)  # it may stop a node, which takes a moment
             self._runner.close()
+
+    def _close_in_background(self) -> None:
+        if self._services is not None:
+            self._runner.notify(self._services._end)
+        thread = CallbackThread()
+        thread.call(self._core.close)
+        thread.call(self._runner.notify, self._runner.close)
 
     def __enter__(self) -> Client:
         return self

@@ -21,7 +21,6 @@ from quorate.client.flow import Flow, Pause, seconds
 from quorate.client.keys import Fence, Key, Value, fence_of, key_of, range_of, value_of
 from quorate.client.outcomes import checked, error_of
 from quorate.engine.addresses import parse_address
-from quorate.engine.slot import Slot
 from quorate.errors import (
     Indeterminate,
     InvalidArgument,
@@ -35,6 +34,7 @@ from quorate.errors import (
 from quorate.limits import LABEL_BYTES_MAX
 from quorate.recipes.endless import is_endless, outlast
 from quorate.recipes.release_queue import ReleaseQueue
+from quorate.recipes.spare_sessions import SpareSessions
 from quorate.store import KeyValue, commands
 from quorate.store._store import decode_parts
 from quorate.store.views import Result, ResultFlag
@@ -141,7 +141,7 @@ def pairs_of(pairs: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> Iterator[t
 class Core:
     """A backend and a namespace; most methods return a flow."""
 
-    __slots__ = ("backend", "closers", "departures", "prefix", "releases", "spare_sessions", "timeout")
+    __slots__ = ("backend", "departures", "prefix", "releases", "spare_sessions", "timeout")
 
     def __init__(
         self, backend: Backend, prefix: bytes = b"", timeout: float = TIMEOUT, releases: ReleaseQueue | None = None
@@ -150,16 +150,14 @@ class Core:
         self.prefix = prefix
         self.timeout = timeout
         self.releases = releases or ReleaseQueue(timeout)
-        self.spare_sessions: dict[tuple[float, bool], Slot[ClientSession]] = {}
+        self.spare_sessions: dict[tuple[float, bool], SpareSessions] = {}
         self.departures: dict[bytes, tuple[list[bytes], list[bytes]]] = {}
-        self.closers: set[Callable[[], Flow[None]]] = set()
 
     def inside(self, prefix: Key) -> Core:
         """Return a core for a namespace inside this one."""
         core = Core(self.backend, key_of(prefix, self.prefix), self.timeout, self.releases)
         core.spare_sessions = self.spare_sessions
         core.departures = self.departures
-        core.closers = self.closers
         return core
 
     def close(self) -> None:

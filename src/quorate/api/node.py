@@ -25,6 +25,7 @@ from quorate.engine.secret import secret_of
 from quorate.errors import ConfigError
 from quorate.node.membership import first_members
 from quorate.node.node import NativeNode
+from quorate.recipes.candidates import step_down_before
 from quorate.recipes.endless import wait_limit
 from quorate.recipes.release_queue import ReleaseQueue
 from quorate.recipes.weak_values import WeakValues
@@ -162,8 +163,14 @@ class Node:
     def stop(self) -> None:
         """Stop the node and close its data. Waiting calls raise NodeFailed. A second call does nothing.
 
-        A shared node goes on in another process that has started it.
+        A shared node goes on in another process that has started it. Otherwise the candidates of its clients step
+        down first; called from one of their callbacks, this returns at once, and the node stops afterwards.
         """
+        step_down_before(
+            self._stop, lambda backend: isinstance(backend, EmbeddedBackend) and backend.node is self._native
+        )
+
+    def _stop(self) -> None:
         try:
             for releases in self._release_queues.values():
                 releases.drain()

@@ -11,19 +11,34 @@ import atexit
 import threading
 from collections.abc import Callable
 
-__all__ = ["at_end", "is_over", "rest_if_over"]
+__all__ = ["at_end", "before_end", "is_over", "rest_if_over"]
 
 _ended = threading.Event()
+_preparations: list[Callable[[], None]] = []
 
 
 def at_end(stop: Callable[[], None]) -> None:
     """Call ``stop`` at the end of the interpreter. It closes nodes or clients for whose answers threads may wait."""
 
     def end() -> None:
-        _ended.set()
-        stop()
+        try:
+            _prepare()
+        finally:
+            _ended.set()
+            stop()
 
     atexit.register(end)
+
+
+def before_end(prepare: Callable[[], None]) -> None:
+    """Call ``prepare`` at the end of the interpreter, while all nodes and clients still work."""
+    _preparations.append(prepare)
+    atexit.register(_prepare)
+
+
+def _prepare() -> None:
+    while _preparations:
+        _preparations.pop()()
 
 
 def is_over() -> bool:

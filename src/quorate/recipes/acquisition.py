@@ -31,6 +31,7 @@ from quorate.recipes.endless import outlast
 from quorate.recipes.grant_watcher import GrantWatcher
 from quorate.recipes.inspection import refusal
 from quorate.recipes.options import PermitOptions, wait_seconds
+from quorate.recipes.spare_sessions import SpareSessions
 from quorate.recipes.undo import FOREVER
 from quorate.recipes.weak_values import WeakValues
 
@@ -327,19 +328,13 @@ class PermitHolders(HeldFlag):
             self._update_flag(self._held)
         return True
 
-    def _spare_sessions(self) -> Slot[ClientSession]:
-        options = self.options
-        return options.context.spare_sessions.setdefault((options.lease, bool(options.full_lease)), Slot())
-
-    def _take_spare_session(self) -> ClientSession | None:
-        while (client_session := self._spare_sessions().take()) is not None:
-            if client_session.held():  # not if it has ended, or belongs to the parent process
-                return client_session
-        return None
+    def _spare_sessions(self) -> SpareSessions:
+        spares, key = self.options.context.spare_sessions, (self.options.lease, bool(self.options.full_lease))
+        return spares.get(key) or spares.setdefault(key, SpareSessions())
 
     def _acquire_in_own_session(self, acquisition: Acquisition, timeout: float) -> Flow[bool]:
         """Use a session for this acquisition alone: limiting its renewals must not end what others hold."""
-        acquisition.client_session = self._take_spare_session()
+        acquisition.client_session = self._spare_sessions().take()
         if acquisition.client_session is not None:
             deadline = time.monotonic() + timeout
             try:
@@ -358,7 +353,7 @@ class PermitHolders(HeldFlag):
         client_session, acquisition.client_session = acquisition.client_session, None
         if client_session is not None and client_session.held():
             client_session.limit(None)
-            self._spare_sessions().put(client_session)
+            self._spare_sessions().put(client_session, self.options.context.backend.background)
 
     # Releasing
 

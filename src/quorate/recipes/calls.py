@@ -3,101 +3,213 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import inspect
 import logging
 import threading
-from collections.abc import Callable
-from typing import Any, Protocol, final
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextvars import ContextVar
+from enum import Enum
+from typing import Any, Final, Protocol, final
 
 from quorate.backends.reply import Reply
 from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinished
+from quorate.client.flow import Flow, run
+from quorate.client.runner import AsyncRunner
 
-__all__ = ["Caller", "TaskCaller", "ThreadCaller"]
+__all__ = ["Caller", "Outcome", "TaskCaller", "ThreadCaller", "mistake_in"]
 
 _log = logging.getLogger("quorate.recipes")
 
 
-class Caller(Protocol):
-    """Calls the callbacks of one owner. Any thread may use it."""
+class Outcome(Enum):
+    """How a call has ended."""
 
-    def start(self, name: str, callback: Callable[..., Any], *arguments: Any) -> Reply[bool]:
-        """Begin a call. The reply at its end is False if it failed, which is logged with ``name``."""
+    RETURNED = "returned"
+    RAISED = "raised"
+    UNFINISHED = "unfinished"  # its task was canceled, or its event loop closed
+
+
+_current_call: Final[ContextVar[Reply[Outcome] | None]] = ContextVar("quorate_current_call", default=None)
+"""Tasks inherit it, so ``wait_for(candidate.close(), 5)`` counts as a part of the callback that awaits it."""
+
+
+def mistake_in(callback: Callable[..., Any], parameters: tuple[str, ...], can_await: bool) -> str | None:
+    """Return why a call with these parameters could never run the callback's code, or None.
+
+    >>> mistake_in(lambda: None, ("term",), False)
+    'expected a function that takes (term), but it takes ()'
+    """
+    for function in (callback, type(callback).__call__):
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            return "it yields values, so its code would not run; use `return` instead"
+        if inspect.iscoroutinefunction(function) and not can_await:
+            return "a client for threads cannot await it; use quorate.aio, or pass a plain function"
+    try:
+        signature = inspect.signature(callback, follow_wrapped=False)  # a decorator may supply arguments
+    except (TypeError, ValueError):
+        return None  # many built-in functions have no signature
+    try:
+        signature.bind(*parameters)
+    except TypeError:
+        return f"expected a function that takes ({', '.join(parameters)}), but it takes {signature}"
+    return None
+
+
+class Caller(Protocol):
+    """Calls the callbacks of one owner. Any thread may use it. The defaults are for a caller without an event loop."""
+
+    can_await: bool = False
+
+    def open(self, retire: Callable[[], Flow[None]], patience: float) -> None:
+        """Run ``retire()`` when the event loop shuts down. A vital call then has ``patience`` seconds to return."""
+        return
+
+    def start(self, name: str, callback: Callable[..., Any], *arguments: Any, is_vital: bool = False) -> Reply[Outcome]:
+        """Begin a call. A failure is logged with ``name``. A vital call is made even if the event loop ends."""
 
     def cancel(self) -> None:
         """Cancel the current call, if it is a coroutine."""
+        return
 
     def is_inside(self) -> bool:
         """Return whether the current call itself asks."""
 
-    def is_closed(self) -> bool:
-        """Return whether no callback can be called any more."""
+    def check_closed(self) -> bool:
+        """Return whether the event loop is closed. If so, end the call that it has left unfinished."""
+        return False
+
+    def run_at_exit(self, flow: Flow[None]) -> None:
+        """Run a flow that waits for callbacks, at the end of the interpreter."""
+        run(flow)
+
+    def close(self) -> None:
+        """Undo :meth:`open`."""
+        return
 
 
 @final
-class ThreadCaller:
+class ThreadCaller(Caller):
     """A :class:`Caller` for threads."""
 
     def __init__(self) -> None:
         self._thread: int | None = None
 
-    def start(self, name: str, callback: Callable[..., Any], *arguments: Any) -> Reply[bool]:
+    def start(self, name: str, callback: Callable[..., Any], *arguments: Any, is_vital: bool = False) -> Reply[Outcome]:
         """See :class:`Caller`."""
-        ended: Reply[bool] = Reply()
+        ended: Reply[Outcome] = Reply()
 
         def call() -> None:
-            self._thread, succeeded = threading.get_ident(), False
+            self._thread, outcome = threading.get_ident(), Outcome.RAISED
             try:
                 refuse_unfinished(callback(*arguments))
-                succeeded = True
+                outcome = Outcome.RETURNED
             except Exception:
                 _log.exception("%s raised an exception", name)
             finally:
                 self._thread = None
-                ended.set(succeeded)
+                ended.set(outcome)
 
         CallbackThread().call(call)
         return ended
-
-    def cancel(self) -> None:
-        """Do nothing: a thread cannot be canceled."""
 
     def is_inside(self) -> bool:
         """See :class:`Caller`."""
         return self._thread == threading.get_ident()
 
-    def is_closed(self) -> bool:
-        """See :class:`Caller`."""
-        return False
+
+@final
+class _CallTask(asyncio.Task[Outcome]):
+    """A task that gets ``patience`` more seconds when `asyncio.run` cancels all tasks at its end."""
+
+    def __init__(self, call: Coroutine[Any, Any, Outcome], on_shutdown: Callable[[], object], patience: float) -> None:
+        super().__init__(call)
+        self._on_shutdown = on_shutdown
+        self._patience = patience
+        self._was_interrupted = False
+
+    def cancel(self, msg: Any = None) -> bool:
+        loop = self.get_loop()
+        if not loop.is_running():  # a timeout in the callback cancels while the loop runs
+            self._on_shutdown()
+            loop.call_later(self._patience, self.cancel, msg)
+            return not self.done()
+        self._was_interrupted = True
+        return super().cancel(msg)
+
+    def outcome(self) -> Outcome:
+        if self.cancelled():  # also if the callback has awaited a task that it had canceled
+            return Outcome.UNFINISHED if self._was_interrupted else Outcome.RAISED
+        return self.result() if self.exception() is None else Outcome.RAISED
 
 
 @final
-class TaskCaller:
+class TaskCaller(Caller):
     """A :class:`Caller` for the running event loop."""
+
+    can_await = True
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._task: asyncio.Task[bool] | None = None
+        self._task: _CallTask | None = None
+        self._call: Reply[Outcome] | None = None  # the end of the latest call
+        self._call_in_loop: Reply[Outcome] | None = None  # the same, unless the loop was closed before
+        self._is_open = False
 
-    def start(self, name: str, callback: Callable[..., Any], *arguments: Any) -> Reply[bool]:
+    def open(self, retire: Callable[[], Flow[None]], patience: float) -> None:
+        """See :class:`Caller`.
+
+        An event loop has no hook for its shutdown, but it then closes its asynchronous generators and waits for them.
+        A task in that role would block a program that waits for all of its tasks.
+        """
+
+        async def watch_shutdown() -> AsyncGenerator[None, None]:
+            try:
+                yield
+            finally:
+                if self._is_open and self._loop.is_running():
+                    await _run_in_loop(retire())
+
+        self._retire, self._patience, self._is_open = retire, patience, True
+        self._watcher = watch_shutdown()
+        self._advance_watcher()
+
+    def _advance_watcher(self) -> None:
+        if not self._watcher.ag_running:  # type: ignore[attr-defined]
+            with contextlib.suppress(StopIteration, StopAsyncIteration):
+                self._watcher.asend(None).send(None)
+
+    def start(self, name: str, callback: Callable[..., Any], *arguments: Any, is_vital: bool = False) -> Reply[Outcome]:
         """See :class:`Caller`."""
-        ended: Reply[bool] = Reply()
+        ended: Reply[Outcome] = Reply()
+        self._call = ended
 
-        async def call() -> bool:
-            self._task = asyncio.current_task()  # an eager task runs before create_task() returns
+        async def call() -> Outcome:
+            _current_call.set(ended)
             try:
                 await await_fully(callback(*arguments))
             except Exception:
                 _log.exception("%s raised an exception", name)
-                return False
-            return True
+                return Outcome.RAISED
+            return Outcome.RETURNED
 
         def begin() -> None:
-            self._task = self._loop.create_task(call())
-            self._task.add_done_callback(
-                lambda task: ended.set(not task.cancelled() and task.exception() is None and task.result())
-            )
+            task = self._task = _CallTask(call(), self._retire, self._patience if is_vital else 0.0)
+            task.add_done_callback(lambda _: ended.set(task.outcome()))
 
-        if not self._soon(begin):
-            ended.set(False)
+        def call_in_new_loop() -> None:
+            try:
+                if asyncio.run(call()) is Outcome.RETURNED:
+                    ended.set(Outcome.RETURNED)
+            finally:
+                ended.set(Outcome.UNFINISHED)  # it may have needed the closed loop
+
+        if self._soon(begin):
+            self._call_in_loop = ended
+        elif is_vital:
+            CallbackThread().call(call_in_new_loop)
+        else:
+            ended.set(Outcome.UNFINISHED)
         return ended
 
     def cancel(self) -> None:
@@ -106,11 +218,30 @@ class TaskCaller:
 
     def is_inside(self) -> bool:
         """See :class:`Caller`."""
-        return self._task is not None and self._task is asyncio.current_task(self._loop)
+        call = _current_call.get()
+        if call is None or call is not self._call or call.done:
+            return False
+        # The reply is settled one iteration of the loop after the end of the task.
+        return self._loop.is_closed() or (self._task is not None and not self._task.done())
 
-    def is_closed(self) -> bool:
+    def check_closed(self) -> bool:
         """See :class:`Caller`."""
-        return self._loop.is_closed()
+        is_closed = self._loop.is_closed()
+        if is_closed and self._call_in_loop is not None:
+            self._call_in_loop.set(Outcome.UNFINISHED)
+        return is_closed
+
+    def run_at_exit(self, flow: Flow[None]) -> None:
+        """See :class:`Caller`. A loop that was only stopped runs once more."""
+        if self._loop.is_closed() or self._loop.is_running():
+            run(flow)
+        else:
+            self._loop.run_until_complete(_run_in_loop(flow))
+
+    def close(self) -> None:
+        """See :class:`Caller`."""
+        self._is_open = False
+        self._soon(self._advance_watcher)
 
     def _soon(self, call: Callable[[], object]) -> bool:
         try:
@@ -118,3 +249,8 @@ class TaskCaller:
         except RuntimeError:  # the loop is closed
             return False
         return True
+
+
+async def _run_in_loop(flow: Flow[None]) -> None:
+    with contextlib.closing(AsyncRunner()) as runner:  # the client's own runner may be closed meanwhile
+        await runner.run(flow)

@@ -3,9 +3,15 @@
     CAMPAIGNING ──granted──► STARTING ──on_elected returns──► LEADING
       │    ▲                    │ on_elected raises, or          │ the term is lost,
       │    │                    ▼ one of these:                  │ resign() or close()
-      │    └──── released ── STEPPING_DOWN ◄─────────────────────┘
-      ▼ close()                 wait for on_elected, call on_deposed, and only then release
+      │    │                 STEPPING_DOWN ◄─────────────────────┘
+      │    │                    │ on_elected and then on_deposed have ended
+      │    │                    ▼
+      │    └──── released ── RELEASING ◄──close()── KEEPING: a full lease, after retire() or suspend()
+      ▼ close()
     CLOSED
+
+The end of the program or of its event loop calls retire(), and a node that stops calls suspend(): see `candidates.py`.
+Both step down too.
 
 Only that flow changes the state and starts callbacks, so they alternate and never overlap. Other threads make requests
 and wait for the state. Nothing here takes a lock, because signal handlers may close a candidate.
@@ -24,12 +30,13 @@ from dataclasses import replace
 from enum import Enum
 from typing import Any, Final, Generic, TypeVar, final
 
-from quorate.backends.reply import Reply
+from quorate._switches import warn_caller
+from quorate.backends.reply import Reply, settled
 from quorate.client.flow import Flow
 from quorate.engine.shutdown import is_over
-from quorate.errors import QuorateError, RequestTimeout
+from quorate.errors import InvalidArgument, QuorateError, RequestTimeout
 from quorate.recipes.acquisition import Acquisition, PermitHolders
-from quorate.recipes.calls import Caller
+from quorate.recipes.calls import Caller, Outcome, mistake_in
 from quorate.recipes.context import Notifier
 from quorate.recipes.handle import HeldPermit
 from quorate.recipes.options import PermitOptions, callback_of, wait_seconds
@@ -40,6 +47,10 @@ T = TypeVar("T", bound=HeldPermit)
 
 PAUSE_SECONDS: Final = 1.0
 """The pause after ``on_elected`` has raised, or the cluster has refused a campaign."""
+CHECK_SECONDS: Final = 1.0
+"""How soon a candidate notices that its event loop was closed without a shutdown."""
+GOODBYE_SECONDS: Final = 1.0
+"""How long the end of a program or node waits for the release, after ``on_deposed``."""
 
 _log = logging.getLogger("quorate.recipes")
 
@@ -51,7 +62,13 @@ class State(Enum):
     STARTING = "starting"
     LEADING = "leading"
     STEPPING_DOWN = "stepping down"
+    KEEPING = "keeping its full lease"
+    RELEASING = "releasing"
     CLOSED = "closed"
+
+
+WORKING: Final = (State.STARTING, State.LEADING, State.STEPPING_DOWN)
+"""The states in which the leader's work may run."""
 
 
 @final
@@ -92,6 +109,10 @@ class Candidacy(Generic[T]):
         self.holders: TermHolders | None = None  # from the start of a term to its release
         self._on_elected = callback_of(on_elected, "on_elected") or (lambda term: None)
         self._on_deposed = callback_of(on_deposed, "on_deposed") or (lambda: None)
+        _check_callbacks(options, self._on_elected, self._on_deposed, caller.can_await)
+        self.backend = options.context.backend
+        self.closed: Reply[None] = Reply()
+        self._patience = options.lease + options.context.timeout
         self._on_lost = options.on_lost
         self._options = replace(options, on_lost=self._lost)
         self._background = options.context.backend.background
@@ -102,14 +123,16 @@ class Candidacy(Generic[T]):
         self._state = State.CAMPAIGNING
         self._term: T | None = None
         self._is_closing = False
+        self._is_retiring = False
+        self._resumed = settled(None)  # pending while the candidate is suspended
         self._refusal: QuorateError | None = None  # during the pause after a refused campaign
         self._waits: set[Reply[None]] = set()
         try:
-            options.context.closers.add(self.close)
+            caller.open(self.retire, self._patience)
             self._background.start(self._run())
         except BaseException:
             self._is_closing = True  # the caller gets no handle with which to close it
-            options.context.closers.discard(self.close)
+            caller.close()
             self.wake()
             raise
 
@@ -130,7 +153,7 @@ class Candidacy(Generic[T]):
             if (refusal := self._refusal) is not None:
                 raise copy.copy(refusal)
             term = self.term
-            return self._state is State.CLOSED or (self._state is State.LEADING and term is not None)
+            return self._has_ended() or (self._state is State.LEADING and term is not None)
 
         limit = wait_seconds(timeout, self._options.timeout)
         yield from self._until(is_decided, limit if self._may_wait() else 0.0)
@@ -149,16 +172,55 @@ class Candidacy(Generic[T]):
         self.wake()
         return self._request(lambda: self._state is State.CLOSED)
 
+    def retire(self) -> Flow[None]:
+        """Like :meth:`close`, but keep a full lease."""
+        self._is_retiring = True
+        self.wake()
+        return self._step_down()
+
+    def suspend(self, resumed: Reply[None]) -> Flow[None]:
+        """Like :meth:`retire`, but campaign again when ``resumed`` is settled."""
+        self._resumed = resumed
+        resumed.then(lambda _: self.wake())
+        self.wake()
+        return self._step_down()
+
+    def is_inside(self) -> bool:
+        """Return whether one of this candidate's callbacks asks."""
+        return self._caller.is_inside()
+
+    def run_at_exit(self, flow: Flow[None]) -> None:
+        """Run the flow of :meth:`retire` at the end of the interpreter, if there is a term to end."""
+        if self._state in WORKING or self._state is State.RELEASING:
+            self._caller.run_at_exit(flow)
+
     def wake(self) -> None:
         """Let all waiting flows check their conditions."""
         if self._process == os.getpid():
             for wait in self._waits.copy():
                 wait.set(None)
 
+    def _has_ended(self) -> bool:
+        return self._state is State.CLOSED or (self._state is State.KEEPING and self._is_retiring)
+
+    def _must_stop(self) -> bool:
+        return self._is_closing or self._is_retiring or not self._resumed.done
+
+    def _step_down(self) -> Flow[None]:
+        yield from self._request(lambda: self._state not in WORKING)
+        yield from self._until(lambda: self._state is not State.RELEASING, GOODBYE_SECONDS)
+
     def _request(self, is_done: Callable[[], bool]) -> Flow[None]:
+        """Wait for a limited time, because the callback may be waiting for the caller, as by joining its thread."""
         self.wake()
         if self._may_wait():
-            yield from self._until(is_done)
+            yield from self._until(is_done, self._patience)
+            if not is_done() and self._state in WORKING:
+                _log.warning(
+                    "stopped waiting for a callback of %s after %g s: let it return sooner, or choose a longer lease",
+                    self._options.label,
+                    self._patience,
+                )
 
     def _may_wait(self) -> bool:
         """A callback would wait for itself, and a forked child for a thread of its parent."""
@@ -192,10 +254,13 @@ class Candidacy(Generic[T]):
     def _run(self) -> Flow[None]:
         reported = ""
         try:
-            while not (self._is_closing or self._caller.is_closed()):
+            if self._caller.can_await:
+                self._watch_event_loop()
+            while not (self._is_closing or self._is_retiring or self._caller.check_closed()):
                 try:
                     yield from self._serve_one_term()
                     reported = ""
+                    yield from self._until(lambda: self._resumed.done)
                 except QuorateError as error:  # noqa: PERF203
                     if self._background.ends or is_over():
                         return
@@ -207,8 +272,15 @@ class Candidacy(Generic[T]):
                     yield from self._pause()
                     self._refusal = None
         finally:
-            self._options.context.closers.discard(self.close)
+            self._caller.close()
+            self.closed.set(None)
             self._become(State.CLOSED)
+
+    def _watch_event_loop(self) -> None:
+        if self._caller.check_closed():
+            self.retire()
+        if self._state is not State.CLOSED:
+            self._background.at(time.monotonic() + CHECK_SECONDS, self._watch_event_loop)
 
     def _serve_one_term(self) -> Flow[None]:
         holders = TermHolders(self._options, self)
@@ -217,11 +289,13 @@ class Candidacy(Generic[T]):
             yield from self._campaign(holders)
             if (acquisition := holders.of(None)) is None:
                 return
-            if not self._is_closing:
+            self._state = State.STARTING  # before the check, so that a request either is seen or waits
+            if not self._must_stop():
                 has_failed = not (yield from self._lead(holders))
-            if self._options.full_lease and self._caller.is_closed() and not holders.is_resigning:
-                # The program exits, and on_deposed may not have stopped what the term stands for.
-                yield from self._until(lambda: self._is_closing)
+                if self._options.full_lease and self._must_stop():
+                    self._become(State.KEEPING)
+                    yield from self._until(lambda: self._is_closing or holders.is_resigning or not self._must_stop())
+            self._become(State.RELEASING)
             with contextlib.suppress(QuorateError):  # it was lost, or its release goes on in the background
                 yield from PermitHolders.release(holders, acquisition, None)
         finally:
@@ -249,7 +323,7 @@ class Candidacy(Generic[T]):
         task = self._background.start(request())
         try:
             yield started  # a greenlet that is killed before its start runs no `finally`
-            yield from self._until(lambda: ended.done or self._is_closing)
+            yield from self._until(lambda: ended.done or self._must_stop())
         finally:
             if not ended.done:
                 task.cancel()
@@ -261,21 +335,21 @@ class Candidacy(Generic[T]):
         assert grant is not None, "a leader has a grant"
 
         def must_end() -> bool:
-            return self._is_closing or holders.is_resigning or not grant.held()
+            return self._must_stop() or holders.is_resigning or not grant.held()
 
         self.holders = holders
         self._term = self._make_term(holders)
-        self._become(State.STARTING)
         elected = self._caller.start(f"on_elected of {label}", self._on_elected, self._term)
         elected.then(lambda _: self.wake())
-        deposed: Reply[None] = Reply()
+        deposed: Reply[Outcome] = Reply()
 
         def depose(_: object) -> None:
-            self._caller.start(f"on_deposed of {label}", self._on_deposed).then(lambda _: deposed.set(None))
+            call = self._caller.start(f"on_deposed of {label}", self._on_deposed, is_vital=True)
+            call.then(lambda _: deposed.set(call.wait()))
 
         try:
             yield from self._until(lambda: elected.done or must_end())
-            if elected.done and elected.wait():
+            if elected.done and elected.wait() is Outcome.RETURNED:
                 self._become(State.LEADING)
                 yield from self._until(must_end)
         finally:  # also if the client ends this flow
@@ -286,14 +360,37 @@ class Candidacy(Generic[T]):
                     grant.over = "the candidate is stepping down"  # ends a `while term.held` in on_elected
                 self._caller.cancel()
             elected.then(depose)
-        yield deposed
-        return elected.wait()
+        lease_ends = time.monotonic() + self._options.lease
+        if (yield deposed) is Outcome.UNFINISHED:
+            _log.warning("on_deposed of %s was interrupted, so the next leader has to wait for the lease", label)
+            yield self._alarm(lease_ends)
+        return elected.wait() is Outcome.RETURNED
 
     def _pause(self) -> Flow[None]:
-        passed: Reply[None] = Reply()
+        passed = self._alarm(time.monotonic() + PAUSE_SECONDS)
         passed.then(lambda _: self.wake())
-        self._background.at(time.monotonic() + PAUSE_SECONDS, lambda: passed.set(None))
-        yield from self._until(lambda: passed.done or self._is_closing)
+        yield from self._until(lambda: passed.done or self._is_closing or self._is_retiring)
+
+    def _alarm(self, moment: float) -> Reply[None]:
+        passed: Reply[None] = Reply()
+        self._background.at(moment, lambda: passed.set(None))
+        return passed
 
     def __repr__(self) -> str:
         return f"{self._options.shown_name!r}, {self._state.value}"
+
+
+def _check_callbacks(
+    options: PermitOptions, on_elected: Callable[..., Any], on_deposed: Callable[..., Any], can_await: bool
+) -> None:
+    """Raise InvalidArgument now, because a standby may not call its callbacks for months."""
+    for name, callback, parameters in (("on_elected", on_elected, ("term",)), ("on_deposed", on_deposed, ())):
+        if mistake := mistake_in(callback, parameters, can_await):
+            raise InvalidArgument(f"invalid {name} {callback!r}: {mistake}")
+    # A candidate works without the callbacks of its election, so these get only a warning.
+    for name, optional, parameters in (
+        ("on_lost", options.on_lost, ("reason",)),
+        ("on_suspect", options.on_suspect, ()),
+    ):
+        if optional is not None and (mistake := mistake_in(optional, parameters, can_await)):
+            warn_caller(f"invalid {name} {optional!r}: {mistake}")

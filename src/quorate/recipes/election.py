@@ -16,6 +16,7 @@ from quorate.errors import Indeterminate, LockLost, NoQuorum, NotLeader, Overloa
 from quorate.recipes.acquisition import PermitHolders
 from quorate.recipes.calls import TaskCaller
 from quorate.recipes.candidacy import Candidacy
+from quorate.recipes.candidates import register
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.handle import HeldPermit, TaskHandle
 from quorate.recipes.inspection import AsyncInspection
@@ -141,8 +142,8 @@ class AsyncTerm(HeldPermit, TaskHandle):
 class AsyncCandidate:
     """A standing candidacy. A context manager, made by :meth:`Election.candidate`.
 
-    It campaigns again after every loss, until it or its client is closed. Garbage collection does not end it. Called
-    from one of its own callbacks, its methods return without waiting.
+    It campaigns again after every loss, until it or its client is closed, or the program ends. Garbage collection does
+    not end it. Called from one of its own callbacks, its methods return without waiting.
     """
 
     def __init__(self, candidacy: Candidacy[AsyncTerm], runner: TaskRunner) -> None:
@@ -169,7 +170,8 @@ class AsyncCandidate:
     async def close(self) -> None:
         """Stop campaigning. A leader calls ``on_deposed``, and releases the leadership when that has returned.
 
-        In an outage, this waits for the release at most for the client's timeout. A second call does nothing.
+        Like :meth:`resign`, this waits at most for the lease plus the client's timeout. If a callback still runs then,
+        the candidate logs a warning, and keeps the leadership until the callback returns. A second call does nothing.
         """
         await self._runner.run(self._candidacy.close())
 
@@ -255,6 +257,7 @@ class AsyncElection(AsyncInspection):
         - ``on_deposed()``: stops that work, when the term is no longer certain or is about to be released.
 
         The two alternate and never overlap, so ``on_deposed`` also follows an ``on_elected`` that has raised.
+        Raises InvalidArgument for a callback that could never run, such as one with other parameters.
 
         asyncio: They may be coroutine functions. An ``on_elected`` that still runs at the end of the term is canceled.
 
@@ -270,6 +273,7 @@ class AsyncElection(AsyncInspection):
         candidacy = Candidacy(
             options, runner, TaskCaller(), lambda holders: AsyncTerm(holders, runner), on_elected, on_deposed
         )
+        register(candidacy)
         return AsyncCandidate(candidacy, runner)
 
     async def leader(self, timeout: float | None = None) -> Leader | None:

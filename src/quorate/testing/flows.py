@@ -139,7 +139,6 @@ class FlowClient:
         self.releases: Final = ReleaseQueue(timeout)
         self.spare_sessions: Final[dict[tuple[float, bool], Any]] = {}
         self.departures: Final[dict[bytes, tuple[list[bytes], list[bytes]]]] = {}
-        self.closers: Final[set[Callable[[], Flow[None]]]] = set()
         self.lanes: list[RigSession] = []
         self.timers: list[RigBackgroundTask] = []
         self.listeners: list[tuple[RigSession, Callable[[str], None]]] = []

@@ -12,6 +12,7 @@ from quorate.recipes._sync.inspection import Inspection
 from quorate.recipes.acquisition import PermitHolders
 from quorate.recipes.calls import ThreadCaller
 from quorate.recipes.candidacy import Candidacy
+from quorate.recipes.candidates import register
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.election import Leader, LeaderObserver, current_leader, proclaim
 from quorate.recipes.handle import HeldPermit, ThreadHandle
@@ -60,8 +61,8 @@ class Term(HeldPermit, ThreadHandle):
 class Candidate:
     """A standing candidacy. A context manager, made by :meth:`Election.candidate`.
 
-    It campaigns again after every loss, until it or its client is closed. Garbage collection does not end it. Called
-    from one of its own callbacks, its methods return without waiting.
+    It campaigns again after every loss, until it or its client is closed, or the program ends. Garbage collection does
+    not end it. Called from one of its own callbacks, its methods return without waiting.
     """
 
     def __init__(self, candidacy: Candidacy[Term], runner: ThreadRunner) -> None:
@@ -88,7 +89,8 @@ class Candidate:
     def close(self) -> None:
         """Stop campaigning. A leader calls ``on_deposed``, and releases the leadership when that has returned.
 
-        In an outage, this waits for the release at most for the client's timeout. A second call does nothing.
+        Like :meth:`resign`, this waits at most for the lease plus the client's timeout. If a callback still runs then,
+        the candidate logs a warning, and keeps the leadership until the callback returns. A second call does nothing.
         """
         self._runner.run(self._candidacy.close())
 
@@ -173,6 +175,7 @@ class Election(Inspection):
         - ``on_deposed()``: stops that work, when the term is no longer certain or is about to be released.
 
         The two alternate and never overlap, so ``on_deposed`` also follows an ``on_elected`` that has raised.
+        Raises InvalidArgument for a callback that could never run, such as one with other parameters.
 
         >>> import quorate
         >>> with quorate.local() as client:
@@ -186,6 +189,7 @@ class Election(Inspection):
         candidacy = Candidacy(
             options, runner, ThreadCaller(), lambda holders: Term(holders, runner), on_elected, on_deposed
         )
+        register(candidacy)
         return Candidate(candidacy, runner)
 
     def leader(self, timeout: float | None = None) -> Leader | None:
