@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import fcntl
 import os
 import resource
 import select
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import threading
@@ -38,6 +40,7 @@ __all__ = [
     "identify_network",
     "keep_port",
     "lease_clock",
+    "lock_directory",
     "may_have_children",
     "poll_child",
     "raise_descriptor_limit",
@@ -57,6 +60,10 @@ TCP_KEEPIDLE: Final = "TCP_KEEPALIVE" if _IS_MACOS else "TCP_KEEPIDLE"
 _LEASE_CLOCK: Final[int] = getattr(time, "CLOCK_MONOTONIC_RAW" if _IS_MACOS else "CLOCK_BOOTTIME")
 _MACOS_DESCRIPTORS_MAX: Final = 10_240  # OPEN_MAX
 _PR_SET_PDEATHSIG: Final = 1
+_F_OFD_GETLK: Final = 36  # builds of Python for old systems lack these names
+_F_OFD_SETLK: Final = 37
+_RECORD_LOCK: Final = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
+_LOCK_ATTEMPTS: Final = 5
 _POLL_MILLISECONDS_MAX: Final = 2**31 - 1
 
 _prctl = _renameat2 = None
@@ -120,6 +127,30 @@ def exchange_names(one: os.PathLike[str], other: os.PathLike[str]) -> bool:
     """Exchange two names in one step. Return False if the system cannot."""
     here, exchange = -100, 2  # AT_FDCWD, RENAME_EXCHANGE
     return _renameat2 is not None and _renameat2(here, os.fsencode(one), here, os.fsencode(other), exchange) == 0
+
+
+def lock_directory(descriptor: int) -> None:
+    """Lock an open directory until it is closed. Raises BlockingIOError if it is locked through another descriptor.
+
+    Scripts use flock(1) on directories, so Linux takes a record lock, which is independent of that. A directory can
+    only get a shared one. So each caller takes its own, and keeps it if it then sees no other. Two callers may see each
+    other, which is why they try again after a random pause.
+    """
+    if not USES_LINUX:  # the two kinds of locks exclude each other there
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return
+
+    def request(command: int, kind: int) -> int:
+        answer = fcntl.fcntl(descriptor, command, _RECORD_LOCK.pack(kind, os.SEEK_SET, 0, 0, 0))
+        return int(_RECORD_LOCK.unpack(answer)[0])
+
+    for _ in range(_LOCK_ATTEMPTS):
+        request(_F_OFD_SETLK, fcntl.F_RDLCK)
+        if request(_F_OFD_GETLK, fcntl.F_WRLCK) == fcntl.F_UNLCK:
+            return
+        request(_F_OFD_SETLK, fcntl.F_UNLCK)
+        time.sleep(os.urandom(1)[0] / 50_000)  # up to 5 ms
+    raise BlockingIOError
 
 
 def raise_descriptor_limit(wanted: int) -> None:

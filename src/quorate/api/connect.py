@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, final
 
+from quorate._paths import pin_address
 from quorate.api.aio_client import Client as AsyncClient
 from quorate.api.client import Client
 from quorate.api.core import TIMEOUT, Core
@@ -16,7 +17,7 @@ from quorate.client.keys import key_of
 from quorate.client.reporting.exits import hides_locals
 from quorate.client.urls import parse_cluster, parse_url
 from quorate.engine.fork_delay import lazy_import
-from quorate.engine.secret import secret_of
+from quorate.engine.secret import pin_secret, secret_of
 from quorate.errors import ConfigError
 from quorate.recipes.context import TaskRunner
 from quorate.recipes.opening import Opening
@@ -42,14 +43,16 @@ def core_of(
         timeout = TIMEOUT if target.timeout is None else target.timeout
     limit = seconds(timeout)
     prefix = key_of(target.namespace) if target.namespace else b""
+    addresses = [pin_address(address) for address in target.addresses]
+    secret = pin_secret(target.secret if secret is None else secret)
     with lazy_import():
         from quorate.client._client import NativeClient
         from quorate.client.remote import RemoteBackend
 
     def open() -> NativeClient:
         return NativeClient(
-            target.addresses, cluster=target.cluster, label=target.label, near=target.near, follow=target.follow,
-            secret=secret_of(target.secret if secret is None else secret),
+            addresses, cluster=target.cluster, label=target.label, near=target.near, follow=target.follow,
+            secret=secret_of(secret),
         )  # fmt: skip
 
     return Core(RemoteBackend(open), prefix, limit)

@@ -15,10 +15,10 @@ import socket
 import threading
 import time
 import weakref
-from pathlib import Path
 from typing import Final, final
 
 from quorate._forks import after_fork, resume_in_child
+from quorate._paths import real_directory, real_socket
 from quorate._system import SOCKET_PATH_BYTES_MAX
 from quorate.client.background import dispatcher_of
 from quorate.errors import ConfigError, QuorateError
@@ -41,7 +41,7 @@ def socket_path(data_dir: str | os.PathLike[str] | None) -> str:
     """Where the processes reach their node. Raises ConfigError if there cannot be a socket."""
     if data_dir is None:
         raise ConfigError("a shared node keeps its data in a directory: pass data_dir=")
-    path = os.path.join(os.path.abspath(data_dir), "socket")
+    path = real_socket(os.path.join(os.path.abspath(data_dir), "socket"))
     size = len(os.fsencode(path))
     if size > SOCKET_PATH_BYTES_MAX:
         raise ConfigError(
@@ -58,7 +58,9 @@ class Sharing:
     def __init__(self, node: NativeNode, data_dir: str | os.PathLike[str]) -> None:
         self.wanted = False
         self._node: Final = node
-        self._directory: Final = Path(data_dir)
+        self._directory: Final = real_directory(data_dir)
+        self._socket: Final = socket_path(data_dir)
+        node.pin_paths()  # its first start in this process may be days away
         self._lock = -1
         self._waiting_descriptors: Final[set[int]] = set()
         """The descriptors on which this process waits for the lock.
@@ -104,7 +106,7 @@ class Sharing:
         """Return whether a process answers at the socket. It may hold the lock on a SHARE that was deleted."""
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
             probe.settimeout(RETRY_SECONDS)
-            probe.connect(socket_path(self._directory))
+            probe.connect(self._socket)
             return True
         return False
 

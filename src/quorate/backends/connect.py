@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 
+from quorate._paths import absolute_if_exists
 from quorate.backends.backend import ServiceBackend
 from quorate.backends.environment import with_environment
 from quorate.backends.service import Service
@@ -17,6 +19,8 @@ __all__ = ["backend_of"]
 def backend_of(url: ServiceUrl) -> ServiceBackend:
     """Return a backend that connects in the background. Raise ConfigError if the client library is missing."""
     url = with_environment(url, os.environ)
+    files = {name: absolute_if_exists(url.options[name]) for name in ("ca", "cert", "key") if name in url.options}
+    url = replace(url, options={**url.options, **files})  # a forked child reads them again
     return ServiceBackend(lambda: _service_of(url), url.namespace.encode(), url.shown, url.options.get("label", ""))
 
 

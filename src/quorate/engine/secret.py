@@ -10,12 +10,13 @@ import stat
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+from quorate._paths import PinnedFile
 from quorate.errors import ConfigError
 
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret
 
-__all__ = ["VARIABLE", "read_secret", "secret_of", "warn_of_readers"]
+__all__ = ["VARIABLE", "pin_secret", "read_secret", "secret_of", "warn_of_readers"]
 
 VARIABLE: Final = "QUORATE_SECRET"
 """The environment variable that is read if no secret is given."""
@@ -42,13 +43,23 @@ def warn_of_readers(path: str) -> None:
         )
 
 
+def _path_in(environ: Mapping[str, str]) -> str:
+    return environ.get(VARIABLE, "").strip().strip("\"'")
+
+
+def pin_secret(path: str | os.PathLike[str] | None) -> str | os.PathLike[str] | None:
+    """Return a path with which :func:`read_secret` later finds the same file as now, or ``path`` if there is none."""
+    file = os.path.expanduser(_path_in(os.environ) if path is None else path)
+    return PinnedFile(file) if os.path.exists(file) else path
+
+
 def read_secret(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str] | None = None) -> Secret | None:
     """Read the secret from the given file, or from that in QUORATE_SECRET. Return None without a file.
 
     Raises ConfigError if the file cannot be used. Logs nothing.
     """
     if path is None:
-        path = (os.environ if environ is None else environ).get(VARIABLE, "").strip().strip("\"'")
+        path = _path_in(os.environ if environ is None else environ)
     if not os.fspath(path):
         return None
     if re.search(r"(?m)^\s*quorate1\s", os.fspath(path)):  # a "file not found" error would reveal the secret

@@ -8,6 +8,7 @@ answers at its former address.
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 import threading
 from typing import TYPE_CHECKING, Final
@@ -67,6 +68,8 @@ def _runs_elsewhere(own: MemberStatus, listening: Address, secret: Secret | None
 
 def _is_alias_of(address: Address, listening: Address) -> bool:
     """Return whether an address is another name for the socket on which this node listens."""
+    if address.path is not None and listening.path is not None:
+        return os.path.realpath(address.path) == os.path.realpath(listening.path)
     if address.path is not None or address.port != listening.port:
         return False
     for family, kind, _, _, target in socket.getaddrinfo(address.host, 0, type=socket.SOCK_STREAM):

@@ -42,7 +42,8 @@ class LossReporter:
     def __init__(self, name: str, data_dir: str | os.PathLike[str] | None, addresses: list[str]) -> None:
         self._name = name
         self._sockets = {address: _socket_inode(address) for address in addresses}
-        self._shared = "" if data_dir is None else f"unix:{os.path.abspath(data_dir)}/socket"
+        shared = None if data_dir is None else _socket_inode(f"unix:{os.fspath(data_dir)}/socket")
+        self._shared = next((address for address, inode in self._sockets.items() if shared and inode == shared), "")
         self._was_shared_missing = False
         self._has_reported = False
         self._is_reachable = False

@@ -17,11 +17,12 @@ from types import TracebackType
 from typing import Any, Final, Literal, final
 
 from quorate._forks import after_fork
+from quorate._paths import pin_address, real_directory
 from quorate._switches import check_switch
 from quorate.config import RaftConfig
 from quorate.engine._engine import ClientSession, PendingReply, RequestQueue, check_interpreter
 from quorate.engine.addresses import Address, listen_on, parse_address, unprotected
-from quorate.engine.secret import read_secret, warn_of_readers
+from quorate.engine.secret import pin_secret, read_secret, warn_of_readers
 from quorate.engine.shutdown import at_end
 from quorate.engine.slot import Turn
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, NotHappened, NotLeader, QuorateError
@@ -34,6 +35,7 @@ from quorate.node.membership import REQUEST_TRANSFER, Manager, Membership, Membe
 from quorate.node.warnings import WarningLog
 from quorate.storage import Faults, Storage
 from quorate.storage.descriptors import open_notifier, socket_above_standard
+from quorate.storage.directory import Identity
 from quorate.store import Reader
 from quorate.store.views import Result
 from quorate.version import __version__
@@ -150,7 +152,8 @@ class NativeNode:
         self.join: Final = tuple(parse_address(address) for address in join)
         self.config: Final = config or RaftConfig()
         self.durability: Final = durability
-        self.data_dir: Final = data_dir
+        self.data_dir = self._named_dir = data_dir
+        self._identity: Identity | None = None  # of the data, once the node has started
         self._cluster = cluster
         self._insecure = insecure
         self._secret_path = secret
@@ -214,8 +217,17 @@ class NativeNode:
             run.stop()
             raise
 
+    def pin_paths(self) -> None:
+        """Make later starts use the directory and the secret to which their paths lead now."""
+        if self._identity is not None and not self._is_old() and Identity.of(self._named_dir) == self._identity:
+            self.data_dir = self._named_dir  # the directory was moved, and the program's path still leads to it
+        if self.data_dir is not None:
+            self.data_dir = real_directory(self.data_dir)
+        self._secret_path = pin_secret(self._secret_path)
+
     def _open(self) -> Any:
         check_interpreter()
+        self.pin_paths()
         self._secret = None if self._listen is None else read_secret(self._secret_path)
         if self._secret is not None and not self._secret.is_cluster:
             raise ConfigError(
@@ -266,6 +278,7 @@ class NativeNode:
                     "poller": _node.poller_kind(),
                 },
             )
+            self._identity = storage.identity
             undo.pop_all()
             for listener in listeners:
                 listener.detach()
@@ -278,13 +291,16 @@ class NativeNode:
         may_listen = self._insecure or self._secret is not None
         if isinstance(self._listen, socket.socket):
             # The socket is used once. Later starts listen at its address.
-            listener, self._listen = self._listen, _address_of(self._listen)
+            listener, self._listen = self._listen, pin_address(_address_of(self._listen))
             if not may_listen and not parse_address(self._listen).is_local():
                 raise ConfigError(unprotected(self._listen))
             listener.setblocking(False)
             return socket_above_standard(listener)
         own_address = self.first_members[self.id][1]
         address = parse_address(self._listen, any_port=own_address.is_any_port) if self._listen else own_address
+        if address.path is not None:
+            self._listen = pin_address(str(address))
+            address = parse_address(self._listen)
         listener = listen_on(address, insecure=may_listen)
         if address.is_any_port:
             self._listen = str(Address(address.host, listener.getsockname()[1]))

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from quorate._paths import absolute_if_exists
 from quorate._system import TCP_KEEPIDLE
 from quorate.client.urls import bare, has_credential, is_utf8
 from quorate.errors import ConfigError
@@ -165,7 +166,7 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     if len(hosts) > 1 and options.get("target_session_attrs", os.environ.get("PGTARGETSESSIONATTRS")) != "read-write":
         options["target_session_attrs"] = "primary"  # Quorate cannot use a standby
     for name in options.keys() & {"sslrootcert", "sslcert", "sslkey", "sslcrl", "passfile"}:
-        options[name] = os.path.expanduser(options[name])  # the shell does not expand "~" inside a URL
+        options[name] = absolute_if_exists(os.path.expanduser(options[name]))  # no shell expands "~" inside a URL
     options.setdefault("application_name", "quorate")
     dsns = tuple(f"postgresql://{match['user'] or ''}{host}{path}?{urlencode(options)}" for host in hosts)
     files = {name: options[name] for name in ("sslrootcert", "sslcert", "sslkey", "sslcrl") if options.get(name)}

@@ -24,6 +24,8 @@ from types import TracebackType
 from typing import Final
 
 from quorate._forks import after_fork
+from quorate._paths import real_directory
+from quorate._system import lock_directory
 from quorate.errors import ConfigError, InvalidArgument, StorageError
 from quorate.limits import NODE_NAME_MAX
 from quorate.storage._storage import Faults, checksum, sync_directory, write_file
@@ -168,7 +170,7 @@ class DataDirectory:
         create: bool = True,
         faults: Faults | None = None,
     ) -> None:
-        self.path: Final = Path(os.path.abspath(path))
+        self.path: Final = real_directory(path)
         self.faults: Final = faults
         self.pid: Final = os.getpid()
         self.holder: Final = f"process {self.pid} on {socket.gethostname()}\n".encode()
@@ -230,7 +232,7 @@ class DataDirectory:
         _open_locks.add(self)
         self._root = above_standard(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         try:
-            fcntl.flock(self._root, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            lock_directory(self._root)
         except BlockingIOError:
             raise self._in_use() from None
         except OSError:

@@ -14,6 +14,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Literal, final
 
+from quorate._paths import real_directory
 from quorate._switches import warn_if_boolean
 from quorate._system import expand_home, keep_port
 from quorate.config import RaftConfig
@@ -95,7 +96,9 @@ class ProcessCluster:
         if self._nodes:
             return self
         if self._durability == "fsync":
-            self._directory = Path(expand_home(self._given_directory or tempfile.mkdtemp(prefix="quorate-")))
+            self._directory = real_directory(expand_home(self._given_directory or tempfile.mkdtemp(prefix="quorate-")))
+            if self._given_directory:
+                self._given_directory = self._directory
         try:
             self._nodes = {name: _Node(name, id) for id, name in enumerate(self._names, 1)}
             for node in self._nodes.values():

@@ -15,6 +15,7 @@ from django.conf import settings
 from django.db import close_old_connections, connections, reset_queries
 
 from quorate import Node
+from quorate._paths import real_socket
 from quorate.api.sharing import socket_path
 from quorate.app import App, CallInfo, Database
 from quorate.app.core.django_internals import may_have_thread
@@ -163,8 +164,10 @@ def _node_directory(alias: str) -> str | None:
     """
     if not (configured := configured_url()):
         return _directory_beside(alias) if dialect_of(alias) == "sqlite" else None
-    if alias in connections and configured.partition("?")[0] == f"unix:{_directory_beside(alias)}/socket":
-        return _directory_beside(alias)
+    if alias in connections:
+        path = f"{_directory_beside(alias)}/socket"
+        if configured.partition("?")[0] in (f"unix:{path}", f"unix:{real_socket(path)}"):
+            return _directory_beside(alias)
     return None
 
 
