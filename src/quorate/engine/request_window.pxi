@@ -9,7 +9,8 @@ The low-water mark is the number before which everything is answered. Each reque
 below. A number is sent only if it is less than a window above the mark: so many results the store retains.
 
 If a caller stops waiting, it gets what is known: the outcome is unknown if any transmission may have been appended. Otherwise the
-command did not happen, and an empty transaction takes its number, so that the following ones can continue.
+command did not happen, and an empty transaction takes its number, so that the following ones can continue. It also takes the
+number of a command that a node has refused for good, whatever became of earlier transmissions.
 
 This file neither sends nor keeps sessions alive: it returns the next command to send, and processes the answers.
 """
@@ -28,10 +29,14 @@ cdef uint64_t LINGER_US = 500             # how long a lingering command waits f
 cdef uint64_t TAG_LINGERS = 0x100000000   # in the tag of a REQUEST_SESSION_COMMAND, above its weight
 
 
+cdef inline bint is_final_refusal(uint8_t outcome) noexcept nogil:
+    """Whether a node has refused the command itself, and would do so again."""
+    return outcome in (OUTCOME_MALFORMED, OUTCOME_REJECTED, OUTCOME_DENIED)
+
+
 cdef inline bint is_proven(uint8_t outcome) noexcept nogil:
     """Whether the outcome proves that nothing was appended, or that it can never be committed."""
-    return (OUTCOME_NO_LEADER <= outcome <= OUTCOME_STOPPED_BEFORE
-            or outcome in (OUTCOME_UNREACHABLE, OUTCOME_MALFORMED, OUTCOME_DENIED))
+    return OUTCOME_NO_LEADER <= outcome <= OUTCOME_STOPPED_BEFORE or outcome == OUTCOME_UNREACHABLE or is_final_refusal(outcome)
 
 
 cdef inline bint is_over(const NativeSession *session) noexcept nogil:
@@ -174,7 +179,7 @@ cdef void window_resend(ClientSessions *sessions, NativeSession *session, uint64
 
 
 cdef int replace_by_nothing(NativeSession *session, SessionCommand *command) except -1 nogil:
-    """Let an empty transaction take the number of a command that did not happen, and will not."""
+    """Let an empty transaction take the number of a command that will not be sent again."""
     cdef buffer *empty = buffer_new(COMMAND_HEAD + 6)
     if empty == NULL:
         no_memory()
@@ -185,8 +190,9 @@ cdef int replace_by_nothing(NativeSession *session, SessionCommand *command) exc
     command.command = empty
     command.is_shared = False
     command.state = COMMAND_WAITING
-    session.weight -= command.weight
-    command.weight = 0
+    if not may_be_applied(command):  # otherwise the cluster may retain its result
+        session.weight -= command.weight
+        command.weight = 0
     return 0
 
 
@@ -210,20 +216,16 @@ cdef int window_answered(
     is_latest = command.state == COMMAND_SENT and transmission.attempt == command.attempt
     if outcome == OUTCOME_DONE and (result == NULL or result.length < RESULT_HEAD):
         outcome = OUTCOME_CONNECTION_LOST
-    if outcome == OUTCOME_DENIED and not may_be_applied(command):
-        # It would be denied again.
-        transmission.result = NULL
-        answer_command(session, command, outcome, transmission, result)
-        replace_by_nothing(session, command)
-        window_resend(sessions, session, number)
-        return LOSS_NONE
-    if outcome == OUTCOME_MALFORMED and not command.in_flight:
-        # The command was checked when it was submitted. So it is too new for the cluster, and would be refused again.
+    if is_final_refusal(outcome) and not command.in_flight:
         if command.maybe_applied:
+            # An earlier transmission may have met another grant or another release. It competes with the empty transaction
+            # for the number, so the outcome stays unknown.
             answer_command(session, command, OUTCOME_CONNECTION_LOST, transmission, NULL)
         else:
+            if outcome == OUTCOME_MALFORMED:
+                outcome = OUTCOME_UNSUPPORTED  # the command was checked when it was submitted, so it is too new for the cluster
             transmission.result = NULL
-            answer_command(session, command, OUTCOME_UNSUPPORTED, transmission, result)
+            answer_command(session, command, outcome, transmission, result)
         replace_by_nothing(session, command)
         window_back_off(session, outcome)
         window_resend(sessions, session, number)

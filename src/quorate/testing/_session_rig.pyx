@@ -18,6 +18,7 @@ from quorate.engine._engine cimport *
 OUTCOMES = (
     "pending", "done", "no_leader", "not_leader", "overloaded", "transferring", "disk_full", "stalled", "replaced",
     "refused", "stopped_before", "connection_lost", "expired", "stopped_after", "unreachable", "malformed",
+    "session_lost_before", "session_lost_after", "not_sent", "rejected", "denied",
 )  # fmt: skip
 
 
