@@ -87,7 +87,8 @@ static void take_part(reader *input, const command *transaction, command_part *o
     memset(out, 0, sizeof *out);
     out->operation = take_u8(input);
     uint8_t flags = take_u8(input);
-    int has_ttl = flags == PART_TTL && out->operation == OPERATION_PUT && (transaction->flags & COMMAND_TTL);
+    int has_ttl = flags == PART_TTL && ((out->operation == OPERATION_PUT && (transaction->flags & COMMAND_TTL)) ||
+                                        (out->operation == OPERATION_INCREMENT && (transaction->flags & COMMAND_KEPT_TTL)));
     out->owned = flags == PART_OWNED && (out->operation == OPERATION_PUT || out->operation == OPERATION_INCREMENT);
     if (!input->wrong && flags && !out->owned && !has_ttl)
         input->wrong = "a part of a transaction with flags that it cannot have";
@@ -102,6 +103,7 @@ static void take_part(reader *input, const command *transaction, command_part *o
     case OPERATION_INCREMENT:
         out->by = (int64_t)take_u64(input);
         out->key = take_key(input);
+        if (has_ttl) out->ttl_ms = take_ttl(input);
         break;
     case OPERATION_RANGE:
     case OPERATION_DELETE_RANGE: take_range(input, &out->key, &out->end, &out->limit); break;
@@ -246,6 +248,7 @@ static void take_body(reader *input, command *out) {
     case OPERATION_INCREMENT:
         out->by = (int64_t)take_u64(input);
         out->key = take_key(input);
+        if (out->flags & COMMAND_TTL) out->key_ttl_ms = take_ttl(input);
         break;
     case OPERATION_TRANSACTION: take_transaction(input, out); break;
     case OPERATION_SESSION_OPEN:
@@ -299,11 +302,15 @@ static const char *check_head(const command *head) {
     uint8_t operation = head->operation;
     if (head->flags & ~COMMAND_FLAGS) return "unknown flags";
     if ((head->flags & COMMAND_RESERVE) && operation != OPERATION_TRANSACTION) return "unknown flags";
-    if (head->flags & COMMAND_TTL) {
+    if (head->flags & COMMAND_KEPT_TTL) {
+        if (!(head->flags & COMMAND_TTL) || (operation != OPERATION_INCREMENT && operation != OPERATION_TRANSACTION))
+            return "unknown flags";
+    } else if (head->flags & COMMAND_TTL) {
         if (operation != OPERATION_PUT && operation != OPERATION_COMPARE_AND_SET && operation != OPERATION_TRANSACTION)
             return "unknown flags";
-        if (head->flags & COMMAND_OWNED) return "a key with a time to live cannot belong to a session";
     }
+    if ((head->flags & COMMAND_TTL) && (head->flags & COMMAND_OWNED))
+        return "a key with a time to live cannot belong to a session";
     if (head->flags & COMMAND_NUMBERED) {
         if (!head->session || !head->number || !head->window || head->window > head->number)
             return "a numbered command has a session, a number, and a window of 1 to the number";

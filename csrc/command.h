@@ -37,13 +37,14 @@ enum { COMMAND_VERSION = 1, COMMAND_HEAD = 24, NONCE_BYTES = 16 };
  *    3: each client has limits, and the values of holders and waiters are checked against the size of the store
  *    4: a transaction may use the reserve of a full store
  *    5: keys may have a time to live
+ *    6: an increment may give a new key a time to live, and keep that of an existing key
  *
  * A cluster moves up to STORE_VERSION_AUTOMATIC by itself, and further only when a command needs it. */
-enum { STORE_VERSION = 5, STORE_VERSION_AUTOMATIC = 4, STORE_VERSION_TTL = 5 };
+enum { STORE_VERSION = 6, STORE_VERSION_AUTOMATIC = 4, STORE_VERSION_TTL = 5, STORE_VERSION_KEPT_TTL = 6 };
 
 /* The longest time to live of a key, about 31 years. */
 #define KEY_TTL_MAX_MS UINT64_C(1000000000000)
-/* A cohort is the keys that one entry wrote with the same time to live: u64 revision, u64 ttl_ms. */
+/* A cohort is the keys to which one entry gave the same time to live: u64 revision, u64 ttl_ms. */
 enum { COHORT_BYTES = 16, EXPIRY_COHORTS_MAX = 1024 };
 
 /* Milliseconds since 1970 at the end of the year 9999, the last that Python's datetime can show. */
@@ -55,7 +56,7 @@ enum command_operation {
     OPERATION_DELETE = 2,           /* key */
     OPERATION_DELETE_RANGE = 3,     /* u32 limit, start, end (empty: to the last key) */
     OPERATION_COMPARE_AND_SET = 4,  /* u64 mod_revision (0: must not exist), key, value, [u64 ttl_ms] */
-    OPERATION_INCREMENT = 5,        /* i64 by, key */
+    OPERATION_INCREMENT = 5,        /* i64 by, key, [u64 ttl_ms] */
     OPERATION_TRANSACTION = 6,      /* u16 compares, u16 then, u16 else, and these */
     OPERATION_SESSION_OPEN = 7,     /* u64 now_ms, u32 ttl_ms, 16 bytes nonce, label */
     OPERATION_SESSION_END = 8,      /* u64 session, u8 reason */
@@ -81,7 +82,8 @@ enum command_flags {
     COMMAND_TRY = 8,      /* an acquire that fails instead of waiting */
     COMMAND_RESERVE = 16, /* a transaction that may use the reserve of a full store; from store version 4 on */
     COMMAND_TTL = 32,     /* the written key has a time to live, or parts may have one; from store version 5 on */
-    COMMAND_FLAGS = 63
+    COMMAND_KEPT_TTL = 64, /* with COMMAND_TTL: that also holds for increments; from store version 6 on */
+    COMMAND_FLAGS = 127
 };
 
 /* Who ends the key that a part of a transaction writes: its session, or its time to live. */
@@ -148,6 +150,12 @@ static inline int command_needs_admission(const uint8_t *bytes, size_t length) {
 /* Return whether an encoded command may write a key with a time to live. */
 static inline int command_has_ttl(const uint8_t *bytes, size_t length) {
     return length >= COMMAND_HEAD && (load_le16(bytes + 2) & COMMAND_TTL);
+}
+
+/* Return the store version that an encoded command needs for its times to live, or 0 if it has none. */
+static inline uint8_t command_ttl_version(const uint8_t *bytes, size_t length) {
+    if (!command_has_ttl(bytes, length)) return 0;
+    return load_le16(bytes + 2) & COMMAND_KEPT_TTL ? STORE_VERSION_KEPT_TTL : STORE_VERSION_TTL;
 }
 
 /* Decode the next comparison, or the next operation (thens, then elses), of a decoded transaction. `*position` starts

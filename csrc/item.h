@@ -40,17 +40,25 @@ static inline uint8_t *item_value_to_fill(item *row) { return row->bytes + row->
 static inline item *item_retain(const item *row) { return (item *)buffer_retain((buffer *)(uintptr_t)row); }
 static inline void item_release(const item *row) { buffer_release((buffer *)(uintptr_t)row); }
 
-/* A time to live follows the value, so that it takes no room in the items that have none. */
-enum { ITEM_TTL_BYTES = 8 };
-static inline int item_has_ttl(const item *row) {
-    return row->length != (uint32_t)ITEM_FIXED + row->key_length + row->value_length;
+/* A time to live follows the value, so that it takes no room in the items that have none. It is u64 milliseconds. A kept
+ * one, which later writes do not begin again, is followed by the u64 revision at which it began. */
+enum { ITEM_TTL_BYTES = 8, ITEM_KEPT_TTL_BYTES = 16 };
+static inline uint32_t item_ttl_bytes(const item *row) {
+    return row->length - ((uint32_t)ITEM_FIXED + row->key_length + row->value_length);
 }
-/* Return the time to live of an item that has one. */
+static inline int item_has_ttl(const item *row) { return item_ttl_bytes(row) != 0; }
+/* Return the time to live of an item that has one, and the revision at which it began. */
 static inline uint64_t item_ttl_ms(const item *row) { return load_le64(item_value(row) + row->value_length); }
-/* Give a new item a time to live. It must have been allocated with ITEM_TTL_BYTES more than its value needs. */
-static inline void item_set_ttl(item *row, uint64_t ttl_ms) {
-    row->value_length -= ITEM_TTL_BYTES;
+static inline uint64_t item_ttl_since(const item *row) {
+    if (item_ttl_bytes(row) != ITEM_KEPT_TTL_BYTES) return row->mod_revision;
+    return load_le64(item_value(row) + row->value_length + ITEM_TTL_BYTES);
+}
+/* Give a new item a time to live, which is a kept one unless `since` is 0. The item must have been allocated with room
+ * for it in its value. */
+static inline void item_set_ttl(item *row, uint64_t ttl_ms, uint64_t since) {
+    row->value_length -= (uint32_t)(since ? ITEM_KEPT_TTL_BYTES : ITEM_TTL_BYTES);
     store_le64(item_value_to_fill(row) + row->value_length, ttl_ms);
+    if (since) store_le64(item_value_to_fill(row) + row->value_length + ITEM_TTL_BYTES, since);
 }
 
 /* Return the approximate memory use of an item, for quotas. */

@@ -8,13 +8,12 @@ Making an operation sends nothing.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, final
 
 from quorate._switches import check_switch
-from quorate.client.keys import Key, Value, key_of, range_of, value_of
+from quorate.client.keys import Key, Value, key_of, range_of, ttl_ms_of, value_of
 from quorate.client.outcomes import checked
 from quorate.errors import InvalidArgument, LimitExceeded
 from quorate.store import KeyValue, commands
@@ -43,7 +42,6 @@ __all__ = [
 T = TypeVar("T")
 _INT64 = 1 << 63
 _COMPARE_FAILED = Status.COMPARE_FAILED  # looking up a member is slow before Python 3.12
-_TTL_MAX_SECONDS = 10**9  # KEY_TTL_MAX_MS in csrc/command.h
 
 
 @dataclass(frozen=True)
@@ -133,17 +131,6 @@ def _revision(result: Result) -> int:
     return result.revision
 
 
-def _ttl_ms(ttl: float, owned: bool) -> int:
-    """Check a time to live, and round it up, so that no key expires early."""
-    if isinstance(ttl, bool) or not isinstance(ttl, (int, float)) or not 0 < ttl <= _TTL_MAX_SECONDS:
-        raise InvalidArgument(
-            f"invalid ttl {ttl!r}: expected seconds above 0 and up to 10**9, or None for a key that does not expire"
-        )
-    if owned:
-        raise InvalidArgument(f"a key with ttl={ttl!r} cannot belong to a session; omit either the ttl or the session")
-    return math.ceil(ttl * 1000)
-
-
 def put(key: Key, value: Value, *, owned: bool = False, ttl: float | None = None) -> Operation[int]:
     """Set a key. The result is the revision, or None inside a transaction.
 
@@ -154,11 +141,11 @@ def put(key: Key, value: Value, *, owned: bool = False, ttl: float | None = None
         check_switch("owned", owned)
     content = value_of(value)
     key_of(key)
-    ttl_ms = 0 if ttl is None else _ttl_ms(ttl, owned)
+    ttl_ms = 0 if ttl is None else ttl_ms_of(ttl, owned)
 
     def command(prefix: bytes, owned: bool = owned, **head: Any) -> bytes:
         if ttl is not None:
-            head["ttl_ms"] = _ttl_ms(ttl, owned)  # session= makes the key owned too
+            head["ttl_ms"] = ttl_ms_of(ttl, owned)  # session= makes the key owned too
         return commands.put(key_of(key, prefix), content, owned=owned, **head)
 
     def part(prefix: bytes) -> bytes:
@@ -208,15 +195,21 @@ def delete_range(start: Key = "", end: Key = "", *, prefix: Key | None = None, l
     )
 
 
-def increment(key: Key, by: int = 1, *, owned: bool = False) -> Operation[int]:
-    """Add to a key that holds a 64-bit decimal integer. A missing key counts as 0. The result is the sum."""
+def increment(key: Key, by: int = 1, *, owned: bool = False, ttl: float | None = None) -> Operation[int]:
+    """Add to a key that holds a 64-bit decimal integer. A missing key counts as 0. The result is the sum.
+
+    With ``ttl``, a key that this creates is deleted after so many seconds, and an existing key keeps its deadline.
+    """
     if owned:
         check_switch("owned", owned)
     key_of(key)
     if isinstance(by, bool) or not isinstance(by, int) or not -_INT64 <= by < _INT64:
         raise InvalidArgument(f"invalid increment {by!r}: expected a 64-bit integer")
+    ttl_ms = 0 if ttl is None else ttl_ms_of(ttl, owned)
 
     def command(prefix: bytes, owned: bool = owned, **head: Any) -> bytes:
+        if ttl is not None:
+            head["ttl_ms"] = ttl_ms_of(ttl, owned)
         return commands.increment(key_of(key, prefix), by, owned=owned, **head)
 
     def outcome(result: Result) -> int:
@@ -227,7 +220,7 @@ def increment(key: Key, by: int = 1, *, owned: bool = False) -> Operation[int]:
         (key, by),
         command,
         outcome,
-        lambda prefix: commands.do_increment(key_of(key, prefix), by, owned=owned),
+        lambda prefix: commands.do_increment(key_of(key, prefix), by, owned=owned, ttl_ms=ttl_ms),
     )
 
 
@@ -244,11 +237,11 @@ def compare_and_set(
     key_of(key)
     expected = number_of(mod_revision, "mod_revision")
     if ttl is not None:
-        _ttl_ms(ttl, owned)
+        ttl_ms_of(ttl, owned)
 
     def command(prefix: bytes, owned: bool = owned, **head: Any) -> bytes:
         if ttl is not None:
-            head["ttl_ms"] = _ttl_ms(ttl, owned)
+            head["ttl_ms"] = ttl_ms_of(ttl, owned)
         return commands.compare_and_set(key_of(key, prefix), content, expected, owned=owned, **head)
 
     return Operation("compare_and_set", (key, content, mod_revision), command, swap_of, None)

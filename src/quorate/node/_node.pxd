@@ -451,9 +451,10 @@ cdef cppclass KeyExpiry:
 # first_use.pxi: writes that need a newer store version
 
 cdef cppclass FirstUse:
-    cbool is_wanted               # such a write arrived in this turn
-    cbool is_asking               # this follower has told the leader, and awaits its answer
+    uint8_t wanted                # the lowest version that a write of this turn needed, or 0
+    uint8_t asking                # the version for which this follower awaits the leader's answer, or 0
     string obstacle               # why the leader cannot raise the version, or empty
+    uint8_t obstacle_version      # the lowest one that the obstacle is known to prevent
     uint64_t obstacle_until
 
 # processes.pxi: processes of this machine that hold sessions

@@ -1,7 +1,7 @@
 """The first write with a time to live, which raises the store version.
 
-A release cannot read the data of a later store version. So version 5 waits until it is needed, and until then a node can be
-rolled back.
+A release cannot read the data of a later store version. So versions 5 and 6 each wait until they are needed, and until then a
+node can be rolled back.
 
 Before that version is applied, a node appends no such write. It refuses the write for now, and tells the leader, which raises the
 version. The client's session sends the write again, as it does during an election, so its commands keep their order. If a member
@@ -12,16 +12,20 @@ cdef uint64_t OBSTACLE_VALID_US = 500000  # how long a follower repeats what the
 cdef uint64_t SILENCE_MAX_US = 2000000    # how long a write waits for a member that may be starting
 
 
+cdef inline uint8_t needed_version(const Request *request) noexcept nogil:
+    return command_ttl_version(<const uint8_t *>request.command.bytes, request.command.length)
+
+
 cdef inline bint is_first_use(Loop *loop, const Request *request) noexcept nogil:
     """Return whether a proposal needs a store version that this node has not applied."""
-    return (
-        command_has_ttl(<const uint8_t *>request.command.bytes, request.command.length)
-        and loop.store.cluster_version < STORE_VERSION_TTL
-    )
+    return loop.store.cluster_version < needed_version(request)
 
 
-cdef int describe_obstacle(const Peer *peer, bint is_silent, string *why) except -1 nogil:
-    why.assign(b"cannot write a key with a ttl before all members support it: member ")
+cdef int describe_obstacle(const Peer *peer, uint8_t version, bint is_silent, string *why) except -1 nogil:
+    if version == STORE_VERSION_TTL:
+        why.assign(b"cannot write a key with a ttl before all members support it: member ")
+    else:
+        why.assign(b"cannot increment a key with a ttl before all members support it: member ")
     why.append(peer.name)
     if is_silent:
         why.append(b" does not answer; start it, or remove it")
@@ -30,7 +34,7 @@ cdef int describe_obstacle(const Peer *peer, bint is_silent, string *why) except
     return 0
 
 
-cdef int find_obstacle(Loop *loop, string *why) except -1 nogil:
+cdef int find_obstacle(Loop *loop, uint8_t version, string *why) except -1 nogil:
     """On the leader, return in `why` which member prevents the upgrade, or nothing if none is known to."""
     cdef ordered_map[uint64_t, Progress].iterator at = loop.core.progress.begin()
     cdef const Peer *peer
@@ -38,25 +42,29 @@ cdef int find_obstacle(Loop *loop, string *why) except -1 nogil:
     while at != loop.core.progress.end():
         peer = find_peer(&loop.peers, dereference(at).first)
         is_silent = dereference(at).second.last_response_us + SILENCE_MAX_US < loop.core.now_us
-        if peer != NULL and peer.store_version < STORE_VERSION_TTL and (peer.store_version or is_silent):
-            return describe_obstacle(peer, peer.store_version == 0, why)
+        if peer != NULL and peer.store_version < version and (peer.store_version or is_silent):
+            return describe_obstacle(peer, version, peer.store_version == 0, why)
         postincrement(at)
     return 0
 
 
-cdef int take_first_use(Loop *loop, Request *request) except -1 nogil:
-    """Refuse a write that needs the new version, or answer a follower that has received one."""
+cdef int want_version(Loop *loop, Request *request, uint8_t version) except -1 nogil:
+    """Refuse a write that needs this version, or answer a follower that has received one."""
     cdef FirstUse *first_use = &loop.first_use
     cdef string why
-    if loop.raft.role == LEADER and loop.store.cluster_version < STORE_VERSION_TTL:
-        find_obstacle(loop, &why)
-    elif clock_microseconds() < first_use.obstacle_until:
+    if loop.raft.role == LEADER and loop.store.cluster_version < version:
+        find_obstacle(loop, version, &why)
+    elif clock_microseconds() < first_use.obstacle_until and version >= first_use.obstacle_version:
         why = first_use.obstacle
     if not why.empty():
         return answer_words(loop, request, OUTCOME_MALFORMED, &why)
-    first_use.is_wanted = True
+    first_use.wanted = min(first_use.wanted, version) if first_use.wanted else version
     answer(loop, request, OUTCOME_NO_LEADER, 0)
     return 0
+
+
+cdef int take_first_use(Loop *loop, Request *request) except -1 nogil:
+    return want_version(loop, request, needed_version(request))
 
 
 cdef void first_use_answered(Request *request) noexcept nogil:
@@ -64,24 +72,27 @@ cdef void first_use_answered(Request *request) noexcept nogil:
     cdef Loop *loop = <Loop *>request.owner
     cdef FirstUse *first_use = &loop.first_use
     cdef const Peer *leader = find_peer(&loop.peers, request.tag)
-    first_use.is_asking = False
+    first_use.obstacle_version = first_use.asking
+    first_use.asking = 0
     first_use.obstacle.clear()
     first_use.obstacle_until = clock_microseconds() + OBSTACLE_VALID_US
     if request.outcome == OUTCOME_MALFORMED and request.result != NULL:
         first_use.obstacle.assign(<const char *>request.result.bytes, request.result.length)
     elif request.outcome == OUTCOME_DONE and leader != NULL:  # an earlier release answers with the list of members
-        describe_obstacle(leader, False, &first_use.obstacle)
+        describe_obstacle(leader, first_use.obstacle_version, False, &first_use.obstacle)
     request_release(request)
 
 
 cdef int first_use_tick(Loop *loop, uint64_t now) except -1 nogil:
     """Take one step toward the new version if a write needed it in this turn. A write that gives up leaves no trace."""
     cdef FirstUse *first_use = &loop.first_use
-    if not first_use.is_wanted:
+    cdef uint8_t wanted = first_use.wanted
+    cdef uint8_t question = MEMBERS_NEEDS_5 if wanted == 5 else MEMBERS_NEEDS_6
+    if not wanted:
         return 0
-    first_use.is_wanted = False
+    first_use.wanted = 0
     if may_raise_version(loop):
-        return raise_version(loop, STORE_VERSION_TTL, now)
-    if loop.raft.role != LEADER and loop.raft.leader and not first_use.is_asking:
-        first_use.is_asking = ask_member(loop, loop.raft.leader, MEMBERS_FIRST_USE, first_use_answered, now)
+        return raise_version(loop, wanted, now)
+    if loop.raft.role != LEADER and loop.raft.leader and not first_use.asking:
+        first_use.asking = wanted if ask_member(loop, loop.raft.leader, question, first_use_answered, now) else 0
     return 0

@@ -66,11 +66,11 @@ cdef int take_member_request(Loop *loop, Request *request) except -1 nogil:
         return answer_members(loop, request)
     if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_VERSIONS:
         return answer_version(loop, request)
-    if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_FIRST_USE:
+    if request.kind == REQUEST_MEMBERS and length == 1 and body[0] in (MEMBERS_NEEDS_5, MEMBERS_NEEDS_6):
         if request.callback != member_request_answered:  # a client needs the right to write
             return refuse_query(loop, request, OUTCOME_MALFORMED)
         if loop.raft.role == LEADER:
-            return take_first_use(loop, request)
+            return want_version(loop, request, 5 if body[0] == MEMBERS_NEEDS_5 else 6)
     if loop.raft.role == LEADER:
         if request.kind == REQUEST_MEMBERS:
             return answer_members(loop, request)

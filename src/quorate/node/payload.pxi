@@ -1,11 +1,12 @@
 """Answers and frames about members: their kinds, and appending numbers and texts to them."""
 
-# Bodies of REQUEST_MEMBERS. Only members send the last three.
+# Bodies of REQUEST_MEMBERS. Clients send only the first.
 cdef enum:
     MEMBERS_LOCAL = 1     # the list as this node knows it, which may be old
     MEMBERS_VERSIONS = 2  # which store version does your program support?
     MEMBERS_ORIGIN = 3    # followed by the origin of the sender's cluster; never answered
-    MEMBERS_FIRST_USE = 4 # to the leader: a write needs store version 5
+    MEMBERS_NEEDS_5 = 4   # to the leader: a write needs store version 5
+    MEMBERS_NEEDS_6 = 5   # or version 6
 
 
 cdef inline int append_u8(string *out, uint8_t x) except -1 nogil:

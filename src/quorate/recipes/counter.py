@@ -7,7 +7,7 @@ from typing import Final, final
 
 from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
-from quorate.client.keys import Key
+from quorate.client.keys import Key, ttl_ms_of
 from quorate.errors import InvalidArgument
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.names import Name
@@ -34,9 +34,9 @@ class CounterFlows:
         self._name = Name(context, "counter", name)
         self._key = self._name.key(b"value")
 
-    def add(self, by: int, timeout: float | None) -> Flow[int]:
+    def add(self, by: int, timeout: float | None, ttl: float | None = None) -> Flow[int]:
         """Add in one log entry, and return the sum."""
-        part = commands.do_increment(self._key, by)
+        part = commands.do_increment(self._key, by, ttl_ms=0 if ttl is None else ttl_ms_of(ttl, owned=False))
         outcome = yield from self._name.write([], [part], self._context.seconds(timeout))
         total: int = outcome.parts[0]
         return total
@@ -98,13 +98,17 @@ class AsyncCounter:
         self._flows = CounterFlows(context, name)
         self._runner = runner
 
-    async def increment(self, by: int = 1, *, timeout: float | None = None) -> int:
-        """Add ``by`` and return the sum."""
-        return await self._runner.run(self._flows.add(_integer(by, "increment"), timeout))
+    async def increment(self, by: int = 1, *, ttl: float | None = None, timeout: float | None = None) -> int:
+        """Add ``by`` and return the sum.
 
-    async def decrement(self, by: int = 1, *, timeout: float | None = None) -> int:
-        """Subtract ``by`` and return the result, which may be negative."""
-        return await self._runner.run(self._flows.add(_integer(-_integer(by, "decrement"), "increment"), timeout))
+        With ``ttl``, the value expires as in :meth:`Client.increment`, and the counter is then 0 again. Its name stays
+        in the store, so use plain keys for an unbounded number of names.
+        """
+        return await self._runner.run(self._flows.add(_integer(by, "increment"), timeout, ttl))
+
+    async def decrement(self, by: int = 1, *, ttl: float | None = None, timeout: float | None = None) -> int:
+        """Subtract ``by`` and return the result, which may be negative. ``ttl`` is that of :meth:`increment`."""
+        return await self._runner.run(self._flows.add(_integer(-_integer(by, "decrement"), "increment"), timeout, ttl))
 
     async def get(self, *, timeout: float | None = None) -> int:
         """Return the value. It includes every addition that was acknowledged before the call."""

@@ -19,6 +19,7 @@ cdef enum:
 cdef extern from "item.h" nogil:
     enum:
         ITEM_TTL_BYTES
+        ITEM_KEPT_TTL_BYTES
     ctypedef struct item:
         uint32_t length
         uint64_t create_revision
@@ -36,7 +37,9 @@ cdef extern from "item.h" nogil:
     void item_release(const item *row)
     bint item_has_ttl(const item *row)
     uint64_t item_ttl_ms(const item *row)
-    void item_set_ttl(item *row, uint64_t ttl_ms)
+    uint32_t item_ttl_bytes(const item *row)
+    uint64_t item_ttl_since(const item *row)
+    void item_set_ttl(item *row, uint64_t ttl_ms, uint64_t since)
     uint64_t item_cost(const item *row)
     void store_be64(void *at, uint64_t x)
     uint64_t load_be64(const void *at)
@@ -102,6 +105,7 @@ cdef extern from "command.h" nogil:
         STORE_VERSION
         STORE_VERSION_AUTOMATIC
         STORE_VERSION_TTL
+        STORE_VERSION_KEPT_TTL
         COHORT_BYTES
         EXPIRY_COHORTS_MAX
         COMMAND_HEAD
@@ -132,6 +136,7 @@ cdef extern from "command.h" nogil:
         COMMAND_TRY
         COMMAND_RESERVE
         COMMAND_TTL
+        COMMAND_KEPT_TTL
         PART_TTL
         COMPARE_VALUE
         COMPARE_MOD_REVISION
@@ -206,6 +211,7 @@ cdef extern from "command.h" nogil:
     int command_compare_next(const command *transaction, uint32_t *at, command_part *out)
     int command_part_next(const command *transaction, uint32_t *at, command_part *out)
     uint32_t command_parts(const uint8_t *bytes, size_t length)
+    uint8_t command_ttl_version(const uint8_t *bytes, size_t length)
     bint command_has_ttl(const uint8_t *bytes, size_t length)
     int command_frees(const uint8_t *bytes, size_t length)
     void command_number(uint8_t *bytes, uint64_t session, uint64_t number, uint32_t window)

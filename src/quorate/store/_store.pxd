@@ -62,7 +62,7 @@ cdef enum: # Table
     REVOKED = 7   # session, acquisition
     IDLE = 8      # idle since, permit; built from PERMITS
     CLIENTS = 9   # number of the client
-    EXPIRING = 10 # mod_revision, time to live, user key; built from KEYS
+    EXPIRING = 10 # cohort, user key; built from KEYS
 
 # The outcome of a command. Below SESSION_LOST the command was executed or refused, and its request number is used up.
 cdef enum: # Status
@@ -249,7 +249,7 @@ cdef inline Session *session_of(StoreState *store, uint64_t id) noexcept nogil:
 
 # expiring.pxi: keys with a time to live
 
-ctypedef pair[uint64_t, uint64_t] Cohort  # the revision of a write, and its time to live in milliseconds
+ctypedef pair[uint64_t, uint64_t] Cohort  # the revision at which a time to live began, and its milliseconds
 
 cdef enum:
     ROW_COST = 56  # item_cost() without key and value

@@ -6,7 +6,7 @@ Every command is checked before it is returned, and InvalidArgument says what is
   requests up to ``mark``.
 - ``fence``: ``(name, token)``; the command is refused unless that permit has a holder with that token.
 - ``owned``: the key belongs to the session, and is deleted with it.
-- ``ttl_ms``: the time to live of the key, or 0 for none. It needs store version 5.
+- ``ttl_ms``: the time to live of the key, or 0 for none. It needs store version 5, or 6 for an increment.
 
 Names are ``str`` (UTF-8) or ``bytes``, values ``bytes`` or ``str``.
 """
@@ -214,18 +214,23 @@ def compare_and_set(
 
 def increment(
     object key, int64_t by=1, *, uint64_t session=0, object number=None, uint64_t mark=0, bint owned=False,
-    object fence=None
+    object fence=None, uint64_t ttl_ms=0
 ) -> bytes:
-    """Add to a key whose value is a decimal integer of 64 bits. A key that does not exist counts as 0."""
+    """Add to a key whose value is a decimal integer of 64 bits. A key that does not exist counts as 0.
+
+    With ``ttl_ms``, a new key gets that time to live, and an existing key keeps its deadline.
+    """
+    cdef uint32_t flags = key_flags(owned, ttl_ms) | (COMMAND_KEPT_TTL if ttl_ms else 0)
     cdef _Draft out = _Draft.__new__(_Draft)
-    begin_command(&out.to, OPERATION_INCREMENT, COMMAND_OWNED if owned else 0, session, number, mark, fence, 64)
+    begin_command(&out.to, OPERATION_INCREMENT, flags, session, number, mark, fence, 64)
     sink_u64(&out.to, <uint64_t> by)
     name_of(&out.to, key)
+    put_ttl(&out.to, ttl_ms)
     return finish_command(&out.to)
 
 
 def expire_keys(list cohorts not None) -> bytes:
-    """Delete the keys whose last write has one of these ``(mod_revision, ttl_ms)``. Only a leader proposes this."""
+    """Delete the keys whose time to live began with one of these ``(revision, ttl_ms)``. Only a leader proposes this."""
     cdef _Draft out = _Draft.__new__(_Draft)
     begin_command(&out.to, OPERATION_EXPIRE_KEYS, 0, 0, None, 0, None, 64)
     sink_u16(&out.to, <uint16_t> len(cohorts))
@@ -297,12 +302,13 @@ def do_delete_range(object start, object end=b"", uint32_t limit=0) -> bytes:
     return part_bytes(&out.to)
 
 
-def do_increment(object key, int64_t by=1, *, bint owned=False) -> bytes:
+def do_increment(object key, int64_t by=1, *, bint owned=False, uint64_t ttl_ms=0) -> bytes:
     """Return an increment for a transaction."""
     cdef _Draft out = _Draft.__new__(_Draft)
-    part_begin(&out.to, OPERATION_INCREMENT, owned)
+    part_begin(&out.to, OPERATION_INCREMENT, owned | (PART_TTL if ttl_ms else 0))
     sink_u64(&out.to, <uint64_t> by)
     name_of(&out.to, key)
+    put_ttl(&out.to, ttl_ms)
     return part_bytes(&out.to)
 
 
@@ -346,7 +352,7 @@ def transaction(
     for position, part in enumerate((*compares, *then, *otherwise)):
         view_of(part, &bytes_)
         if position >= len(compares) and bytes_.length > 1 and bytes_.bytes[1] == PART_TTL:
-            out.to.bytes[2] |= COMMAND_TTL
+            out.to.bytes[2] |= COMMAND_TTL | (COMMAND_KEPT_TTL if bytes_.bytes[0] == OPERATION_INCREMENT else 0)
         if sink_put(&out.to, bytes_.bytes, bytes_.length) < 0:
             raise MemoryError
     return finish_command(&out.to)

@@ -4,13 +4,45 @@ The store has no clock. It keeps how long a key lives, in the key's own row (csr
 measures the time (`key_deadlines.pxi`), and proposes an entry that deletes the keys.
 
 That entry names *cohorts* instead of keys: all keys that one entry wrote with the same time to live. A key that is written again
-leaves its cohort. So it is spared, even if the leader had already proposed its expiry.
+leaves its cohort. So it is spared, even if the leader had already proposed its expiry. From version 6 on, an increment with
+a time to live is the exception: the key stays in its cohort, and so keeps its deadline.
 
-    EXPIRING  mod_revision, time to live, user key -> nothing
+    EXPIRING  revision, time to live, user key -> nothing
 """
 
 cdef enum:
     EXPIRING_KEY_MAX = 16 + 4096
+
+
+# How long a written key lives.
+cdef struct Lifetime:
+    uint64_t ttl_ms  # 0: the key does not expire
+    uint64_t since   # the revision at which a kept time to live began; 0 for that of a put
+
+
+cdef inline Lifetime put_lifetime(uint64_t ttl_ms) noexcept nogil:
+    cdef Lifetime lifetime
+    lifetime.ttl_ms = ttl_ms
+    lifetime.since = 0
+    return lifetime
+
+
+cdef inline Lifetime increment_lifetime(const StoreState *store, const item *before, uint64_t ttl_ms) noexcept nogil:
+    """Return `ttl_ms` for a new key, and for another key the lifetime that it has. An increment without `ttl_ms` removes it."""
+    cdef Lifetime lifetime = put_lifetime(0)
+    if ttl_ms and before == NULL:
+        lifetime.ttl_ms = ttl_ms
+        lifetime.since = store.writing  # stored from the start, so that a full store accepts the next increment
+    elif ttl_ms and item_has_ttl(before):
+        lifetime.ttl_ms = item_ttl_ms(before)
+        lifetime.since = item_ttl_since(before)
+    return lifetime
+
+
+cdef inline uint32_t lifetime_bytes(Lifetime lifetime) noexcept nogil:
+    if lifetime.since:
+        return ITEM_KEPT_TTL_BYTES
+    return ITEM_TTL_BYTES if lifetime.ttl_ms else 0
 
 
 cdef inline void cohort_key(uint8_t *out, uint64_t revision, uint64_t ttl_ms) noexcept nogil:
@@ -19,7 +51,7 @@ cdef inline void cohort_key(uint8_t *out, uint64_t revision, uint64_t ttl_ms) no
 
 
 cdef inline uint32_t expiring_key(uint8_t *out, const item *row) noexcept nogil:
-    cohort_key(out, row.mod_revision, item_ttl_ms(row))
+    cohort_key(out, item_ttl_since(row), item_ttl_ms(row))
     memcpy(out + <int> COHORT_BYTES, item_key(row), row.key_length)
     return COHORT_BYTES + row.key_length
 

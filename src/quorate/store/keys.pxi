@@ -49,15 +49,15 @@ cdef uint32_t check_client(StoreState *store, const tree_place *at, uint64_t cos
 
 
 cdef inline uint32_t check_put(
-    StoreState *store, const tree_place *at, uint32_t key_length, uint64_t value_length, uint64_t owner, uint64_t ttl_ms,
+    StoreState *store, const tree_place *at, uint32_t key_length, uint64_t value_length, uint64_t owner, Lifetime lifetime,
     Growth *growth
 ) noexcept nogil:
     """Return the limit that a put would exceed, or 0. A smaller value is accepted even if the store is too large."""
     cdef uint64_t cost = ROW_COST + key_length + value_length
     cdef uint64_t before = 0
     cdef Session *session
-    if ttl_ms:
-        cost += ITEM_TTL_BYTES + expiring_cost(key_length)
+    if lifetime.ttl_ms:
+        cost += lifetime_bytes(lifetime) + expiring_cost(key_length)
     if key_length > store.limits[<int> LIMIT_KEY_BYTES]:
         return LIMIT_KEY_BYTES
     if value_length > store.limits[<int> LIMIT_VALUE_BYTES]:
@@ -97,20 +97,22 @@ cdef int add_to_owner(StoreState *store, uint64_t owner, const uint8_t *name, ui
 
 
 cdef int apply_put(
-    StoreState *store, tree_place *at, view key, const uint8_t *value, uint32_t length, uint64_t owner, uint64_t ttl_ms
+    StoreState *store, tree_place *at, view key, const uint8_t *value, uint32_t length, uint64_t owner, Lifetime lifetime
 ) except -1 nogil:
     cdef uint64_t index = store.writing
     cdef uint64_t former = 0
-    cdef item *row = forest_item(store.trees, key.bytes, <uint16_t> key.length, length + (ITEM_TTL_BYTES if ttl_ms else 0))
+    cdef bint stays_in_cohort = lifetime.since != 0 and at.found != NULL
+    cdef item *row = forest_item(store.trees, key.bytes, <uint16_t> key.length, length + lifetime_bytes(lifetime))
     if row == NULL:
         no_memory()
     if length:
         memcpy(item_value_to_fill(row), value, length)
     row.mod_revision = index
     row.session = owner
-    if ttl_ms:
-        item_set_ttl(row, ttl_ms)
-        join_cohort(store, row)
+    if lifetime.ttl_ms:
+        item_set_ttl(row, lifetime.ttl_ms, lifetime.since)
+        if not stays_in_cohort:
+            join_cohort(store, row)
     client_charge(store, row)
     if at.found != NULL:
         client_credit(store, at.found)
@@ -119,7 +121,7 @@ cdef int apply_put(
         former = at.found.session
         if former and former != owner:
             remove_from_owner(store, at.found)
-        if item_has_ttl(at.found):
+        if item_has_ttl(at.found) and not stays_in_cohort:
             leave_cohort(store, at.found)
     else:
         row.create_revision = index
@@ -285,16 +287,18 @@ cdef uint32_t check_operation(
     cdef uint8_t text[NUMBER_BYTES]
     cdef uint64_t owner = cmd.session if part.owned else 0
     cdef uint32_t status
+    cdef Lifetime lifetime
     if part.operation != OPERATION_PUT and part.operation != OPERATION_INCREMENT:
         return OK
     forest_seek(store.trees, KEYS, part.key.bytes, part.key.length, &at)
     if part.operation == OPERATION_PUT:
-        number[0] = check_put(store, &at, part.key.length, part.value.length, owner, part.ttl_ms, growth)
+        number[0] = check_put(store, &at, part.key.length, part.value.length, owner, put_lifetime(part.ttl_ms), growth)
     else:
         status = check_increment(&at, part.by, &total)
         if status:
             return status
-        number[0] = check_put(store, &at, part.key.length, format_number(text, total), owner, 0, growth)
+        lifetime = increment_lifetime(store, at.found, part.ttl_ms)
+        number[0] = check_put(store, &at, part.key.length, format_number(text, total), owner, lifetime, growth)
     return LIMIT if number[0] else OK
 
 
@@ -338,6 +342,7 @@ cdef int execute_operation(
     cdef int64_t total = 0
     cdef uint64_t removed = 0
     cdef uint32_t more = 0
+    cdef Lifetime lifetime
     if sink_u8(&store.body, part.operation) < 0:
         no_memory()
     if part.operation == OPERATION_RANGE:
@@ -351,7 +356,7 @@ cdef int execute_operation(
         return 0
     forest_seek(store.trees, KEYS, part.key.bytes, part.key.length, &at)
     if part.operation == OPERATION_PUT:
-        return apply_put(store, &at, part.key, part.value.bytes, part.value.length, owner, part.ttl_ms)
+        return apply_put(store, &at, part.key, part.value.bytes, part.value.length, owner, put_lifetime(part.ttl_ms))
     if part.operation == OPERATION_DELETE:
         if sink_u8(&store.body, <uint8_t> (at.found != NULL)) < 0:
             no_memory()
@@ -360,7 +365,8 @@ cdef int execute_operation(
         check_increment(&at, part.by, &total)
         if sink_u64(&store.body, <uint64_t> total) < 0:
             no_memory()
-        return apply_put(store, &at, part.key, text, format_number(text, total), owner, 0)
+        lifetime = increment_lifetime(store, at.found, part.ttl_ms)
+        return apply_put(store, &at, part.key, text, format_number(text, total), owner, lifetime)
     # A get writes 0 if the key does not exist, 1 and the row, or 2 if the row would make the result too long.
     if at.found == NULL or not fits_into_result(store, at.found):
         if sink_u8(&store.body, 0 if at.found == NULL else 2) < 0:
@@ -423,6 +429,7 @@ cdef int keys_apply(StoreState *store, const command *cmd, Outcome *out) except 
     cdef uint64_t most = store.limits[<int> LIMIT_DELETE_RANGE_KEYS]
     cdef int64_t total = 0
     cdef uint32_t more = 0
+    cdef Lifetime lifetime = put_lifetime(cmd.key_ttl_ms)
     if cmd.operation == OPERATION_TRANSACTION:
         return apply_transaction(store, cmd, out)
     if cmd.operation == OPERATION_DELETE_RANGE:
@@ -444,22 +451,23 @@ cdef int keys_apply(StoreState *store, const command *cmd, Outcome *out) except 
         out.status = check_increment(&at, cmd.by, &total)
         if out.status:
             return 0
-        out.number = check_put(store, &at, cmd.key.length, format_number(text, total), owner, 0, &growth)
+        lifetime = increment_lifetime(store, at.found, cmd.key_ttl_ms)
+        out.number = check_put(store, &at, cmd.key.length, format_number(text, total), owner, lifetime, &growth)
         if out.number:
             out.status = LIMIT
             return 0
         out.number = <uint64_t> total
-        return apply_put(store, &at, cmd.key, text, format_number(text, total), owner, 0)
+        return apply_put(store, &at, cmd.key, text, format_number(text, total), owner, lifetime)
     if cmd.operation == OPERATION_COMPARE_AND_SET:
         out.number = 0 if at.found == NULL else at.found.mod_revision
         if out.number != cmd.revision:
             out.status = COMPARE_FAILED
             return 0
-    out.number = check_put(store, &at, cmd.key.length, cmd.value.length, owner, cmd.key_ttl_ms, &growth)
+    out.number = check_put(store, &at, cmd.key.length, cmd.value.length, owner, lifetime, &growth)
     if out.number:
         out.status = LIMIT
         return 0
-    return apply_put(store, &at, cmd.key, cmd.value.bytes, cmd.value.length, owner, cmd.key_ttl_ms)
+    return apply_put(store, &at, cmd.key, cmd.value.bytes, cmd.value.length, owner, lifetime)
 
 
 cdef int keys_expire(StoreState *store, const command *cmd, Outcome *out) except -1 nogil:
@@ -505,6 +513,7 @@ cdef int key_restore(StoreState *store, const item *row) except -1 nogil:
         or row.create_revision > row.mod_revision
         or row.mod_revision > store.applied_index
         or row.version == 0
+        or not row.create_revision <= item_ttl_since(row) <= row.mod_revision
         or (row.session and session_of(store, row.session) == NULL)
         or (row.client and client_of_number(store, row.client) == NULL)
         or (item_has_ttl(row) and (row.session or not 0 < item_ttl_ms(row) <= KEY_TTL_MAX_MS))

@@ -11,7 +11,8 @@ Numbers are little-endian. Tables that can be derived from others are left out, 
     end       u8 0, u64 count of rows of each table of ORDER
 
 Before version 3 there is no table CLIENTS, and there are fewer limits. From version 5 on, the row of a user key with a time to live
-begins with KEY_WITH_TTL, and has u64 milliseconds after its value.
+begins with KEY_WITH_TTL, and has u64 milliseconds after its value. From version 6 on, a row that begins with KEY_WITH_KEPT_TTL
+also has the u64 revision at which that time began.
 
 The writer reads a fixed version of the tables, so entries can be applied meanwhile. The reader checks every length, and
 compares every row with the rows that it depends on, which come first. Files and checksums are the business of
@@ -25,6 +26,7 @@ cdef enum:
     MEMBERSHIP_MAX = 1 << 20
     ROW_HEAD = 7
     KEY_WITH_TTL = 129
+    KEY_WITH_KEPT_TTL = 130
     KEY_NUMBERS = 32
     SESSION_ROW_MAX = SESSION_ROW_FIXED + 255
 
@@ -124,11 +126,13 @@ cdef int write_next(SnapshotWriter *writer) except -1 nogil:
         return 0
     table = ORDER[writer.section]
     numbers = numbers_of(table, writer.store_version)
-    content = <size_t> row.key_length + row.value_length + (ITEM_TTL_BYTES if item_has_ttl(row) else 0)
+    content = <size_t> row.key_length + row.value_length + item_ttl_bytes(row)
     fill = sink_grow(&writer.ready, ROW_HEAD + numbers + content)
     if fill == NULL:
         no_memory()
-    fill[0] = <uint8_t> (KEY_WITH_TTL if item_has_ttl(row) else table + 1)
+    fill[0] = <uint8_t> (table + 1)
+    if item_has_ttl(row):
+        fill[0] = KEY_WITH_TTL if item_ttl_bytes(row) == ITEM_TTL_BYTES else KEY_WITH_KEPT_TTL
     store_le16(fill + 1, row.key_length)
     store_le32(fill + 3, row.value_length)
     if table == KEYS:
@@ -403,6 +407,9 @@ cdef int64_t read_row(SnapshotReader *reader, const uint8_t *at, size_t left) ex
     if at[0] == KEY_WITH_TTL and reader.store.cluster_version >= STORE_VERSION_TTL:
         table = KEYS
         ttl_length = ITEM_TTL_BYTES
+    elif at[0] == KEY_WITH_KEPT_TTL and reader.store.cluster_version >= STORE_VERSION_KEPT_TTL:
+        table = KEYS
+        ttl_length = ITEM_KEPT_TTL_BYTES
     section = reader.section
     while section < <uint32_t> SECTIONS and ORDER[section] != table:
         section += 1
@@ -425,9 +432,8 @@ cdef int64_t read_row(SnapshotReader *reader, const uint8_t *at, size_t left) ex
     row = forest_item(reader.store.trees, at + ROW_HEAD + numbers, <uint16_t> key_length, value_length + ttl_length)
     if row == NULL:
         no_memory()
-    memcpy(item_value_to_fill(row), at + ROW_HEAD + numbers + key_length, value_length)
-    if ttl_length:
-        item_set_ttl(row, load_le64(at + total - ttl_length))
+    memcpy(item_value_to_fill(row), at + ROW_HEAD + numbers + key_length, value_length + ttl_length)
+    row.value_length = value_length  # the rest is the time to live
     row.mod_revision = reader.store.applied_index
     if numbers & 2:
         row.client = load_le16(at + ROW_HEAD + numbers - 2)

@@ -34,13 +34,17 @@ class Counter:
         self._flows = CounterFlows(context, name)
         self._runner = runner
 
-    def increment(self, by: int = 1, *, timeout: float | None = None) -> int:
-        """Add ``by`` and return the sum."""
-        return self._runner.run(self._flows.add(_integer(by, "increment"), timeout))
+    def increment(self, by: int = 1, *, ttl: float | None = None, timeout: float | None = None) -> int:
+        """Add ``by`` and return the sum.
 
-    def decrement(self, by: int = 1, *, timeout: float | None = None) -> int:
-        """Subtract ``by`` and return the result, which may be negative."""
-        return self._runner.run(self._flows.add(_integer(-_integer(by, "decrement"), "increment"), timeout))
+        With ``ttl``, the value expires as in :meth:`Client.increment`, and the counter is then 0 again. Its name stays
+        in the store, so use plain keys for an unbounded number of names.
+        """
+        return self._runner.run(self._flows.add(_integer(by, "increment"), timeout, ttl))
+
+    def decrement(self, by: int = 1, *, ttl: float | None = None, timeout: float | None = None) -> int:
+        """Subtract ``by`` and return the result, which may be negative. ``ttl`` is that of :meth:`increment`."""
+        return self._runner.run(self._flows.add(_integer(-_integer(by, "decrement"), "increment"), timeout, ttl))
 
     def get(self, *, timeout: float | None = None) -> int:
         """Return the value. It includes every addition that was acknowledged before the call."""
