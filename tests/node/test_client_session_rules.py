@@ -12,7 +12,15 @@ from typing import Any
 import pytest
 
 from quorate.engine._engine import ClientSession
-from quorate.errors import Indeterminate, InvalidArgument, LimitExceeded, NotHappened, SessionLost, Unsupported
+from quorate.errors import (
+    AccessDenied,
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    NotHappened,
+    SessionLost,
+    Unsupported,
+)
 from quorate.store import Store, commands
 from quorate.store.views import Limit, Result, ResultFlag, SessionEnd, Status
 
@@ -20,6 +28,7 @@ rig = pytest.importorskip("quorate.testing._session_rig", reason="not in release
 Came, SessionRig = rig.Came, rig.SessionRig
 
 PROVEN = {"no_leader", "not_leader", "overloaded", "transferring", "stalled", "replaced", "refused"}
+FINAL = ("denied", "malformed", "rejected")
 PROPOSE, RENEW = 1, 6
 SECOND = 1_000_000
 
@@ -34,6 +43,9 @@ class World:
         self.in_flight: list[tuple[int, int, bytes]] = []  # sent and not answered
         self.delayed: list[bytes] = []  # reported as unknown, but may still be applied
         self.short_results = 0
+        self.refusal = FINAL[
+            seed % 3
+        ]  # of a command with the value b"forbidden", which a lost request may have escaped
         if limits:
             self.apply(commands.set_limits(limits))
 
@@ -53,6 +65,9 @@ class World:
         """Apply a request and answer it, as if nothing went wrong."""
         if kind == RENEW:
             self.rig.answer(key, "done", self.renewals(body))
+            return
+        if b"forbidden" in body:
+            self.rig.answer(key, self.refusal)
             return
         result = self.apply(body)
         self.short_results += ResultFlag.SHORT in result.flags
@@ -93,7 +108,7 @@ class World:
             elif kind == PROPOSE and self.random.random() < 0.5:
                 self.delayed.append(body)
             self.rig.answer(key, self.random.choice(["connection_lost", "expired", "stopped_after"]))
-        elif chance < 0.90 and kind == PROPOSE:  # duplicated
+        elif chance < 0.90 and kind == PROPOSE and b"forbidden" not in body:  # duplicated
             self.apply(body)
             self.deliver(key, kind, body)
         else:  # slow
@@ -149,13 +164,18 @@ def check(world: World, submitted: list[tuple[str, Any]]) -> dict[str, int]:
             totals["applied"] += 1
         else:
             cause = outcome.outcome if isinstance(outcome, SessionLost) else outcome
-            if isinstance(cause, NotHappened) or (isinstance(cause, Came) and cause.outcome in PROVEN):
+            came = cause.outcome if isinstance(cause, Came) else None
+            is_forbidden = key.startswith("k") and key.endswith("7")
+            is_refused = isinstance(cause, (AccessDenied, Unsupported)) or came == "rejected"
+            if isinstance(cause, NotHappened) or came in PROVEN or (is_forbidden and is_refused):
                 assert row is None, f"{key} was reported as not applied ({outcome!r}) but exists"
                 totals["not"] += 1
             else:
-                assert isinstance(cause, Indeterminate) or (isinstance(cause, Came) and cause.outcome == "expired"), (
-                    outcome
-                )
+                assert (
+                    isinstance(cause, Indeterminate)
+                    or came == "expired"
+                    or (is_forbidden and came == "connection_lost")
+                ), outcome
                 totals["unknown"] += 1
     return totals
 
@@ -179,7 +199,7 @@ def run_steps(seed: int, steps: int) -> dict[str, int]:
                 reads = [commands.do_get(f"big{rng.randrange(3)}") for _ in range(rng.randrange(3))]
                 body = commands.transaction([], [commands.do_put(key, b"x"), *reads])
             else:
-                body = commands.put(key, b"x")
+                body = commands.put(key, b"forbidden" if key.endswith("7") else b"x")
             submitted.append((key, world.rig.submit(client_session, body, timeout)))
         elif chance < 0.28:
             keys = [f"m{step}/{number}" for number in range(rng.randrange(20))]

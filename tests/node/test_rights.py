@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import shlex
 import shutil
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 
 import quorate
+import quorate.aio
 from node.clusters import Cluster, until
 from node.secret_files import quorate_secret
 from quorate import op
@@ -19,7 +21,7 @@ from quorate.client._client import NativeClient
 from quorate.client.flow import run
 from quorate.engine._engine import Secret
 from quorate.engine.messages import Kind
-from quorate.errors import AccessDenied, RequestTimeout
+from quorate.errors import AccessDenied, ConnectionLost, RequestTimeout
 from quorate.store import commands
 
 GRANTS = {
@@ -245,3 +247,32 @@ def test_grant_reads_its_own_bytes_and_not_those_of_others(client: Callable[[str
     assert 5000 < run(backend.client_bytes(30)) - before < 5100
     with pytest.raises(AccessDenied):
         run(backend._ask(Kind.STATUS, b"billing@", 30))
+
+
+def test_denied_write_that_lost_its_connection_does_not_block_later_ones(cluster: Cluster, folder: Path) -> None:
+    value = bytes(4000)
+    dropped, tasks = [], []
+
+    async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(ConnectionError):
+            while data := await reader.read(1 << 16):
+                if len(data) > len(value) and not dropped:
+                    dropped.append(data)
+                    return
+                writer.write(data)
+
+    async def relay(requests: asyncio.StreamReader, caller: asyncio.StreamWriter) -> None:
+        tasks.append(asyncio.current_task())
+        answers, node = await asyncio.open_connection(*str(cluster.leader().address).split(":"))
+        await asyncio.gather(forward(requests, node), forward(answers, caller))
+
+    async def write() -> None:
+        async with await asyncio.start_server(relay, "127.0.0.1", 0) as proxy:
+            url = f"quorate://127.0.0.1:{proxy.sockets[0].getsockname()[1]}?follow=false"
+            async with quorate.aio.connect(url, secret=folder / "shop", timeout=20) as shop:
+                with pytest.raises(ConnectionLost):
+                    await shop.put("billing/lost", value)
+                assert await shop.put("shop/later", b"")
+            await asyncio.gather(*tasks)
+
+    asyncio.run(write())

@@ -231,10 +231,10 @@ cdef int window_answered(
         window_resend(sessions, session, number)
         return LOSS_NONE
     if outcome != OUTCOME_DONE:
-        if is_proven(outcome):
-            command.refusal = session.refusal = outcome
-        else:
+        if not is_proven(outcome):
             command.maybe_applied = True
+        elif not is_final_refusal(outcome):  # which is no reason for other commands to have waited
+            command.refusal = session.refusal = outcome
         if is_latest:
             window_back_off(session, outcome)
             window_resend(sessions, session, number)
