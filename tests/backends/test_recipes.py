@@ -131,6 +131,8 @@ def test_keys_with_a_ttl_are_refused(client: quorate.Client) -> None:
         lambda: client.put("k", b"", ttl=60),
         lambda: client.compare_and_set("k", b"", 0, ttl=60),
         lambda: client.submit(put).result(),
+        lambda: client.submit(quorate.op.increment("k", ttl=60)).result(),
+        lambda: client.counter("c").increment(ttl=60),
         client.transaction().then(quorate.op.put("k", b"")).otherwise(put).commit,
     ):
         with pytest.raises(Unsupported, match="ttl"):

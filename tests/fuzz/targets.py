@@ -131,7 +131,8 @@ def state() -> Driver:
 def state_with_ttls() -> Driver:
     """Return that store at the version that has keys with a time to live."""
     log = state()
-    log.ok(commands.set_version(5))
+    log.ok(commands.set_version(6))
+    log.ok(commands.increment("hits", ttl_ms=100))
     log.ok(commands.transaction([], [commands.do_put(key, b"x", ttl_ms=100) for key in ("k/1", "k/2")]))
     return log
 
@@ -192,6 +193,8 @@ def commands_of_all_kinds() -> list[bytes]:
         c.put("k/1", b"value", ttl_ms=5),
         c.compare_and_set("new", b"value", 0, ttl_ms=5),
         c.transaction([], [c.do_put("mine", b"x", ttl_ms=5), c.do_delete("k/2")]),
+        c.increment("hits", ttl_ms=5),
+        c.transaction([], [c.do_increment("new", ttl_ms=5)]),
         c.expire_keys([(state_with_ttls().index, 100), (1, 1)]),
     ]
 

@@ -71,6 +71,20 @@ def test_each_write_replaces_the_ttl(client):
     assert [row.key for row in client.range()] == [b"longer", b"removed"]
 
 
+def test_counter_expires_however_often_it_is_incremented(client):
+    counter = client.counter("hits")
+    for increment in (lambda ttl: client.submit(op.increment("k", ttl=ttl)).result(), counter.increment):
+        sent_at = time.monotonic()
+        assert increment(ttl=0.2) == 1
+        until(lambda increment=increment: increment(ttl=3600) == 1)
+        assert time.monotonic() - sent_at >= 0.2
+        assert increment(ttl=0.001) == 2
+        with pytest.raises(quorate.InvalidArgument, match="invalid ttl"):
+            increment(ttl=0)
+    with client.session() as session, pytest.raises(quorate.InvalidArgument, match="cannot belong to a session"):
+        client.submit(op.increment("k", ttl=1), session=session).result()
+
+
 def test_invalid_ttl_is_refused_before_it_is_sent(client):
     for write in WRITES.values():
         for ttl in (0, -1, math.inf, math.nan, 10**9 + 1, True, "5"):
@@ -102,6 +116,9 @@ def test_first_use_raises_the_version_and_keeps_the_order_of_writes(through):
         assert revisions == sorted(revisions)
         assert client.get("k").version == 20
         until(lambda: versions(cluster) == {5})
+        futures = [client.submit(op.increment("n", ttl=None if i % 2 else 3600)) for i in range(20)]
+        assert [future.result() for future in futures] == list(range(1, 21))
+        until(lambda: versions(cluster) == {6})
 
 
 def test_first_use_is_refused_while_a_member_is_down():

@@ -35,6 +35,11 @@ class Key:
     session: int
     client: bytes = b""
     ttl_ms: int = 0
+    since: int = 0  # the revision at which a time to live began, if an increment wrote the key
+
+    @property
+    def cohort(self) -> tuple[int, int]:
+        return self.since or self.mod, self.ttl_ms
 
 
 @dataclass
@@ -110,9 +115,9 @@ class Model:
         self.client = self.client_of(session)
         number = arguments.pop("number", None)
         mark = arguments.pop("mark", 0)
-        writes = [arguments, *(fields for _, fields in arguments.get("then", []) + arguments.get("otherwise", []))]
-        has_ttl = name != "session_open" and any(fields.get("ttl_ms") for fields in writes)
-        if self.version < 5 and (has_ttl or name == "expire_keys"):
+        writes = [(name, arguments), *arguments.get("then", []), *arguments.get("otherwise", [])]
+        with_ttl = {kind for kind, fields in writes if kind != "session_open" and fields.get("ttl_ms")}
+        if (self.version < 5 and (with_ttl or name == "expire_keys")) or (self.version < 6 and "increment" in with_ttl):
             return Status.MALFORMED, ResultFlag(0), self.index, 0
         if session and session not in self.sessions:
             return Status.SESSION_LOST, ResultFlag(0), self.index, 0
@@ -167,14 +172,18 @@ class Model:
             usage[name.decode()] = (
                 len(own),
                 sum(place.session in own for place in places) + sum(session in own for session, _ in self.revoked),
-                sum(self.cost(key, row.value, row.ttl_ms) for key, row in self.keys.items() if row.client == name)
+                sum(
+                    self.cost(key, row.value, row.ttl_ms, row.since)
+                    for key, row in self.keys.items()
+                    if row.client == name
+                )
                 + sum(len(place.value) for place in places if place.session in own),
             )
         usage.pop("", None)
         return usage
 
-    def cost(self, key: bytes, value: bytes, ttl_ms: int) -> int:
-        return 56 + len(key) + len(value) + (80 + len(key) if ttl_ms else 0)
+    def cost(self, key: bytes, value: bytes, ttl_ms: int, since: int) -> int:
+        return 56 + len(key) + len(value) + (80 + len(key) if ttl_ms else 0) + (8 if since else 0)
 
     def check_client(self, limit: Limit, more: int) -> None:
         if self.client and more > 0:
@@ -184,10 +193,10 @@ class Model:
 
     # ---- keys ---------------------------------------------------------------------------------------------------
 
-    def check_puts(self, puts: list[tuple[bytes, bytes, int, int]]) -> None:
+    def check_puts(self, puts: list[tuple[bytes, bytes, int, int, int]]) -> None:
         """Check the limits for several puts, whose keys all differ."""
         fresh = owned = more = 0
-        for key, value, owner, ttl_ms in puts:
+        for key, value, owner, ttl_ms, since in puts:
             if len(key) > self.limits[Limit.KEY_BYTES]:
                 raise Refused(Status.LIMIT, Limit.KEY_BYTES)
             if len(value) > self.limits[Limit.VALUE_BYTES]:
@@ -200,16 +209,16 @@ class Model:
                 if sum(row.session == owner for row in self.keys.values()) + owned > self.limits[Limit.SESSION_KEYS]:
                     raise Refused(Status.LIMIT, Limit.SESSION_KEYS)
             old = self.keys.get(key)
-            before = self.cost(key, old.value, old.ttl_ms) if old and old.client == self.client else 0
-            grows = self.cost(key, value, ttl_ms) - before
+            before = self.cost(key, old.value, old.ttl_ms, old.since) if old and old.client == self.client else 0
+            grows = self.cost(key, value, ttl_ms, since) - before
             if grows > 0:
                 more += grows
                 self.check_client(Limit.CLIENT_BYTES, more)
 
-    def write(self, key: bytes, value: bytes, owner: int, ttl_ms: int = 0) -> None:
+    def write(self, key: bytes, value: bytes, owner: int, ttl_ms: int = 0, since: int = 0) -> None:
         old = self.keys.get(key)
         create, version = (old.create, old.version + 1) if old else (self.index, 1)
-        self.keys[key] = Key(value, create, self.index, version, owner, self.client, ttl_ms)
+        self.keys[key] = Key(value, create, self.index, version, owner, self.client, ttl_ms, since)
         self.event(EventKind.PUT, key, owner)
 
     def remove(self, key: bytes, kind: EventKind = EventKind.DELETE) -> int:
@@ -228,7 +237,7 @@ class Model:
         return total
 
     def do_put(self, key: bytes, value: bytes, session: int = 0, owned: bool = False, ttl_ms: int = 0) -> int:
-        self.check_puts([(key, value, session if owned else 0, ttl_ms)])
+        self.check_puts([(key, value, session if owned else 0, ttl_ms, 0)])
         self.write(key, value, session if owned else 0, ttl_ms)
         return 0
 
@@ -237,7 +246,7 @@ class Model:
             self.remove(key, EventKind.EXPIRE)
             for cohort in cohorts
             for key, row in sorted(self.keys.items())
-            if row.ttl_ms and (row.mod, row.ttl_ms) == cohort
+            if row.ttl_ms and row.cohort == cohort
         )
 
     def do_delete(self, key: bytes, session: int = 0) -> int:
@@ -260,10 +269,20 @@ class Model:
             raise Refused(Status.COMPARE_FAILED, mod)
         return self.do_put(key, value, session, owned, ttl_ms)
 
-    def do_increment(self, key: bytes, by: int, session: int = 0, owned: bool = False) -> int:
-        total = self.sum(key, by)
-        self.do_put(key, b"%d" % total, session, owned)
-        return total % 2**64
+    def incremented(
+        self, key: bytes, by: int, session: int, owned: bool = False, ttl_ms: int = 0
+    ) -> tuple[bytes, bytes, int, int, int]:
+        """Return the arguments of ``write`` for an increment."""
+        old = self.keys.get(key)
+        since, kept_ms = old.cohort if old else (self.index, ttl_ms)
+        lifetime = (kept_ms, since) if ttl_ms and kept_ms else (0, 0)
+        return key, b"%d" % self.sum(key, by), session if owned else 0, *lifetime
+
+    def do_increment(self, key: bytes, by: int = 1, session: int = 0, owned: bool = False, ttl_ms: int = 0) -> int:
+        put = self.incremented(key, by, session, owned, ttl_ms)
+        self.check_puts([put])
+        self.write(*put)
+        return int(self.keys[key].value) % 2**64
 
     def compare(self, key: bytes, target: str, relation: str, operand: Any) -> bool:
         row = self.keys.get(key)
@@ -285,9 +304,9 @@ class Model:
         for name, fields in branch:  # the first refused part decides the result
             owner = session if fields.get("owned") else 0
             if name == "put":
-                puts.append((fields["key"], fields["value"], owner, fields.get("ttl_ms", 0)))
+                puts.append((fields["key"], fields["value"], owner, fields.get("ttl_ms", 0), 0))
             elif name == "increment":
-                puts.append((fields["key"], b"%d" % self.sum(fields["key"], fields["by"]), owner, 0))
+                puts.append(self.incremented(session=session, **fields))
             self.check_puts(puts)
         if succeeded:
             self.flags |= ResultFlag.SUCCEEDED
@@ -296,7 +315,7 @@ class Model:
             if name == "put":
                 self.write(fields["key"], fields["value"], owner, fields.get("ttl_ms", 0))
             elif name == "increment":
-                self.write(fields["key"], b"%d" % self.sum(fields["key"], fields["by"]), owner)
+                self.write(*self.incremented(session=session, **fields))
             elif name == "delete":
                 self.remove(fields["key"])
             elif name == "delete_range":

@@ -61,10 +61,10 @@ class StoreAgainstModel(RuleBasedStateMachine):
         expected = self.model.apply(operation)
         result = self.store.apply(self.model.index, 1, command)
         assert (result.status, result.flags, result.revision, result.number) == expected, operation
-        self.cohorts |= {(row.mod, row.ttl_ms) for row in self.model.keys.values() if row.ttl_ms}
+        self.cohorts |= {row.cohort for row in self.model.keys.values() if row.ttl_ms}
         return result
 
-    @initialize(small=st.booleans(), sessions=st.integers(1, 4), version=st.sampled_from([5, 1, 2, 3, 4, 5]))
+    @initialize(small=st.booleans(), sessions=st.integers(1, 4), version=st.sampled_from([6, 1, 2, 3, 4, 5, 6]))
     def begin(self, small: bool, sessions: int, version: int) -> None:
         self.apply(("set_version", {"version": version}))
         if small:
@@ -73,7 +73,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         for nonce in range(1, sessions + 1):
             self.session_open(nonce, 10_000, b"one@x" if nonce % 2 else b"two@y")
 
-    @rule(version=st.sampled_from([1, 2, 3, 5]), small=st.booleans())
+    @rule(version=st.sampled_from([1, 2, 3, 5, 6]), small=st.booleans())
     def set_version(self, version: int, small: bool) -> None:
         self.apply(("set_version", {"version": version}))
         if small:
@@ -143,7 +143,8 @@ class StoreAgainstModel(RuleBasedStateMachine):
 
     @rule(data=st.data(), key=KEYS, by=INCREMENTS)
     def increment(self, data: st.DataObject, key: bytes, by: int) -> None:
-        self.apply(("increment", {"key": key, "by": by, **self.envelope(data)}))
+        for _ in range(data.draw(st.integers(1, 2))):  # a key that exists keeps its deadline
+            self.apply(("increment", {"key": key, "by": by, **self.lifetime(data, False), **self.envelope(data)}))
 
     def part(self, data: st.DataObject, owned: bool) -> Any:
         key = data.draw(KEYS)
@@ -152,7 +153,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
                 [
                     ("put", {"key": key, "value": data.draw(VALUES), **self.lifetime(data, owned)}),
                     ("delete", {"key": key}),
-                    ("increment", {"key": key, "by": data.draw(INCREMENTS), "owned": owned}),
+                    ("increment", {"key": key, "by": data.draw(INCREMENTS), **self.lifetime(data, owned)}),
                     ("delete_range", {"start": key, "end": key + b"\x00"}),
                     ("get", {"key": key}),
                     ("range", {"start": key, "limit": 3}),

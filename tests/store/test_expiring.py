@@ -1,5 +1,7 @@
 """Keys with a time to live in the store, and the leader's timers for them. test_against_model.py generates them too."""
 
+import random
+
 import pytest
 
 from quorate.errors import InvalidArgument, NodeFailed
@@ -88,6 +90,58 @@ def test_earlier_program_refuses_a_snapshot_with_advice(log):
         Store.restore([log.saved()], known_version=4)
 
 
+@pytest.mark.parametrize(
+    "first", [commands.put("k", "1", ttl_ms=100), commands.increment("k", ttl_ms=100)], ids=range(2)
+)
+def test_increment_keeps_the_deadline_also_in_a_snapshot(first):
+    log = at_version(6)
+    revision = log.ok(first).revision
+    log.ok(commands.increment("k", ttl_ms=999))
+    log = Driver(Store.restore([log.saved()]))
+    log.ok(commands.transaction([], [commands.do_increment("k", ttl_ms=1)]))
+    assert log.value("k") == b"3"
+    assert log.ok(commands.expire_keys([(revision, 100)])).number == 1
+    assert log.store.figures()["bytes"] == 0
+
+
+def test_ages_stay_small_however_long_keys_are_written(log):
+    deadlines = KeyDeadlines(log.store)
+    gaps = [int(1.002**step) for step in range(10_700)]  # dense at every age, and 30 years in all
+    now = 0
+    for gap in reversed(gaps):
+        now += gap
+        log.ok(commands.put("k", "", ttl_ms=10**12))
+        deadlines.update(now)
+    assert 1000 < len(deadlines.ages(now)) // 16 < 2200
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_keys_expire_on_time_while_members_restart_and_lose_their_disks(log, seed):
+    """Each run of a member has a clock of its own. Every step begins a term, with its exchange of ages."""
+    rng = random.Random(seed)
+    members, clocks = [KeyDeadlines(log.store) for _ in range(3)], [1, 10**6, 10**13]
+    now, living, expired = 0, {}, 0
+    for step in range(600):
+        passed = int(10 ** rng.uniform(0, 4))
+        now, clocks = now + passed, [clock + passed for clock in clocks]
+        ttl = int(10 ** rng.uniform(1, 6))
+        living[log.ok(commands.put(str(step), "", ttl_ms=ttl)).revision, ttl] = now
+        leader, other, down = rng.sample(range(3), 3)
+        members[other].update(clocks[other])
+        for asker, asked in ((other, down), (other, leader), (down, other)):
+            members[asker].adopt(members[asked].ages(clocks[asked]), clocks[asker])
+        note = rng.choice([b"", members[leader].ages(max(clocks[leader] - passed, 0))])
+        members[leader], clocks[leader] = KeyDeadlines(log.store), rng.choice([1, 10**13])
+        for ages in (note, members[other].ages(clocks[other])):
+            members[leader].adopt(ages, clocks[leader])
+            members[leader].update(clocks[leader])
+        for cohort in members[leader].due(clocks[leader]):
+            assert now - living.pop(cohort) >= cohort[1], "early"
+            expired += log.ok(commands.expire_keys([cohort])).number
+        assert all(now - written <= ttl * 1.021 + 20 for (_, ttl), written in living.items()), "late"
+    assert expired > 400
+
+
 def test_invalid_times_to_live_are_malformed():
     assert "lives for" in commands.validate(commands.put("k", "", ttl_ms=1)[:-8] + bytes(8))
     transaction = commands.transaction([], [], [commands.do_put("k", "", ttl_ms=1)])
@@ -97,6 +151,7 @@ def test_invalid_times_to_live_are_malformed():
         lambda: commands.put("k", "", ttl_ms=10**12 + 1),
         lambda: commands.put("k", "", ttl_ms=1, session=1, owned=True),
         lambda: commands.transaction([], [commands.do_put("k", "", ttl_ms=1, owned=True)], session=1),
+        lambda: commands.increment("k", ttl_ms=1, session=1, owned=True),
         lambda: commands.expire_keys([]),
         lambda: commands.expire_keys([(1, 1)] * 1025),
     ):

@@ -18,7 +18,7 @@ from libcpp.vector cimport vector
 from quorate.engine._engine cimport *
 from quorate.raft._types cimport Change, Core, EntryRef, Event, HardState, Message
 from quorate.storage._storage cimport FaultTable, Reader as FileReader, Wal, Writer as FileWriter
-from quorate.store._store cimport Deadlines, KeyTimers, SnapshotReader, SnapshotWriter, StoreState
+from quorate.store._store cimport Checkpoint, Deadlines, KeyTimers, SnapshotReader, SnapshotWriter, StoreState
 
 cdef extern from *:
     """
@@ -440,11 +440,23 @@ cdef cppclass SessionExpiry:
     uint64_t expired
     uint64_t pauses
 
+# key_ages.pxi: how much of their time to live keys have used
+
+cdef cppclass KeyAges:
+    vector[Checkpoint] checkpoints
+    uint64_t corrections          # how often revisions have turned out to be older
+    ordered_set[uint64_t] asked   # members that have answered in `asked_term`, or whose answer is awaited
+    uint64_t asked_term
+    uint64_t next_ask
+    uint64_t next_save
+    uint64_t save_interval
+
 # key_expiry.pxi: keys whose time to live has passed
 
 cdef cppclass KeyExpiry:
     KeyTimers timers
     uint64_t led_term             # in which the timers were started; 0: there are none
+    uint64_t corrections          # KeyAges.corrections when they were started
     deque[uint64_t] proposed      # indexes of the last entries that delete keys
     uint64_t next_check           # not before, so that keys that expire together are one entry
 
@@ -531,6 +543,7 @@ cdef enum: # SnapshotJobKind
     JOB_ABANDON = 7  # delete the received chunks
     JOB_INSTALL = 8  # all chunks are there: make the file durable, build a store from it, name it, delete the one before
     JOB_NOTE_LOSS = 9  # write the note ACKNOWLEDGED
+    JOB_NOTE_AGES = 10  # write the note AGES
 
 cdef enum: # SnapshotResult; a negative one is -errno of the disk
     SNAPSHOT_DONE = 0
@@ -552,7 +565,7 @@ cdef cppclass SnapshotJob:
     uint64_t offset
     uint64_t configuration_index
     vector[uint8_t] configuration
-    vector[uint8_t] note          # JOB_SEAL, JOB_INSTALL: the content of HISTORY; JOB_NOTE_LOSS: of ACKNOWLEDGED
+    vector[uint8_t] note          # JOB_SEAL, JOB_INSTALL: the content of HISTORY; JOB_NOTE_*: of that note
     EntryRef data                 # of a chunk
     cbool has_message
     Message message               # JOB_READ_CHUNK: to be completed and sent; JOB_WRITE_CHUNK: the answer, sent afterwards
@@ -620,6 +633,7 @@ cdef cppclass Snapshots:
     deque[SnapshotJob *] done     # under the lock
     int has_done                  # atomic: the loop checks this first
 
+    cbool is_noting_ages          # a JOB_NOTE_AGES has not returned yet
     uint64_t noted_rollbacks      # History.rollbacks when ACKNOWLEDGED was written last
     # The newest snapshot.
     uint64_t index
@@ -770,6 +784,7 @@ cdef cppclass Loop:
     Applied applied               # proposals.pxi
     Queries queries               # queries.pxi, waiters.pxi, answers.pxi
     SessionExpiry expiry          # session_expiry.pxi
+    KeyAges key_ages              # key_ages.pxi
     KeyExpiry key_expiry          # key_expiry.pxi
     FirstUse first_use            # first_use.pxi
     Processes processes           # processes.pxi

@@ -94,6 +94,7 @@ from quorate.raft._types cimport (
     Progress,
     ReadResult,
     SnapshotChunk,
+    Span,
     Update,
 )
 from quorate.storage._csrc cimport crc32c, snapshot_head
@@ -177,6 +178,8 @@ from quorate.store._csrc cimport (
     view,
 )
 from quorate.store._store cimport (
+    CHECKPOINT_BYTES,
+    EXPIRING,
     KEYS,
     Client as StoreClient,
     Cohort,
@@ -192,6 +195,9 @@ from quorate.store._store cimport (
     WAITING,
     WATCH_KEYS,
     WATCH_PERMITS,
+    ages_encode,
+    ages_merge,
+    ages_record,
     client_of_label,
     deadlines_due,
     deadlines_follow,
@@ -295,6 +301,7 @@ include "withdrawal.pxi"        # what a node still does when its files are lost
 
 include "members.pxi"           # the members, according to the configuration in the log
 include "store_version.pxi"     # upgrades of the replicated store
+include "key_ages.pxi"          # how a time to live goes on over elections and restarts
 include "key_expiry.pxi"        # the end of keys whose time to live has passed
 include "member_changes.pxi"    # membership changes and leadership transfers
 include "first_use.pxi"         # the first write with a time to live raises the store version

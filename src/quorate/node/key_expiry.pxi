@@ -1,6 +1,6 @@
 """The end of keys whose time to live has passed.
 
-As for sessions, the leader measures the time and the log decides, and a new leader gives every key its full time. One entry
+As for sessions, the leader runs the timers and the log decides. They count from the times of `key_ages.pxi`. One entry
 deletes about a thousand keys, and only two such entries are in flight. So other requests get their turn, on every member,
 however many keys expire at once.
 """
@@ -69,8 +69,11 @@ cdef int key_expiry_tick(Loop *loop) except -1 nogil:
         key_timers_clear(&expiry.timers)
     if not expires_keys(loop):
         return 0
+    if expiry.corrections != loop.key_ages.corrections:
+        expiry.corrections = loop.key_ages.corrections
+        key_timers_clear(&expiry.timers)
     if key_timers_are_behind(&expiry.timers, loop.store):
-        key_timers_update(&expiry.timers, loop.store, arrival_ms())
+        key_timers_update(&expiry.timers, loop.store, &loop.key_ages.checkpoints, arrival_ms())
     due = next_key_expiry(loop)
     if due != NEVER and due <= clock_microseconds():
         expire_keys(loop, clock_microseconds())

@@ -240,7 +240,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     cdef bint busy
     due = min(min(due, requests_deadline(loop)), min(queries_deadline(loop), expiry_deadline(loop)))
     due = min(min(due, clients_deadline(loop)), min(members_deadline(loop), client_sessions_deadline(loop.client_sessions)))
-    due = min(due, key_expiry_deadline(loop))
+    due = min(due, min(key_ages_deadline(loop), key_expiry_deadline(loop)))
     due = max(due, clock_microseconds())
     # With too many unanswered requests, the loop leaves its queues and sessions alone. When they are full, they refuse more.
     busy = snapshots_busy(loop) or clients_busy(loop) or queries_busy(loop) or not mailbox_sleeps(loop.requests.urgent)
@@ -295,6 +295,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
         loop_step(loop, &tick)
     report_applied(loop)
     expiry_tick(loop, due, woke, count == EVENTS_PER_TURN)
+    key_ages_tick(loop)
     key_expiry_tick(loop)
     members_tick(loop, clock_microseconds())
     peers_tick(&loop.peers, clock_microseconds())
@@ -358,6 +359,7 @@ cdef void loop_main(void *context) noexcept nogil:
     publish_end(loop)
     # After publish_end(): these threads may need the GIL, which a waiting thread may hold until it sees the end.
     stop_snapshot_threads(loop)
+    save_last_ages(loop)
 
 
 cdef int loop_start(Loop *loop, const char *name) except -1:

@@ -66,6 +66,10 @@ cdef int take_member_request(Loop *loop, Request *request) except -1 nogil:
         return answer_members(loop, request)
     if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_VERSIONS:
         return answer_version(loop, request)
+    if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_AGES:
+        if request.callback != member_request_answered:
+            return refuse_query(loop, request, OUTCOME_MALFORMED)
+        return answer_ages(loop, request)
     if request.kind == REQUEST_MEMBERS and length == 1 and body[0] in (MEMBERS_NEEDS_5, MEMBERS_NEEDS_6):
         if request.callback != member_request_answered:  # a client needs the right to write
             return refuse_query(loop, request, OUTCOME_MALFORMED)

@@ -210,6 +210,7 @@ cdef class NodeRun:
         load_origin(loop, storage.restart.hard_state[2])
         follow_configuration(loop)
         check_not_outvoted(loop, storage)
+        load_ages(loop, storage)
         # Last, because the caller closes these if anything above fails.
         loop.disk.fd, loop.disk.write_fd = notify
         for i, listener in enumerate(listeners):

@@ -1,8 +1,9 @@
-"""Small files in the data directory, with which a node still knows after a restart that a disk went back in time.
+"""Small files in the data directory, for what a node should still know after a restart, such as that a disk went back in time.
 
     HISTORY        the history of the newest snapshot (raft/history.pxi)
     ACKNOWLEDGED   the last entry that this node has lost
     OUTVOTED       the entries of this node that the majority lacks; the node does not start again
+    AGES           how long ago the revisions were written (key_ages.pxi)
 
 They are files of their own, so that earlier releases can still read the log and the snapshots. A node works without them, and
 then only notices less. So a note that is damaged, or is left from another incarnation, counts as missing.
@@ -15,6 +16,7 @@ cdef enum:
 cdef const char *HISTORY_NOTE = b"/HISTORY"
 cdef const char *ACKNOWLEDGED_NOTE = b"/ACKNOWLEDGED"
 cdef const char *OUTVOTED_NOTE = b"/OUTVOTED"
+cdef const char *AGES_NOTE = b"/AGES"
 
 
 cdef int write_note(Snapshots *snapshots, const char *name, const vector[uint8_t] *content) except -1 nogil:
@@ -46,6 +48,11 @@ cdef int write_note(Snapshots *snapshots, const char *name, const vector[uint8_t
         io_unlink(snapshots.faults, unfinished.c_str())
         return -result
     return -io_sync_directory(snapshots.faults, snapshots.data_directory.c_str(), -1)
+
+
+cdef int write_ages_note(Snapshots *snapshots, const vector[uint8_t] *content) except -1 nogil:
+    """Like write_note(), but leave a directory alone that may no longer be this node's."""
+    return write_note(snapshots, AGES_NOTE, content) if wal_loss(snapshots.wal).empty() else 0
 
 
 cdef bytes read_note(object storage, const char *name):

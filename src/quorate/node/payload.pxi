@@ -7,6 +7,7 @@ cdef enum:
     MEMBERS_ORIGIN = 3    # followed by the origin of the sender's cluster; never answered
     MEMBERS_NEEDS_5 = 4   # to the leader: a write needs store version 5
     MEMBERS_NEEDS_6 = 5   # or version 6
+    MEMBERS_AGES = 6      # how long ago were the revisions written?
 
 
 cdef inline int append_u8(string *out, uint8_t x) except -1 nogil:

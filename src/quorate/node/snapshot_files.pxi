@@ -344,6 +344,9 @@ cdef int run_job(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
     if job.kind == JOB_NOTE_LOSS:
         error = write_note(worker.snapshots, ACKNOWLEDGED_NOTE, &job.note)
         return fail_job(job, -error, b"writing ACKNOWLEDGED") if error else 0
+    if job.kind == JOB_NOTE_AGES:
+        error = write_ages_note(worker.snapshots, &job.note)
+        return fail_job(job, -error, b"writing AGES") if error else 0
     if job.kind == JOB_WRITE:
         return write_snapshot(worker, job)
     if job.kind == JOB_SEAL:

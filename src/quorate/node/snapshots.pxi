@@ -434,6 +434,17 @@ cdef int snapshot_installed(Loop *loop, SnapshotJob *job) except -1 nogil:
 # Each turn
 
 
+cdef int queue_ages_note(Loop *loop, vector[uint8_t] *content) except -1 nogil:
+    """Have the note AGES written, unless the disk is still busy with the previous one. Takes over the content."""
+    cdef SnapshotJob *job
+    if loop.snapshots.is_noting_ages:
+        return 0
+    loop.snapshots.is_noting_ages = True
+    job = new_job(JOB_NOTE_AGES)
+    job.note.swap(content[0])
+    return worker_put(&loop.snapshots.transfer, job)
+
+
 cdef void begin_reclaiming(Snapshots *snapshots) noexcept nogil:
     """There may be memory of an old version to free."""
     snapshots.reclaiming = True
@@ -477,7 +488,9 @@ cdef int finish_job(Loop *loop, SnapshotJob *job) except -1 nogil:
         return snapshot_failed(loop, job)
     if job.kind == JOB_SEAL:
         return snapshot_sealed(loop, job)
-    if job.kind == JOB_NOTE_LOSS and job.result:
+    if job.kind == JOB_NOTE_AGES:
+        snapshots.is_noting_ages = False
+    if job.kind in (JOB_NOTE_LOSS, JOB_NOTE_AGES) and job.result:
         return note_failure(loop, job)
     return 0
 

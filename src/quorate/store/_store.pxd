@@ -616,6 +616,21 @@ cdef int deadlines_retry(Deadlines *deadlines, uint64_t session) except -1 nogil
 # The earliest time at which a session may expire, or 0.
 cdef uint64_t deadlines_next(const Deadlines *deadlines) noexcept nogil
 
+# ages.pxi: how long ago revisions were written. Not replicated either.
+
+# A revision, and a time in milliseconds, which may be before the clock began. Both ascend in a vector of checkpoints.
+ctypedef pair[uint64_t, int64_t] Checkpoint
+
+cdef enum:
+    CHECKPOINT_BYTES = 16  # encoded: u64 revision, u64 age in milliseconds
+
+# This revision is committed by now. Round the time up.
+cdef int ages_record(vector[Checkpoint] *ages, uint64_t revision, int64_t now_ms) except -1 nogil
+# Appends the checkpoints. Round the time down.
+cdef int ages_encode(const vector[Checkpoint] *ages, int64_t now_ms, vector[uint8_t] *out) except -1 nogil
+# Adds encoded checkpoints, unless they are out of order. Returns whether a revision has become older. Round the time up.
+cdef int ages_merge(vector[Checkpoint] *ages, const uint8_t *encoded, size_t length, int64_t now_ms) except -1 nogil
+
 # key_deadlines.pxi: when keys expire, by the leader's clock. Not replicated either.
 
 ctypedef pair[int64_t, Cohort] KeyTimer  # the time is negated, so that the earliest is on top of a heap
@@ -628,12 +643,14 @@ cdef cppclass KeyTimers:
 
 # Whether key_timers_update() has something to do.
 cdef bint key_timers_are_behind(KeyTimers *timers, const StoreState *store) noexcept nogil
-cdef int key_timers_update(KeyTimers *timers, const StoreState *store, uint64_t now_ms) except -1 nogil
+cdef int key_timers_update(
+    KeyTimers *timers, const StoreState *store, const vector[Checkpoint] *ages, uint64_t now_ms
+) except -1 nogil
 # Appends as many expired cohorts as one entry should delete, each one once.
 cdef int key_timers_due(KeyTimers *timers, const StoreState *store, uint64_t now_ms, vector[Cohort] *due) except -1 nogil
 # The proposal to delete these cohorts was refused, so they are due again.
 cdef int key_timers_retry(KeyTimers *timers, uint64_t now_ms, const vector[Cohort] *due) except -1 nogil
 # The earliest time at which a key may expire, or 0.
 cdef uint64_t key_timers_next(KeyTimers *timers) noexcept nogil
-# Call it whenever the leader changes.
+# Call it whenever the leader changes, or revisions turn out to be older.
 cdef void key_timers_clear(KeyTimers *timers) noexcept nogil

@@ -13,7 +13,7 @@ from cython.operator cimport dereference
 from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t, uint8_t
 from libc.stdlib cimport calloc, free, malloc
 from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strlen
-from libcpp.algorithm cimport partial_sort, pop_heap, push_heap
+from libcpp.algorithm cimport partial_sort, pop_heap, push_heap, sort
 from libcpp.deque cimport deque
 from libcpp.pair cimport pair
 from libcpp.queue cimport priority_queue
@@ -46,6 +46,7 @@ include "read.pxi"       # reads as bytes, for remote clients
 include "reader.pxi"     # reads as objects, for threads of this process
 include "store.pxi"      # the Python class for a store
 include "deadlines.pxi"  # when sessions expire
+include "ages.pxi"       # how long ago revisions were written
 include "key_deadlines.pxi"  # when keys expire
 include "commands.pxi"   # building commands as bytes
 include "decode.pxi"     # results of remote reads, from bytes to objects

@@ -1,7 +1,7 @@
 """The deadlines of keys with a time to live, which only the leader keeps. They are not part of the replicated state.
 
 The leader reads the table EXPIRING in the order of revisions, and starts a timer for each cohort (`expiring.pxi`) that it meets.
-A timer therefore starts after its write, and no key expires early. A new leader simply begins at the first row.
+A timer counts from when the cohort was written (`ages.pxi`), so a new leader simply begins at the first row.
 
 Nothing cancels the timer of a key that is deleted or written again. Instead, all timers are checked once half of them are
 obsolete. So there are about twice as many timers as keys at most, however often the keys are written.
@@ -35,10 +35,13 @@ cdef Cohort pop_timer(deque[KeyTimer] *heap) noexcept nogil:
     return cohort
 
 
-cdef int start_timers(KeyTimers *timers, const StoreState *store, uint64_t now_ms) except -1 nogil:
+cdef int start_timers(
+    KeyTimers *timers, const StoreState *store, const vector[Checkpoint] *ages, uint64_t now_ms
+) except -1 nogil:
     """Start timers for the next cohorts that have none."""
     cdef tree_cursor cursor
     cdef Cohort cohort
+    cdef int64_t at_ms
     cdef uint32_t rows = 0
     seek_cohort(store, timers.unread, &cursor)
     while tree_at(&cursor) != NULL:
@@ -46,7 +49,8 @@ cdef int start_timers(KeyTimers *timers, const StoreState *store, uint64_t now_m
         if rows >= ROWS_PER_CALL:
             timers.unread = cohort
             return 0
-        push_timer(&timers.running, now_ms + cohort.second, cohort)
+        at_ms = written_at(ages, cohort.first, now_ms) + <int64_t> cohort.second
+        push_timer(&timers.running, max(at_ms, <int64_t> now_ms), cohort)
         while is_in_cohort(&cursor, cohort):
             rows += 1
             tree_next(&cursor)
@@ -76,8 +80,10 @@ cdef bint key_timers_are_behind(KeyTimers *timers, const StoreState *store) noex
     return timers.unread.first <= store.applied_index or not timers.unchecked.empty()
 
 
-cdef int key_timers_update(KeyTimers *timers, const StoreState *store, uint64_t now_ms) except -1 nogil:
-    start_timers(timers, store, now_ms)
+cdef int key_timers_update(
+    KeyTimers *timers, const StoreState *store, const vector[Checkpoint] *ages, uint64_t now_ms
+) except -1 nogil:
+    start_timers(timers, store, ages, now_ms)
     return drop_obsolete_timers(timers, store)
 
 
@@ -116,6 +122,7 @@ cdef class KeyDeadlines:
     """The deadlines that a new leader keeps of a store's keys, for tests. Times are milliseconds of any monotonic clock."""
 
     cdef KeyTimers timers
+    cdef vector[Checkpoint] checkpoints
     cdef Store owner
 
     def __cinit__(self, Store store not None):
@@ -123,7 +130,8 @@ cdef class KeyDeadlines:
 
     def update(self, uint64_t now_ms) -> bool:
         """Start timers for new writes, and drop obsolete ones. Return whether work is left."""
-        key_timers_update(&self.timers, self.owner.store, now_ms)
+        ages_record(&self.checkpoints, self.owner.store.applied_index, now_ms)
+        key_timers_update(&self.timers, self.owner.store, &self.checkpoints, now_ms)
         return key_timers_are_behind(&self.timers, self.owner.store)
 
     def due(self, uint64_t now_ms) -> list[tuple[int, int]]:
@@ -131,6 +139,17 @@ cdef class KeyDeadlines:
         cdef vector[Cohort] due
         key_timers_due(&self.timers, self.owner.store, now_ms, &due)
         return due
+
+    def ages(self, uint64_t now_ms) -> bytes:
+        """Return the encoded ages of the revisions."""
+        cdef vector[uint8_t] out
+        ages_encode(&self.checkpoints, now_ms, &out)
+        return PyBytes_FromStringAndSize(<const char *> out.data(), out.size())
+
+    def adopt(self, bytes ages not None, uint64_t now_ms) -> None:
+        """Learn from the ages of another member, or of an earlier run."""
+        if ages_merge(&self.checkpoints, ages, len(ages), now_ms):
+            key_timers_clear(&self.timers)
 
     def __len__(self) -> int:
         return self.timers.running.size() + self.timers.unchecked.size()
