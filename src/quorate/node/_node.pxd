@@ -186,7 +186,7 @@ cdef enum: # ClientCounter
     CLIENT_BYTES_RECEIVED = 18
     CLIENT_YIELDED = 19      # times that a client with large writes left time for others
     CLIENT_CROWDED = 20      # closed to make room for another grant
-    CLIENT_DISMISSED = 21    # closed because this node has lost its files
+    CLIENT_DISMISSED = 21    # closed because this node has lost its files, or is not a member yet
     CLIENT_COUNTERS = 22
 
 cdef enum: # DigestState
@@ -515,7 +515,8 @@ cdef enum: # Standing
     STANDING_REFUSED = 4          # the others know its id with another incarnation: its data was lost
 
 cdef cppclass Members:
-    ordered_map[uint64_t, string] given  # endpoints of the list that the node was started with; constant after the start
+    ordered_map[uint64_t, string] given  # endpoints of the list that the node was started with, or its last hints
+    cbool has_hints                      # `given` is more recent than the configuration
     uint64_t followed_index              # the table of peers was made from this configuration
     cbool settled                        # it was committed then, and not joint
     ordered_map[uint64_t, MembershipTask] tasks        # by the number that the core knows
@@ -668,6 +669,14 @@ cdef cppclass Snapshots:
     SnapshotStats stats
     string last_error             # in words; under the lock of the loop
 
+# bulletin.pxi: what the node's Python code tells others, and what they tell it
+
+# Shared, under the lock of the loop.
+cdef cppclass Bulletin:
+    string text
+    string refusal                # why new clients are sent elsewhere; empty: they are served
+    vector[string] messages
+
 # status.pxi: what other threads may see
 
 # What a leader knows of another member.
@@ -695,6 +704,8 @@ cdef cppclass LoopStats:
     uint64_t commit
     uint64_t applied
     uint64_t last_index
+    uint64_t last_term
+    uint64_t leader_contact_at    # of the last message from a leader
     uint64_t durable_index
     uint64_t pending              # requests that wait for an answer
     uint64_t writes               # writes of steps that are not durable
@@ -749,6 +760,7 @@ cdef cppclass LoopThread:
     int pid
     cbool running                 # used by the Python object of the node alone
     int stopping                  # atomic; set by that object
+    int pausing                   # atomic; set by that object to end the thread but keep its requests and connections
     int failed                    # atomic; set by the thread when `failure` and the exception are complete
     uint8_t failure               # Failure; other threads read it after `failed`
     int ended                     # atomic; set by the thread when all requests are answered
@@ -792,4 +804,5 @@ cdef cppclass Loop:
     Snapshots *snapshots          # snapshot*.pxi, rollbacks.pxi
     Peers peers                   # peer*.pxi
     Clients clients               # client*.pxi
+    Bulletin bulletin             # bulletin.pxi
     Shared shared                 # status.pxi

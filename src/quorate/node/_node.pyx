@@ -273,6 +273,7 @@ from quorate.raft._raft import decode_configuration
 include "payload.pxi"           # numbers and texts in frames
 include "loop_state.pxi"        # ids, failures, and events for later
 include "answers.pxi"           # outcomes and results of requests
+include "bulletin.pxi"          # what the node's Python code tells others, and what they tell it
 include "disk.pxi"              # writes that wait for the log
 include "processes.pxi"         # sessions end when their process exits
 

@@ -64,6 +64,7 @@ cdef int accept_client(Loop *loop, uint32_t peer_slot) except -1 nogil:
     cdef uint32_t slot
     cdef uint8_t[CLUSTER_ID] any_cluster
     cdef Connection refused = zeroed[Connection]()
+    cdef string refusal = posted_refusal(loop)
     cdef int newer
     if clients.free.empty():
         close_idle_client(loop)
@@ -110,6 +111,8 @@ cdef int accept_client(Loop *loop, uint32_t peer_slot) except -1 nogil:
         )
     if newer < 0:
         return refuse_client(loop, client, CLIENT_MALFORMED, TURNED_MALFORMED, b"malformed hello")
+    if not refusal.empty() and not reads_bulletin(&hello):
+        return refuse_client(loop, client, CLIENT_DISMISSED, TURNED_TOO_MANY, refusal.c_str())
     memset(any_cluster, 0, sizeof(any_cluster))
     if memcmp(hello.cluster, any_cluster, CLUSTER_ID) != 0 and memcmp(hello.cluster, loop.peers.cluster, CLUSTER_ID) != 0:
         return refuse_client(loop, client, CLIENT_WRONG_CLUSTER, TURNED_CLUSTER, b"this node belongs to another cluster")

@@ -22,7 +22,7 @@ from quorate.storage._storage import checksum
 if TYPE_CHECKING:
     from quorate.engine._engine import Channel, Secret
 
-__all__ = ["Welcome", "learn", "send_request"]
+__all__ = ["Welcome", "exchange", "learn", "send_request"]
 
 KIND_CLIENT: Final = 3
 KIND_WELCOME: Final = 4
@@ -30,6 +30,8 @@ KIND_ASK: Final = 5
 KIND_ANSWER: Final = 6
 KIND_REFUSAL: Final = 10
 OUTCOME_DONE: Final = 1
+OUTCOME_DENIED: Final = 20
+LABEL: Final = "joining"
 ANSWER_HEAD: Final = struct.Struct("<QBQQQ")
 """The header of an answer: request id, outcome, index, term and leader."""
 REFUSED_SECRET: Final = 7
@@ -139,19 +141,32 @@ def send_request(
     address: Address, secret: Secret | None, request: int, body: bytes, seconds: float
 ) -> tuple[Welcome, bytes]:
     """Return the welcome of a node, and the result of one request. Raises the errors of :func:`ask_one`."""
+    welcome, result = exchange(address, secret, request, body, seconds, LABEL)
+    if result is None:
+        raise ConfigError("the node refused the request")
+    return welcome, result
+
+
+def exchange(
+    address: Address, secret: Secret | None, request: int, body: bytes, seconds: float, label: str
+) -> tuple[Welcome, bytes | None]:
+    """Like :func:`send_request`, but with a label in the hello, and with None as the result of a failed request."""
     deadline = time.monotonic() + seconds
-    with _connect(address, secret, seconds) as (channel, welcome):
+    with _connect(address, secret, seconds, label) as (channel, welcome):
         channel.send(_frame(KIND_ASK, struct.pack("<QIB", 1, int(seconds * 1000), request) + body), deadline)
         kind, payload = _read(channel, deadline)
         while kind != KIND_ANSWER:
             kind, payload = _read(channel, deadline)
-    if len(payload) < ANSWER_HEAD.size or ANSWER_HEAD.unpack_from(payload)[1] != OUTCOME_DONE:
-        raise ConfigError("the node refused the request")
-    return welcome, payload[ANSWER_HEAD.size :]
+    outcome = ANSWER_HEAD.unpack_from(payload)[1] if len(payload) >= ANSWER_HEAD.size else None
+    if outcome == OUTCOME_DENIED:
+        raise AccessDenied("the grant does not allow this request; use the cluster's secret, or a grant for operators")
+    return welcome, payload[ANSWER_HEAD.size :] if outcome == OUTCOME_DONE else None
 
 
 @contextlib.contextmanager
-def _connect(address: Address, secret: Secret | None, seconds: float) -> Iterator[tuple[Channel | _Plain, Welcome]]:
+def _connect(
+    address: Address, secret: Secret | None, seconds: float, label: str = LABEL
+) -> Iterator[tuple[Channel | _Plain, Welcome]]:
     deadline = time.monotonic() + seconds
     if address.path is not None:
         opened = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -163,7 +178,9 @@ def _connect(address: Address, secret: Secret | None, seconds: float) -> Iterato
             connection.connect(address.path)
         else:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # a handshake is several small messages
-        hello = bytes([VERSION]) + bytes(16) + secrets.token_bytes(16) + bytes(12) + b"\x07joining"
+        hello = (
+            bytes([VERSION]) + bytes(16) + secrets.token_bytes(16) + bytes(12) + bytes([len(label)]) + label.encode()
+        )
         channel = _channel(connection, secret)
         channel.send(_frame(KIND_CLIENT, hello), deadline)
         kind, payload = _read(channel, deadline)

@@ -316,13 +316,16 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
 
 
 cdef int loop_run(Loop *loop) except -1 nogil:
-    """Run until the node is told to stop, or until something fails permanently."""
+    """Run until the node is told to stop, or until something fails permanently. Return 1 for a pause."""
     cdef Event tick
     watch_listeners(&loop.peers)
     tick.type = TICK
     loop_step(loop, &tick)
     report_first_snapshot(loop)
     while not flag_get(&loop.thread.stopping):
+        if flag_get(&loop.thread.pausing):
+            pause_listeners(&loop.peers, 0)
+            return 1
         loop_turn(loop)
     # A goodbye says that this node never appended what it has not answered. That is not true while an answer waits for the
     # disk.
@@ -340,7 +343,10 @@ cdef void loop_main(void *context) noexcept nogil:
     cdef Loop *loop = <Loop *>context
     # This type has no exception, so Cython leaves a pending one in the state of this thread, where failure_keep() finds it.
     cdef loop_function body = <loop_function>loop_run
-    if body(loop) < 0:
+    cdef int result = body(loop)
+    if result == 1:
+        return
+    if result < 0:
         if loop.thread.failure == FAILURE_NONE:
             loop.thread.failure = FAILURE_RAISED
         failure_keep(loop)
@@ -368,6 +374,20 @@ cdef int loop_start(Loop *loop, const char *name) except -1:
     if result:
         raise OSError(result, "cannot watch the log's descriptor")
     start_snapshot_threads(loop)
+    return loop_resume(loop, name)
+
+
+cdef void loop_pause(Loop *loop) noexcept nogil:
+    """End the thread between two turns. Until loop_resume(), the caller owns the loop, and requests wait in their queues."""
+    flag_set(&loop.thread.pausing)
+    poller_wake(loop.poll)
+    pthread_join(loop.thread.handle, NULL)
+    loop.thread.running = False
+    loop.thread.pausing = 0
+
+
+cdef int loop_resume(Loop *loop, const char *name) except -1:
+    """Let a new thread continue the loop."""
     thread_start(&loop.thread.handle, loop_main, loop, name)
     loop.thread.running = True
     return 0

@@ -17,6 +17,9 @@ cdef enum:
     CHANGE_MOVE = 4
     CHANGE_DEMOTE = 5
     CHANGES_MAX = 128
+    # Flag: the body ends with the u64 index of the configuration for which the change was decided. A new member may have the
+    # name of the one that it is going to replace.
+    CHANGE_BY_POLICY = 2
 
 
 cdef int answer_words(Loop *loop, Request *request, uint8_t outcome, const string *words) except -1 nogil:
@@ -142,7 +145,7 @@ cdef int find_objection(Loop *loop, const vector[Change] *changes, uint8_t flags
                 return 0
             for j in range(ids.size()):
                 endpoint_part(endpoint_for(loop, configuration, ids[j]), False, &other_name)
-                if other_name == name:
+                if other_name == name and not flags & CHANGE_BY_POLICY:
                     why.assign(b"a member with this name already exists; remove it first if it is being replaced")
                     return 0
         elif not is_member(configuration, change.id):

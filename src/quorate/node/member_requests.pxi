@@ -64,6 +64,14 @@ cdef int take_member_request(Loop *loop, Request *request) except -1 nogil:
     cdef const uint8_t *body = request_body(request, &length)
     if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_LOCAL:
         return answer_members(loop, request)
+    if request.kind == REQUEST_MEMBERS and length and body[0] == MEMBERS_BULLETIN:
+        return answer_bulletin(loop, request, body + 1, length - 1)
+    if request.kind == REQUEST_MEMBERS and length and body[0] == MEMBERS_HINTS and request.callback == NULL:
+        return take_hints(loop, request, body + 1, body + length)
+    if request.kind == REQUEST_CHANGE and length > 8 and body[0] & CHANGE_BY_POLICY:
+        length -= 8
+        if loop.raft.role != LEADER or load_le64(body + length) != loop.core.configuration_index:
+            return reject_request(loop, request, b"the leader or the members have changed since this change was decided")
     if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_VERSIONS:
         return answer_version(loop, request)
     if request.kind == REQUEST_MEMBERS and length == 1 and body[0] == MEMBERS_AGES:
@@ -96,6 +104,24 @@ cdef int answer_members(Loop *loop, Request *request) except -1 nogil:
     cdef string out
     describe_members(loop, &out, loop.raft.role == LEADER)
     answer_with(loop, request, OUTCOME_DONE, 0, buffer_from(out.data(), <uint32_t>out.size()))
+    return 0
+
+
+cdef int take_hints(Loop *loop, Request *request, const uint8_t *at, const uint8_t *end) except -1 nogil:
+    """Look for the members at these addresses before those of the configuration."""
+    cdef ordered_map[uint64_t, string] hints
+    cdef const uint8_t *next
+    cdef string part
+    while at != end:
+        next = decode_text(decode_text(at + 8, end, &part), end, &part) if end - at > 8 else NULL
+        if next == NULL:
+            return refuse_query(loop, request, OUTCOME_MALFORMED)
+        hints[load_le64(at)].assign(<const char *>at + 8, <size_t>(next - at - 8))
+        at = next
+    loop.members.given.swap(hints)
+    loop.members.has_hints = True
+    follow_configuration(loop)
+    answer(loop, request, OUTCOME_DONE, 0)
     return 0
 
 

@@ -83,7 +83,7 @@ cdef int follow_member(
         # If all members moved at once, only the lists that they were started with have the new addresses.
         endpoint_part(&loop.members.given[id], True, &address)
         if not address.empty() and (addresses.empty() or addresses[0] != address):
-            addresses.push_back(address)
+            addresses.insert(addresses.begin() if loop.members.has_hints else addresses.end(), address)
     put_peer(&loop.peers, id, incarnation_of(configuration, id), &addresses, now)
     endpoint_part(endpoint_for(loop, configuration, id), False, &find_peer(&loop.peers, id).name)
     return 0
@@ -117,6 +117,8 @@ cdef int follow_configuration(Loop *loop) except -1 nogil:
         remove_peer(&loop.peers, removed[i], now)
     configuration = &core.log.configurations[newest].second
     endpoint = endpoint_for(loop, configuration, core.id)
+    if loop.members.has_hints and loop.members.given.count(core.id):
+        endpoint = &loop.members.given[core.id]  # a node that does not know this one yet calls back at this address
     if endpoint != NULL:
         set_own_endpoint(&loop.peers, endpoint)
     loop.members.followed_index = core.configuration_index

@@ -135,6 +135,8 @@ cdef class NodeRun:
     cdef Raft raft
     cdef Log log
     cdef object storage
+    cdef object first_storage  # that enter_cluster() has replaced; other threads may still read its statistics
+    cdef bytes thread_name
     cdef tuple seen_names  # version of the member list, and the names in it by id
     cdef object failure
     cdef cython.pymutex closing
@@ -211,6 +213,7 @@ cdef class NodeRun:
         follow_configuration(loop)
         check_not_outvoted(loop, storage)
         load_ages(loop, storage)
+        publish_stats(loop)
         # Last, because the caller closes these if anything above fails.
         loop.disk.fd, loop.disk.write_fd = notify
         for i, listener in enumerate(listeners):
@@ -253,8 +256,65 @@ cdef class NodeRun:
     def start(self, name):
         """Start the thread, named after the node."""
         self.check_process()
-        loop_start(self.loop, ("quorate-" + name).encode("ascii", "replace")[:15])
+        self.thread_name = ("quorate-" + name).encode("ascii", "replace")[:15]
+        loop_start(self.loop, self.thread_name)
         _running.add(self)
+
+    def enter_cluster(self, storage, voters, dict endpoints):
+        """Replace the empty storage with which this run has waited for a cluster by an empty one of that cluster.
+
+        The calls and sessions of this process go on, because they have only seen a node without a leader. The log of the new
+        storage must report to :attr:`notify_fd`. After an error, stop the run, and then close that storage.
+        """
+        cdef Loop *loop = self.loop
+        identity = storage.identity
+        cdef Raft raft = Raft(
+            identity.node, voters=voters, seed=loop.queries.seed, now=clock_microseconds(), config=self.raft.config,
+            incarnation=identity.incarnation, places=endpoints, history=b"",
+        )
+        with self.closing:
+            if self.alive:
+                with nogil:
+                    loop_pause(loop)
+            if not self.alive:
+                raise self.describe(OUTCOME_STOPPED_BEFORE, 0)
+            try:
+                self.first_storage, self.storage, self.log, self.raft = self.storage, storage, storage.log, raft
+                loop.core = raft.core
+                loop.disk.wal = self.log.wal
+                loop.peers.incarnation = identity.incarnation
+                memcpy(loop.peers.cluster, <const char *>(<bytes>identity.cluster), 16)
+                for other, endpoint in endpoints.items():
+                    loop.members.given[other] = endpoint
+                open_snapshots(loop, storage, raft.config, loop.queries.seed)
+                follow_configuration(loop)
+            finally:
+                loop_resume(loop, self.thread_name)
+
+    @property
+    def notify_fd(self):
+        """The descriptor to which the log reports."""
+        return self.loop.disk.write_fd
+
+    def post(self, bytes text not None, bytes refusal not None):
+        """Replace the bulletin, and the reason for which new clients are refused."""
+        if not self.forked:
+            post_bulletin(self.loop, text, refusal)
+
+    def take_messages(self):
+        """Return the messages that readers of the bulletin have left since the last call."""
+        self.check_process()
+        return take_bulletin_messages(self.loop)
+
+    def progress(self):
+        """Return (term of the last entry, its index, applied index, standing, seconds since the last message from a leader)."""
+        self.check_process()
+        pthread_mutex_lock(&self.loop.shared.lock)
+        cdef LoopStats stats = self.loop.shared.stats
+        cdef uint8_t standing = self.loop.members.standing
+        pthread_mutex_unlock(&self.loop.shared.lock)
+        silence = 0.0 if stats.role == LEADER else (clock_microseconds() - stats.leader_contact_at) / 1e6
+        return stats.last_term, stats.last_index, stats.applied, STANDINGS[standing], silence
 
     def stop(self):
         """End the thread and close the storage. Every waiting request gets an answer. May be called again."""
@@ -272,6 +332,8 @@ cdef class NodeRun:
                 self.find_failure()
                 close_peers(&self.loop.peers)
                 self.storage.close()
+                if self.first_storage is not None:
+                    self.first_storage.close()
                 self.closed = True
                 _running.discard(self)
             finally:
@@ -343,6 +405,8 @@ cdef class NodeRun:
         """Return the exception for an outcome."""
         if outcome == OUTCOME_NO_LEADER and self.loss:
             return NoQuorum(f"this node has lost its files: {self.loss}; its log says how to save a backup before you stop it")
+        if outcome == OUTCOME_NO_LEADER and not self.forked and (refusal := <bytes>posted_refusal(self.loop)):
+            return NoQuorum(refusal.decode())
         if outcome == OUTCOME_NO_LEADER and self.loop.members.standing >= STANDING_JOINING:
             return NoQuorum(STANDING_WORDS[self.loop.members.standing])
         if outcome == OUTCOME_STOPPED_BEFORE or outcome == OUTCOME_STOPPED_AFTER:

@@ -28,6 +28,7 @@ from quorate.engine.slot import Turn
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, NotHappened, NotLeader, QuorateError
 from quorate.limits import MEMBERS_MAX, NODE_NAME_MAX
 from quorate.node import _node
+from quorate.node.bulletin import Bulletin
 from quorate.node.copies import check_copy
 from quorate.node.joining import learn
 from quorate.node.lost_files import LossReporter
@@ -169,6 +170,7 @@ class NativeNode:
         self._run: Any = None  # _node.NodeRun
         self._warnings: WarningLog | None = None
         self._started_at = 0.0
+        self.bulletin: Final = Bulletin()
 
     # Start and stop
 
@@ -195,6 +197,7 @@ class NativeNode:
             if self._run is not None:
                 self._run.stop()
             self._run = self._open()
+            self.bulletin.attach(self._run)
             self._start_thread()
             addresses = [self._listen_address] if self._listen_address else []
             addresses += [f"unix:{self._beside}"] if self._beside else []
@@ -522,6 +525,7 @@ class NativeNode:
             "uptime": time.monotonic() - self._started_at if run.alive else 0.0,
             "poller": _node.poller_kind(),
             **run.status(),
+            **self.bulletin.topics,
         }
 
     def __repr__(self) -> str:

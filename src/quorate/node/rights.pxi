@@ -45,6 +45,8 @@ cdef int check_right(Loop *loop, rights_check *check, uint8_t kind, const buffer
         label.bytes = <const uint8_t *>body.bytes
         label.length = body.length
         return RIGHT_GRANTED if identity_owns(check.client, label) else RIGHT_OPERATOR
+    if kind == REQUEST_MEMBERS and body.length > 1 and body.bytes[0] == MEMBERS_BULLETIN:
+        return RIGHT_OPERATOR  # a message makes the node act
     return RIGHT_GRANTED if kind in (REQUEST_READ, REQUEST_STATUS, REQUEST_MEMBERS) else RIGHT_OPERATOR
 
 

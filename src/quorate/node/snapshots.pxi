@@ -22,16 +22,21 @@ cdef uint64_t SNAPSHOT_BACKOFF_MAX_US = 60000000
 
 
 cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed) except -1:
-    """Prepare the snapshots of a node. `storage` must stay open until the threads have stopped."""
-    cdef Snapshots *snapshots = new Snapshots()
+    """Prepare the snapshots of a node. `storage` must stay open until the threads have stopped.
+
+    A node without entries may call this again for another storage. Its threads have never had a job.
+    """
+    cdef Snapshots *snapshots = loop.snapshots
     cdef Faults faults = storage.snapshots.faults
     cdef string newest
     identity = storage.identity
     meta = storage.restart.snapshot
-    loop.snapshots = snapshots
-    snapshots.fd = -1
-    snapshots.idle = True
-    pthread_mutex_init(&snapshots.lock, NULL)
+    if snapshots == NULL:
+        snapshots = new Snapshots()
+        loop.snapshots = snapshots
+        snapshots.fd = -1
+        snapshots.idle = True
+        pthread_mutex_init(&snapshots.lock, NULL)
     snapshots.faults = table_of(faults)
     snapshots.wal = loop.disk.wal
     snapshots.in_memory = storage.directory is None

@@ -173,6 +173,8 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
     status.commit = loop.core.commit_index
     status.applied = loop.applied.index
     status.last_index = loop.core.log.last_index
+    status.last_term = loop.core.log.last_term
+    status.leader_contact_at = loop.core.last_leader_contact_us
     status.durable_index = loop.core.persisted_index
     status.disk_full = loop.disk.full
     status.withdrawn = loop.peers.withdrawn
