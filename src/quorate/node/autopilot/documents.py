@@ -1,0 +1,185 @@
+"""What nodes with ``peers`` tell each other and store, and its form as JSON.
+
+A reader ignores fields that it does not know, and uses the defaults of missing ones. The ids of clusters are
+hexadecimal, and an empty one means none.
+"""
+
+from __future__ import annotations
+
+import functools
+import types
+import typing
+from typing import Any, Final, NamedTuple, TypeVar
+
+__all__ = [
+    "FORMAT",
+    "RANDOM_IDS",
+    "ROSTER_KEY",
+    "TOPIC",
+    "Ballot",
+    "Card",
+    "Founder",
+    "Message",
+    "Proposal",
+    "Record",
+    "Roster",
+    "from_json",
+    "to_json",
+]
+
+T = TypeVar("T")
+
+FORMAT: Final = 1
+TOPIC: Final = "peers"
+"""The topic of the bulletin that has the card."""
+ROSTER_KEY: Final = b".quorate/peers"
+RANDOM_IDS: Final = range((1 << 52) + (1 << 32), 1 << 53)
+"""The ids of nodes that began with ``peers``. They are above those of `member_id`, and exact in every JSON parser."""
+
+
+class Ballot(NamedTuple):
+    """An attempt to found a cluster. Later attempts compare higher."""
+
+    round: int = 0
+    proposer: int = 0
+
+
+class Founder(NamedTuple):
+    """One of the first voters."""
+
+    id: int
+    name: str
+    address: str
+
+
+class Proposal(NamedTuple):
+    """A cluster that may be founded, or that was."""
+
+    ballot: Ballot
+    cluster: str
+    founders: tuple[Founder, ...]
+
+
+class Record(NamedTuple):
+    """What a node keeps in its directory. It is on disk before the node's card shows any of it."""
+
+    id: int
+    name: str
+    promised: Ballot = Ballot()
+    accepted: Proposal | None = None
+    cluster: str = ""
+    """The cluster to which the node belongs. From then on it founds no other."""
+    predecessors: tuple[str, ...] = ()
+    """The clusters from which that one was recovered, the oldest first."""
+    is_removed: bool = False
+    """Whether a person has removed the node."""
+    has_log: bool = False
+    """Whether a log was created for this id. If that log is gone, the node needs another id."""
+    abandons: str = ""
+    """A cluster whose files have yet to be moved aside."""
+    recovers: bool = False
+    """Whether the files have yet to become those of a new cluster."""
+    format: int = FORMAT
+
+
+class Card(NamedTuple):
+    """What a node says about itself."""
+
+    id: int
+    name: str
+    address: str = ""
+    size: int = 0
+    """0 for a node without the setting ``peers``, whose card is made from its welcome."""
+    run: int = 0
+    """A random number for each start."""
+    serial: int = 0
+    """Grows with each change of the card."""
+    may_found: bool = False
+    promised: Ballot = Ballot()
+    accepted: Proposal | None = None
+    cluster: str = ""
+    predecessors: tuple[str, ...] = ()
+    has_data: bool = False
+    leader: int = 0
+    leader_address: str = ""
+    last_entry: tuple[int, int] = (0, 0)
+    """Term and index. They are shown only without a leader, when they stand still."""
+    is_leaving: bool = False
+    waits_for: str = ""
+    """Why the node is not ready, for people."""
+    recovery: int = 0
+    """The ticket of the last order to recover."""
+    objection: str = ""
+    """Why the node has refused that order."""
+    is_paused: bool = False
+    """Of the leader: its policy waits until all members have the setting."""
+    spares: tuple[int, ...] = ()
+    """Of the leader: the learners to which no vote is due."""
+    refused: tuple[tuple[int, str], ...] = ()
+    """Of the leader: nodes that it does not admit, each with "removed", "namesake" or "full"."""
+
+
+class Message(NamedTuple):
+    """What the reader of a card may leave: a knock, or a person's order to recover."""
+
+    address: str = ""
+    """Where the card of the node that knocks can be read."""
+    run: int = 0
+    serial: int = 0
+    recovery: int = 0
+    """The ticket of the order, a random number."""
+
+
+class Roster(NamedTuple):
+    """What one leader must know from the one before. Its existence in the store means that the policy has begun."""
+
+    cluster: str
+    sizes: tuple[tuple[int, int], ...] = ()
+    """The id and the ``size`` of each member.
+
+    The policy deletes a member here before it removes the member. So any other member that is missing from the
+    configuration was removed by a person.
+    """
+    removed: tuple[int, ...] = ()
+    """The last of those members."""
+    stopped: tuple[tuple[int, int], ...] = ()
+    """The id and the run of each voter that may stop without a successor."""
+    format: int = FORMAT
+
+
+def to_json(value: Any) -> Any:
+    """Return a document as dictionaries and lists."""
+    if hasattr(value, "_asdict"):
+        return {name: to_json(field) for name, field in value._asdict().items()}
+    return [to_json(item) for item in value] if isinstance(value, tuple) else value
+
+
+def from_json(kind: type[T], value: Any) -> T:
+    """Return the document in parsed JSON. Raises ValueError if a field is missing or has another type.
+
+    >>> from_json(Ballot, {"round": 3, "added_later": True})
+    Ballot(round=3, proposer=0)
+    """
+    try:
+        document: T = _convert(kind, value)
+    except TypeError as error:
+        raise ValueError(str(error)) from None
+    return document
+
+
+_field_types: Final = functools.cache(typing.get_type_hints)
+
+
+def _convert(kind: Any, value: Any) -> Any:
+    if type(value) is kind and (kind is not int or 0 <= value < 1 << 64):
+        return value
+    parts = typing.get_args(kind)
+    if isinstance(kind, types.UnionType):
+        return None if value is None else _convert(parts[0], value)
+    if parts and isinstance(value, list):
+        kinds = parts[:1] * len(value) if parts[-1] is ... else parts
+        return tuple(_convert(part, item) for part, item in zip(kinds, value, strict=True))
+    if hasattr(kind, "_fields") and isinstance(value, dict):
+        fields = _field_types(kind)
+        return kind(**{name: _convert(fields[name], field) for name, field in value.items() if name in fields})
+    raise ValueError(f"expected {kind.__name__}, not {value!r:.40}")

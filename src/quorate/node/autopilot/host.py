@@ -1,0 +1,67 @@
+"""What a pilot needs from its node. `runner.py` provides it for a real node, and the simulator for its own."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+from quorate.node.autopilot.documents import Card, Message, Record, Roster
+from quorate.node.autopilot.policy import Decision
+from quorate.node.membership import Membership
+
+__all__ = ["Host", "View"]
+
+
+class View(NamedTuple):
+    """Raft, as this node sees it at one moment."""
+
+    term: int
+    leader: int
+    """0 if it has been silent for `Settings.quiet_seconds`. Raft itself lets a learner remember it for ever."""
+    last_entry: tuple[int, int]
+    """Term and index."""
+    standing: str
+    """As in the node's status: "voter", "learner", "joining", "removed" or "refused"."""
+    membership: Membership
+    """The newest configuration in the log. On the leader, it has the progress and the silence of each member."""
+    is_settled: bool
+    """Whether that configuration is applied and not joint. A leader must also have applied an entry of its term."""
+    roster: Roster | None
+    """The roster in this node's store, unless it belongs to another cluster."""
+
+
+class Host(Protocol):
+    """The node of a pilot. It calls `Pilot.step` when the last step asked for it, and whenever there is news."""
+
+    def resolve(self) -> None:
+        """Begin to look up ``peers``, and later call `Survey.resolved`."""
+
+    def ask(self, address: str, knock: Message) -> None:
+        """Begin to read a card, and later call `Survey.answered`. The other node passes the knock to `Pilot.hear`."""
+
+    def save(self, record: Record) -> None:
+        """Store the record durably."""
+
+    def show(self, card: Card, *, serves_clients: bool) -> None:
+        """Let others read this card."""
+
+    def enter(self, record: Record) -> None:
+        """Store the record, and run Raft with an empty log in its cluster. `first_voters` has the configuration."""
+
+    def restart(self, record: Record) -> None:
+        """Store the record, stop, do what its fields ``abandons`` and ``recovers`` say, and start a new pilot."""
+
+    def hint(self, places: Mapping[int, tuple[str, str]]) -> None:
+        """Let Raft look for these members, by id, at this name and address first."""
+
+    def carry_out(self, decision: Decision, view: View) -> None:
+        """Write the roster of a decision, and then make its change. Each fails if its part of the view is out of date.
+
+        The change is not tried if the write fails. The next view is taken after the outcome is known.
+        """
+
+    def report_rivals(self, addresses: Sequence[str]) -> None:
+        """Raise the alarm that these peers belong to a second cluster. An empty list ends it."""
+
+    def log(self, level: int, text: str) -> None:
+        """Write a line to the node's log."""

@@ -1,0 +1,52 @@
+"""When a survivor may begin a new cluster, and which cluster a node follows if it finds several."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from quorate.node.autopilot.documents import Card
+from quorate.node.membership import Membership
+
+__all__ = ["find_objection", "living_clusters", "missing_majority"]
+
+
+def missing_majority(own: Card, cards: Sequence[Card], membership: Membership) -> list[str]:
+    """Return the names of the silent voters if the others may be too few for a majority, and otherwise none."""
+    running = {card.id for card in (own, *cards) if card.cluster == own.cluster}
+    voters = [member for member in membership.members if member.role != "learner"]
+    silent = [voter.name for voter in voters if voter.id not in running]
+    return sorted(silent) if 2 * len(silent) >= len(voters) or membership.joint else []
+
+
+def find_objection(own: Card, cards: Sequence[Card]) -> str:
+    """Return why this node must not begin a new cluster, or nothing. The cards were read after the order came."""
+    if not own.cluster:
+        return f"{own.name} belongs to no cluster yet; choose a node with data, or restore a backup"
+    for card in cards:
+        if own.cluster in card.predecessors:
+            return f"{card.name} has recovered the cluster already, and the other nodes follow it by themselves"
+    survivors = [card for card in cards if card.cluster == own.cluster and card.id != own.id]
+    for card in (own, *survivors):
+        if card.leader:
+            return f"{card.name} knows a leader, so a majority is running; start empty nodes in place of the lost ones"
+    for card in sorted(survivors, key=lambda card: card.last_entry, reverse=True):
+        if not card.size:
+            return f"{card.name} runs without the setting `peers`, so its log cannot be compared; restart it with it"
+        if card.last_entry > own.last_entry:
+            return f"{card.name} has a newer log; recover that node, at {card.address}"
+        # Each node shows its order before it reads the other cards, so at least one of two sees the other's.
+        if card.recovery and not card.objection:
+            return f"{card.name} is being recovered too; wait for that, and try again if it fails"
+    return ""
+
+
+def living_clusters(cards: Sequence[Card]) -> list[Card]:
+    """Return one card of each cluster that an empty node could join.
+
+    A cluster does not count if it was recovered into another one, or if it has no data while another has.
+    """
+    replaced = {cluster for card in cards for cluster in card.predecessors}
+    # A node with a list of members has an id before its cluster is founded.
+    founded = [card for card in cards if card.cluster and card.cluster not in replaced and (card.size or card.has_data)]
+    best = [card for card in founded if card.has_data] or founded
+    return list({card.cluster: card for card in sorted(best, key=lambda card: len(card.predecessors))}.values())

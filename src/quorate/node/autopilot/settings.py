@@ -1,0 +1,77 @@
+"""The settings of a node with ``peers``, as people write them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from quorate.engine.addresses import parse_address
+from quorate.errors import ConfigError
+from quorate.limits import MEMBERS_MAX
+
+__all__ = ["PORT", "WILDCARDS", "Settings", "parse_settings"]
+
+PORT: Final = 7400
+WILDCARDS: Final = ("0.0.0.0", "::")
+ADDRESS_BYTES_MAX: Final = 255
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What ``quorate.Node`` says about its arguments of these names. An empty text means that one was not given."""
+
+    peers: tuple[str, ...]
+    size: int = 3
+    cluster: str = ""
+    replace_after: float = 60.0
+    advertise: str = ""
+    quiet_seconds: float = 1.0
+    """A member that is silent for this long does not answer. It is longer if elections take longer."""
+
+
+def parse_settings(
+    peers: Iterable[str],
+    *,
+    size: int | None,
+    cluster: str | None,
+    replace_after: float | None,
+    advertise: str | None,
+    election_seconds: float,
+) -> Settings:
+    """Return checked settings, or raise ConfigError. None stands for the default."""
+    size = Settings.size if size is None else size
+    if type(size) is not int or not 1 <= size <= MEMBERS_MAX:
+        raise ConfigError(f"invalid size {size!r}: expected the number of nodes that found the cluster, such as 3")
+    replace_after = Settings.replace_after if replace_after is None else replace_after
+    if type(replace_after) not in (int, float) or not replace_after > 0:
+        raise ConfigError(f"invalid replace_after {replace_after!r}: expected a number of seconds above 0")
+    cluster = str(cluster or "").strip().lower()
+    if cluster and not re.fullmatch("[0-9a-f]{32}", cluster):
+        raise ConfigError(
+            f"invalid cluster {cluster!r}: expected the 32 hexadecimal digits that `quorate status` shows"
+        )
+    return Settings(
+        peers=tuple(dict.fromkeys(_reachable_address("peers", peer) for peer in peers)),
+        size=size,
+        cluster=cluster,
+        replace_after=replace_after,
+        advertise=_reachable_address("advertise", advertise) if advertise else "",
+        quiet_seconds=max(Settings.quiet_seconds, 2 * election_seconds),
+    )
+
+
+def _reachable_address(setting: str, text: str) -> str:
+    """Return an address with its port.
+
+    >>> _reachable_address("peers", "quorate://nodes.internal"), _reachable_address("peers", " [::1] ")
+    ('nodes.internal:7400', '[::1]:7400')
+    """
+    written = str(text).strip().removeprefix("quorate://")
+    address = parse_address(written if ":" in written.rpartition("]")[2] else f"{written}:{PORT}")
+    if address.host in WILDCARDS:
+        raise ConfigError(f"invalid address {text!r} in {setting}: nobody can connect to it; write that of a host")
+    if re.search(r"[^\w.:%-]", address.host) or len(str(address).encode()) > ADDRESS_BYTES_MAX:
+        raise ConfigError(f"invalid address {text!r} in {setting}: expected host:port, [IPv6]:port or unix:/path")
+    return str(address)
