@@ -60,9 +60,9 @@ class User:
             return
         assert isinstance(task.error, (QuorateError, Cancelled, KeyboardInterrupt)), task.error
         if leaving is not None:
-            self.holders.drop(leaving)
+            self.holders.abandon(leaving)
         else:
-            self.holders.undo(self, 0)
+            self.holders.abandon_above(self, 0)
 
     def acquire(self, timeout: float) -> None:
         self.task = self.client.rig.spawn(self._acquired(timeout), self.client, "acquires")

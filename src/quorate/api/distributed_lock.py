@@ -113,7 +113,8 @@ class AsyncDistributedLock:
             self._held.add(name, owner, lock)
             return lock.token
         except BaseException:
-            lock._holders.drop_all()
+            if (acquisition := lock._holders.of(None)) is not None:
+                lock._holders.abandon(acquisition)
             raise
 
     async def release(self, key: Key, token: int | None = None, *, timeout: float | None = None) -> None:
@@ -127,7 +128,8 @@ class AsyncDistributedLock:
         try:
             await lock.release(timeout, token=lock.token)
         except BaseException:
-            lock._holders.drop_all()
+            if (acquisition := lock._holders.of(None)) is not None:
+                lock._holders.abandon(acquisition)
             raise
 
     def held(self, key: Key) -> bool:

@@ -1,4 +1,12 @@
-"""Holding a permit: one acquisition from its request to its release, and the holders of one handle.
+"""Holding a permit: one acquisition from its request to its release, and the holders of one handle. ::
+
+    REQUESTED ──granted──► HELD ──release()──► RELEASED
+        │                   │                     │ the release is interrupted
+        └───────────────────┴──────abandon()──────┴──► ABANDONED
+
+There are two ways to let go. ``release`` waits for the cluster, and raises if the permit was lost. ``abandon`` never
+waits or raises, so it serves Ctrl-C, cancellation and garbage collection. Before a release, ``leave`` counts down the
+levels of a reentrant lock. A loss changes no phase: the grant records it, and the owner still has to let go.
 
 Every lock-like recipe stands on these two classes. Knows nothing of threads and event loops, except that an owner is a
 thread, a task, or None for a handle that any thread or task may use.
@@ -16,6 +24,7 @@ import time
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
+from enum import Enum
 from typing import Any, Final, Protocol
 
 from quorate.client.backend import ClientSession
@@ -40,6 +49,18 @@ __all__ = ["Acquisition", "PermitHolders", "Scope"]
 _log = logging.getLogger("quorate.recipes")
 
 
+class Phase(Enum):
+    """See the diagram above."""
+
+    REQUESTED = "waiting"
+    HELD = "held"
+    RELEASED = "released"
+    ABANDONED = "abandoned"
+
+
+REQUESTED, HELD, RELEASED, ABANDONED = Phase  # before Python 3.12, a lookup in the class is slow
+
+
 class Scope(Protocol):
     """The block in which an owner holds, in asyncio."""
 
@@ -53,6 +74,7 @@ class Acquisition:
     def __init__(self, options: PermitOptions, notifier: Notifier, owner: object = None) -> None:
         self.options: Final = options
         self.owner: Final = owner
+        self.phase = REQUESTED
         self.client_session: ClientSession | None = None  # a session of its own, for max_hold
         self.grant: Grant | None = None
         self.scope: Scope | None = None
@@ -60,17 +82,17 @@ class Acquisition:
         """The handles by which the owner acquired it and has not released it, one for each time. Empty while it is
         released. Changed by single steps that are atomic."""
         self.finalizer: weakref.finalize[Any, Any] | None = None
-        """Calls :meth:`drop` when the handle is collected. Detached by the release: `weak_values.pyx` says why."""
+        """Abandons it when the handle is collected. Detached by the release: `weak_values.pyx` says why."""
         self._notifier = notifier
-        self._watcher: Slot[GrantWatcher] = Slot()  # taken by the call that ends the acquisition
+        self._watcher: Slot[GrantWatcher] = Slot()  # taken by the one call that ends the phase HELD
         self._unreported: Final = Slot(True)  # for the caller that reports the loss
-        self._is_dropped = False
 
     def acquire(self, timeout: float) -> Flow[bool]:
         """Return whether the permit was granted within ``timeout`` seconds."""
         try:
             grant = self.grant = yield from permits.acquire(self.options, timeout, self.client_session)
             if grant is not None:
+                self.phase = HELD
                 self._granted(grant)
                 watcher = GrantWatcher(self.options.context, grant, self._lost, self._suspicion(), self._waited_for())
                 self._watcher.put(watcher)
@@ -85,6 +107,7 @@ class Acquisition:
         watcher, grant = self._watcher.take(), self.grant
         if watcher is None or grant is None:
             raise Rejected(f"{self.options.label} is being released already")
+        self.phase = RELEASED
         watcher.end()
         context = self.options.context
         seconds = context.seconds(timeout)
@@ -112,6 +135,7 @@ class Acquisition:
 
     def abandon(self, reason: str = "it was released") -> None:
         """Release the permit in the background, however far the acquisition came. Never blocks and never raises."""
+        self.phase = ABANDONED
         watcher, grant = self._watcher.take(), self.grant
         if watcher is not None:
             watcher.end()
@@ -119,13 +143,6 @@ class Acquisition:
             # Also after a release: Ctrl-C may have come before that was sent, and a second withdrawal does no harm.
             grant.over = grant.over or reason
             permits.withdraw(self.options.context, grant.client_session, grant.acquisition)
-
-    def drop(self) -> None:
-        """Release the permit because its handle was garbage-collected, which may interrupt any other code."""
-        if self._watcher and self.grant is not None:
-            self._is_dropped = True
-            with contextlib.suppress(Exception):  # the interpreter may be shutting down
-                self.abandon("its handle was dropped")
 
     # A block in asyncio
 
@@ -149,7 +166,7 @@ class Acquisition:
         self._report_loss(reason)
 
     def _report_loss(self, reason: str) -> None:
-        if self._is_dropped or not self._unreported.take():
+        if self.phase is ABANDONED or not self._unreported.take():
             return
         if self.scope is not None:
             self._notifier.notify(self._cancel_scope, reason)
@@ -175,7 +192,7 @@ class Acquisition:
     def __repr__(self) -> str:
         grant = self.grant
         if grant is None:
-            return "waiting"
+            return self.phase.value
         if grant.held():
             return f"held, token {grant.token}, for at least {grant.remaining:.1f} s"
         return f"lost: {self.loss}"
@@ -298,11 +315,11 @@ class PermitHolders(HeldFlag):
                 if options.reentrant:
                     _reentrant[id(options.context.backend), options.name, id(owner)] = acquisition
                 if self.handle is not None and (handle := self.handle()) is not None and not options.full_lease:
-                    acquisition.finalizer = weakref.finalize(handle, _drop, weakref.ref(acquisition))
+                    acquisition.finalizer = weakref.finalize(handle, _handle_collected, weakref.ref(acquisition))
                     acquisition.finalizer.atexit = False
                 _remember_task(owner)
         except BaseException:
-            self.drop(acquisition)
+            self.abandon(acquisition)
             raise
         if not granted:
             self._return_session(acquisition)
@@ -342,7 +359,7 @@ class PermitHolders(HeldFlag):
             except LockLost:
                 raise
             except SessionLost:  # an outage may have used up most of its lease before this call
-                acquisition.client_session = None
+                acquisition.client_session, acquisition.phase = None, REQUESTED
                 timeout = max(deadline - time.monotonic(), 0.0)
         context = self.options.context
         open_session = context.backend.open_full_lease if self.options.full_lease else context.backend.open_session
@@ -405,7 +422,7 @@ class PermitHolders(HeldFlag):
         if not acquisition.levels:
             return acquisition
         if self not in acquisition.levels:
-            self._forget(acquisition)  # only other handles hold it still
+            self._remove_holder(acquisition)  # only other handles hold it still
         return None
 
     def release(self, acquisition: Acquisition, timeout: float | None) -> Flow[None]:
@@ -416,7 +433,7 @@ class PermitHolders(HeldFlag):
             self.keep_token(acquisition)
             raise
         finally:
-            self._forget(acquisition)
+            self._remove_holder(acquisition)
             self._return_session(acquisition)
 
     def keep_token(self, acquisition: Acquisition) -> None:
@@ -427,31 +444,26 @@ class PermitHolders(HeldFlag):
                     self.lost.pop(reference, None)
             self.lost[weakref.ref(acquisition.owner)] = acquisition.grant
 
-    def undo(self, owner: object, depth: int) -> None:
-        """An acquisition was interrupted after its flow had ended: restore the ``depth`` that it had before."""
+    def abandon_above(self, owner: object, depth: int) -> None:
+        """Abandon the levels above ``depth``, because an acquisition was interrupted after its flow had ended."""
         acquisition = self._held.get(owner) if self._process == process_id() else None
         if acquisition is None:
             return
         while acquisition.levels.count(self) > depth:
             acquisition.levels.remove(self)
         if not acquisition.levels:
-            self.drop(acquisition)
+            self.abandon(acquisition)
         elif not depth:
-            self._forget(acquisition)
+            self._remove_holder(acquisition)
 
-    def drop(self, acquisition: Acquisition, owner: object = None) -> None:
+    def abandon(self, acquisition: Acquisition, owner: object = None) -> None:
         """Release the permit in the background, however far the acquisition or the release came."""
         acquisition.levels.clear()
-        self._forget(acquisition)
+        self._remove_holder(acquisition)
         acquisition.abandon()
         self._return_session(acquisition)
 
-    def drop_all(self) -> None:
-        """Release everything in the background, because the handle is given up."""
-        for acquisition in list(self._held.values()):
-            acquisition.drop()
-
-    def _forget(self, acquisition: Acquisition) -> None:
+    def _remove_holder(self, acquisition: Acquisition) -> None:
         if acquisition.finalizer is not None:
             acquisition.finalizer.detach()
         if self._held.get(acquisition.owner) is acquisition:
@@ -467,11 +479,12 @@ class PermitHolders(HeldFlag):
         return f"{self.options.shown_name!r}, {state}, lease {self.options.lease:g} s"
 
 
-def _drop(reference: weakref.ref[Acquisition]) -> None:
-    """Release the permit of a collected handle. The reference is weak, because callbacks may refer to the handle."""
-    if (acquisition := reference()) is not None:
+def _handle_collected(reference: weakref.ref[Acquisition]) -> None:
+    """Abandon the permit of a collected handle. The reference is weak, because callbacks may refer to the handle."""
+    if (acquisition := reference()) is not None and acquisition.phase is HELD:
         was_held = acquisition.grant is not None and acquisition.grant.held()
-        acquisition.drop()
+        with contextlib.suppress(Exception):  # the interpreter may be shutting down
+            acquisition.abandon("its handle was dropped")
         if was_held:
             options = acquisition.options
             warn_dropped(options.context, f"the hold on {KINDS[options.kind]} named {options.shown_name!r}")

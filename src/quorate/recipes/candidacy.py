@@ -84,13 +84,13 @@ class TermHolders(PermitHolders):
         """Step down, and wait for the release."""
         return self._candidacy.resign(self)
 
-    def drop(self, acquisition: Acquisition, owner: object = None) -> None:
+    def abandon(self, acquisition: Acquisition, owner: object = None) -> None:
         """Step down without waiting."""
         if self is self._candidacy.holders:
             self.is_resigning = True
             self._candidacy.wake()
         else:
-            super().drop(acquisition)
+            super().abandon(acquisition)
 
 
 @final
@@ -300,7 +300,7 @@ class Candidacy(Generic[T]):
                 yield from PermitHolders.release(holders, acquisition, None)
         finally:
             self.holders = None
-            holders.undo(None, 0)  # whatever an interruption has left
+            holders.abandon_above(None, 0)  # whatever an interruption has left
             self._become(State.CAMPAIGNING)
         if has_failed:
             yield from self._pause()

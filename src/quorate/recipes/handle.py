@@ -53,11 +53,11 @@ class Holders(Protocol[H]):
     def of(self, owner: object) -> H | None: ...
     def acquire(self, notifier: Notifier, owner: object, timeout: float | None) -> Flow[bool]: ...
     def refusal(self) -> Flow[QuorateError]: ...
-    def undo(self, owner: object, depth: int) -> None: ...
+    def abandon_above(self, owner: object, depth: int) -> None: ...
     def find(self, owner: object, token: int | None = None) -> H: ...
     def leave(self, owner: object, held: H) -> H | None: ...
     def release(self, held: H, timeout: float | None) -> Flow[None]: ...
-    def drop(self, held: H, owner: object) -> None: ...
+    def abandon(self, held: H, owner: object) -> None: ...
 
 
 BLOCKS_MAX: Final = 100
@@ -155,7 +155,7 @@ class ThreadHandle(SafeExit, Handle):
         except QuorateError:
             raise
         except BaseException:  # Ctrl-C, perhaps after the end of the flow
-            self._holders.undo(owner, depth)
+            self._holders.abandon_above(owner, depth)
             raise
 
     def _acquire_or_raise(self, timeout: float | None = None) -> None:
@@ -174,7 +174,7 @@ class ThreadHandle(SafeExit, Handle):
         except (LockLost, Rejected):
             raise
         except BaseException:
-            self._holders.drop(held, owner)
+            self._holders.abandon(held, owner)
             raise
 
     def __enter__(self: ThreadSelf) -> ThreadSelf:
@@ -191,7 +191,7 @@ class ThreadHandle(SafeExit, Handle):
         except QuorateError:
             raise
         except BaseException:
-            self._holders.undo(owner, depth)
+            self._holders.abandon_above(owner, depth)
             self._forget(block)
             raise
 
@@ -215,7 +215,7 @@ class ThreadHandle(SafeExit, Handle):
         with contextlib.suppress(QuorateError):
             block = left[0] if left else self._find_block(owner)
             self._forget(block)
-            self._holders.drop(block.held, owner)
+            self._holders.abandon(block.held, owner)
 
 
 @final
@@ -276,7 +276,7 @@ class TaskHandle(Handle):
         except QuorateError:
             raise
         except BaseException:
-            self._holders.undo(owner, depth)
+            self._holders.abandon_above(owner, depth)
             raise
 
     async def _acquire_or_raise(self, timeout: float | None = None) -> None:
@@ -295,7 +295,7 @@ class TaskHandle(Handle):
         except LockLost:
             raise
         except BaseException:
-            self._holders.drop(held, owner)
+            self._holders.abandon(held, owner)
             raise
 
     async def __aenter__(self: TaskSelf) -> TaskSelf:

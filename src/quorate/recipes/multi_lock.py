@@ -130,7 +130,7 @@ class MultiHolders:
             if granted and all(grant is not None and grant.held() for grant in grants):
                 return True
             muted.is_muted = True
-            self.undo(owner, 0)
+            self.abandon_above(owner, 0)
 
     def _acquire_each(self, notifier: Notifier, owner: object, timeout: float) -> Flow[bool]:
         deadline = time.monotonic() + timeout
@@ -153,9 +153,9 @@ class MultiHolders:
 
     def _restore(self, owner: object, depths: list[tuple[PermitHolders, int]]) -> None:
         for holders, depth in reversed(depths):
-            holders.undo(owner, depth)
+            holders.abandon_above(owner, depth)
 
-    def undo(self, owner: object, depth: int) -> None:
+    def abandon_above(self, owner: object, depth: int) -> None:
         """Restore the ``depth`` before an acquisition that was interrupted."""
         self._restore(owner, [(holders, depth) for holders in self._holders])
 
@@ -190,10 +190,10 @@ class MultiHolders:
                 holders.keep_token(acquisition)
             raise lost
 
-    def drop(self, held: Acquisitions, owner: object) -> None:
+    def abandon(self, held: Acquisitions, owner: object) -> None:
         """Release all locks in the background."""
         for holders, acquisition in reversed(held.parts):
-            holders.drop(acquisition)
+            holders.abandon(acquisition)
 
     def __repr__(self) -> str:
         names = ", ".join(repr(holders.options.shown_name) for holders in self._holders)

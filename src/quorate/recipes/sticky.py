@@ -175,12 +175,12 @@ class StickyHolders:
         retained.has_left = True
         yield from retained.release(timeout, retained.loss if retained.state.state == "lost" else None)
 
-    def undo(self, owner: Any, depth: int) -> None:
+    def abandon_above(self, owner: Any, depth: int) -> None:
         """An acquisition was interrupted after its flow had ended: the owner is not inside, unless it was before."""
         if not depth and (retained := self.of(owner)) is not None:
-            self.drop(retained, owner)
+            self.abandon(retained, owner)
 
-    def drop(self, retained: RetainedGrant, owner: Any) -> None:
+    def abandon(self, retained: RetainedGrant, owner: Any) -> None:
         """Taking or leaving the lock was interrupted: the owner is not inside, and what it released is released."""
         if retained.state.owner == owner:
             retained.state.leave(owner)
@@ -250,7 +250,7 @@ class ThreadRetaking(ThreadHandle):
         except QuorateError:
             raise
         except BaseException:
-            self._holders.undo(get_ident(), 0)
+            self._holders.abandon_above(get_ident(), 0)
             raise
 
     def __enter__(self) -> Any:
@@ -262,7 +262,7 @@ class ThreadRetaking(ThreadHandle):
         except QuorateError:
             raise
         except BaseException:
-            self._holders.undo(get_ident(), 0)
+            self._holders.abandon_above(get_ident(), 0)
             raise
 
     def _exit(self, left: list[Block], value: BaseException | None) -> None:

@@ -62,7 +62,8 @@ class DistributedLock:
             self._held.add(name, owner, lock)
             return lock.token
         except BaseException:
-            lock._holders.drop_all()
+            if (acquisition := lock._holders.of(None)) is not None:
+                lock._holders.abandon(acquisition)
             raise
 
     def release(self, key: Key, token: int | None = None, *, timeout: float | None = None) -> None:
@@ -76,7 +77,8 @@ class DistributedLock:
         try:
             lock.release(timeout, token=lock.token)
         except BaseException:
-            lock._holders.drop_all()
+            if (acquisition := lock._holders.of(None)) is not None:
+                lock._holders.abandon(acquisition)
             raise
 
     def held(self, key: Key) -> bool:
