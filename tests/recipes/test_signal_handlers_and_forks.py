@@ -105,6 +105,15 @@ def test_handler_can_close_the_client_at_any_line(one_node: quorate.Node, work: 
     assert_no_interruption_blocks(one_node, WORK[work], lambda client: client.close())
 
 
+@pytest.mark.native
+def test_session_that_opens_during_the_close_is_closed_too(one_node: quorate.Node) -> None:
+    with one_node.client() as client:
+        opening = client._core.backend.open_session(300.0, "", 30.0)
+        answer = next(opening).wait()
+    with pytest.raises(quorate.Rejected, match="closed"):
+        opening.send(answer)
+
+
 @pytest.mark.parametrize("work", WORK)
 def test_handler_can_use_the_client_at_any_line(one_node: quorate.Node, work: str) -> None:
     def handler(client: quorate.Client) -> None:

@@ -417,11 +417,12 @@ class NativeBackend(BaseBackend):
             _, result = yield client_session.opening
             checked(Result.decode(result))
             yield from full_leases.catch_up(self, client_session, timeout)
+            self._client_sessions[client_session.id] = client_session
+            self._check_open()  # close() may have run meanwhile, and did not see this session
         except BaseException:
             with contextlib.suppress(QuorateError):
                 client_session.close(timeout)
             raise
-        self._client_sessions[client_session.id] = client_session
         self._opened_after[client_session] = self.rollbacks
         opened: ClientSession = client_session
         return opened
