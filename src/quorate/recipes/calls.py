@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import queue
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextvars import ContextVar
@@ -66,7 +67,10 @@ class Caller(Protocol):
         return
 
     def start(self, name: str, callback: Callable[..., Any], *arguments: Any, is_vital: bool = False) -> Reply[Outcome]:
-        """Begin a call. A failure is logged with ``name``. A vital call is made even if the event loop ends."""
+        """Begin a call. A failure is logged with ``name``.
+
+        A vital call follows each other one, and is made even if the event loop or the program ends.
+        """
 
     def cancel(self) -> None:
         """Cancel the current call, if it is a coroutine."""
@@ -94,6 +98,7 @@ class ThreadCaller(Caller):
 
     def __init__(self) -> None:
         self._thread: int | None = None
+        self._reserve: queue.SimpleQueue[Callable[[], None]] | None = None  # of a thread that waits for the vital call
 
     def start(self, name: str, callback: Callable[..., Any], *arguments: Any, is_vital: bool = False) -> Reply[Outcome]:
         """See :class:`Caller`."""
@@ -110,12 +115,26 @@ class ThreadCaller(Caller):
                 self._thread = None
                 ended.set(outcome)
 
-        CallbackThread().call(call)
+        reserve, self._reserve = self._reserve, None if is_vital else _reserve_thread()
+        if reserve is None:
+            CallbackThread().call(call)
+        else:
+            reserve.put(call)
         return ended
 
     def is_inside(self) -> bool:
         """See :class:`Caller`."""
         return self._thread == threading.get_ident()
+
+
+def _reserve_thread() -> queue.SimpleQueue[Callable[[], None]] | None:
+    """Start a thread for one later call, because Python 3.12 starts none while the program exits."""
+    calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+    try:
+        threading.Thread(target=lambda: calls.get()(), name="quorate-callback", daemon=True).start()
+    except RuntimeError:  # no more threads
+        return None
+    return calls
 
 
 @final
