@@ -87,8 +87,9 @@ static void take_part(reader *input, const command *transaction, command_part *o
     memset(out, 0, sizeof *out);
     out->operation = take_u8(input);
     uint8_t flags = take_u8(input);
-    int has_ttl = flags == PART_TTL && ((out->operation == OPERATION_PUT && (transaction->flags & COMMAND_TTL)) ||
-                                        (out->operation == OPERATION_INCREMENT && (transaction->flags & COMMAND_KEPT_TTL)));
+    int may_have_ttl = (out->operation == OPERATION_PUT && (transaction->flags & COMMAND_TTL)) ||
+                       (out->operation == OPERATION_INCREMENT && (transaction->flags & COMMAND_KEPT_TTL));
+    int has_ttl = flags == PART_TTL && may_have_ttl;
     out->owned = flags == PART_OWNED && (out->operation == OPERATION_PUT || out->operation == OPERATION_INCREMENT);
     if (!input->wrong && flags && !out->owned && !has_ttl)
         input->wrong = "a part of a transaction with flags that it cannot have";

@@ -40,8 +40,8 @@ static inline uint8_t *item_value_to_fill(item *row) { return row->bytes + row->
 static inline item *item_retain(const item *row) { return (item *)buffer_retain((buffer *)(uintptr_t)row); }
 static inline void item_release(const item *row) { buffer_release((buffer *)(uintptr_t)row); }
 
-/* A time to live follows the value, so that it takes no room in the items that have none. It is u64 milliseconds. A kept
- * one, which later writes do not begin again, is followed by the u64 revision at which it began. */
+/* A time to live follows the value, so that it takes no room in the items that have none. It is u64 milliseconds. A
+ * kept one, which later writes do not begin again, is followed by the u64 revision at which it began. */
 enum { ITEM_TTL_BYTES = 8, ITEM_KEPT_TTL_BYTES = 16 };
 static inline uint32_t item_ttl_bytes(const item *row) {
     return row->length - ((uint32_t)ITEM_FIXED + row->key_length + row->value_length);

@@ -35,9 +35,10 @@ def client():
 
 
 WRITES = {
-    "put": lambda client, **options: client.put("k", b"v", **options),
-    "compare_and_set": lambda client, **options: client.compare_and_set("k", b"v", 0, **options),
-    "transaction": lambda client, **options: client.transaction().then(op.put("k", b"v", **options)).commit(),
+    "increment": lambda client, **options: client.increment("k", **options),
+    "put": lambda client, **options: client.put("k", b"1", **options),
+    "compare_and_set": lambda client, **options: client.compare_and_set("k", b"1", 0, **options),
+    "transaction": lambda client, **options: client.transaction().then(op.put("k", b"1", **options)).commit(),
 }
 
 
@@ -49,7 +50,7 @@ def test_key_expires_no_earlier_than_its_ttl(client, write):
         assert WRITES[write](client, ttl=0.1)
         events = [watch.next(PATIENCE) for _ in range(2)]
     assert time.monotonic() - sent_at >= 0.1
-    assert [(event.kind, event.value) for event in events] == [(EventKind.PUT, b"v"), (EventKind.EXPIRE, b"v")]
+    assert [(event.kind, event.value) for event in events] == [(EventKind.PUT, b"1"), (EventKind.EXPIRE, b"1")]
     assert client.get("k") is None
 
 

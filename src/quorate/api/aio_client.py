@@ -268,15 +268,20 @@ class Client:
         key: Key,
         by: int = 1,
         *,
+        ttl: float | None = None,
         if_fence: Fence | None = None,
         session: AsyncSession | None = None,
         timeout: float | None = None,
     ) -> int:
         """Add to a key that holds a 64-bit decimal integer, and return the sum. A missing key counts as 0.
 
-        Raises Rejected if the value is not such a number, or if the sum does not fit.
+        With ``ttl``, a key that this call creates is deleted after so many seconds. An existing key keeps its deadline,
+        or stays without one. An increment without ``ttl`` removes the deadline, like any other write.
+
+        Raises Rejected if the value is not such a number, or if the sum does not fit. With ``ttl``, raises Unsupported
+        on other services, and until all members support it.
         """
-        operation = op.increment(key, by)
+        operation = op.increment(key, by, ttl=ttl)
         return await self._runner.run(
             self._core.write(operation, timeout, if_fence, session and session._client_session)
         )
