@@ -106,6 +106,16 @@ def test_restarted_node_keeps_its_socket_and_the_secret_of_the_environment(root,
     assert not os.listdir(root / "new")
 
 
+def test_secret_is_reloaded_after_its_link_was_pruned(root):
+    create_secret(root)
+    with quorate.Node("a", data_dir="data", listen="127.0.0.1:0", secret="key") as node:
+        (root / "key").unlink()
+        prune(root)
+        leave(root)
+        create_secret(root)
+        assert node.reload_secret()
+
+
 def test_first_start_chooses_the_directory(root):
     node = quorate.Node("a", data_dir="data")
     leave(root)

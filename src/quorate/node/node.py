@@ -322,7 +322,9 @@ class NativeNode:
                 "cannot replace the secret of a node that started without one; restart it with --secret FILE (secret=)"
             )
         before = run.secret.lines, run.secret.refused
-        newer = run.secret.again()
+        # A deployment may have removed the link through which the file was read.
+        linked = None if os.path.exists(run.secret.path) else read_secret(self._secret_path)
+        newer = linked if linked is not None and linked.is_cluster else run.secret.again()
         run.replace_secret(newer)
         warn_of_readers(newer.path)
         return bool((newer.lines, newer.refused) != before)
