@@ -157,6 +157,10 @@ def releases(session: nox.Session) -> None:
             report(output.splitlines())
             if "SKIPPED" in output:
                 session.error(f"checks of release {release} were skipped: install PostgreSQL")
+        for added in sorted(Path().glob("*-added")):  # checks that were written after a later release broke them
+            session.run("sha256sum", "--check", "--strict", "--quiet", f"{added}.sha256")
+            for script in sorted(added.glob("*.py")):
+                session.run("python", script, silent=True)
 
 
 @nox.session

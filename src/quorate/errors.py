@@ -22,8 +22,8 @@ This module imports nothing else of Quorate. The tree is part of the public inte
 
 from __future__ import annotations
 
-from functools import cached_property
 from typing import Any
+from weakref import WeakKeyDictionary
 
 __all__ = [
     "AccessDenied",
@@ -75,10 +75,27 @@ class QuorateError(Exception):
 class NotHappened(QuorateError):
     """The operation did not happen: nothing was written to the log. It is safe to retry."""
 
-    @cached_property
+    @property
     def holders(self) -> list[Any]:
         """A :class:`Claim` for each holder of a lock that was not granted, at most 100. Empty for other causes."""
-        return []
+        holders: list[Any] = _holders.get(self, []) if type(self) is NotHappened else vars(self).get("holders", [])
+        return holders
+
+    @holders.setter
+    def holders(self, holders: list[Any]) -> None:
+        if type(self) is NotHappened:
+            _holders[self] = holders
+        else:  # a program's subclass may have its own attribute of this name
+            vars(self)["holders"] = holders
+
+    def __reduce__(self) -> str | tuple[Any, ...]:
+        if type(self) is NotHappened and self.holders:
+            return NotHappened, self.args, {**vars(self), "holders": self.holders}
+        return super().__reduce__()
+
+
+_holders: WeakKeyDictionary[NotHappened, list[Any]] = WeakKeyDictionary()
+"""Claims stay out of ``vars(error)``, which programs log as JSON. A slot would forbid a second base such as OSError."""
 
 
 class NotLeader(NotHappened):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pickle
+
 import pytest
 
 import quorate
@@ -55,3 +57,22 @@ def test_errors_have_attributes() -> None:
     assert (failed.type, failed.text) == ("KeyError", "'x'")
     pending = quorate.RequestTimeout()
     assert quorate.SessionLost(outcome=pending).outcome is pending
+
+
+def test_holders_survive_pickling_but_stay_out_of_vars() -> None:
+    with quorate.local() as client, client.semaphore("lock", 1).acquire():
+        with pytest.raises(quorate.NotHappened) as refused, client.semaphore("lock", 1).acquire(timeout=0):
+            pass
+        holders = client.semaphore("lock", 1).holders()
+    for error in refused.value, pickle.loads(pickle.dumps(refused.value)):
+        assert ([claim.token for claim in error.holders], vars(error)) == ([holders[0].token], {})
+
+
+def test_subclass_of_a_program_may_have_its_own_holders() -> None:
+    class Busy(quorate.NotHappened, TimeoutError):
+        pass
+
+    error = Busy()
+    assert (error.holders, vars(error)) == ([], {})
+    error.holders = ["anna"]
+    assert (error.holders, vars(error)) == (["anna"], {"holders": ["anna"]})

@@ -122,8 +122,22 @@ def test_boolean_keeps_its_value():
         assert q.App("shop").queue("mail", behind=True).behind == 1
 
 
-@pytest.mark.parametrize("value", [True, False])
-@pytest.mark.parametrize("name", ["retention", "failed_retention", "min_retention"])
+@pytest.mark.parametrize("name", ["retention", "failed_retention"])
+def test_false_retention_is_zero(name):
+    app = q.App("shop")
+    with pytest.warns(RuntimeWarning, match=f"{name}=False counts as 0") as caught:  # noqa: PT031
+        app.task(lambda: None, name="inherits", queue=app.queue("mail", **{name: False}))
+        app.task(lambda: None, name="overrides", queue=app.queue("video", **{name: 1e8}), **{name: False})
+        of_workflow = parse_retentions(**{"retention": 1, "failed_retention": 1, "min_retention": None, name: False})
+        of_django = parse_options({name: 1e8, "queues": {"default": {name: False}}}, []).queues["default"]
+    assert [getattr(options, name) for options in (*programs_of(app.definitions), of_workflow, of_django)] == [0] * 4
+    assert len(caught) == 4
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("retention", True), ("failed_retention", True), ("min_retention", True), ("min_retention", False)],
+)
 def test_boolean_retention_gets_the_default(name, value):
     def declare(of_queue, of_task):
         app = q.App("shop")
@@ -141,9 +155,9 @@ def test_boolean_retention_gets_the_default(name, value):
 
 
 @pytest.mark.parametrize("value", [True, False])
-def test_boolean_erases_neither_keys_nor_results(value):
+def test_boolean_erases_no_keys_and_true_no_results(value):
     app = q.App("shop")
-    with pytest.warns(RuntimeWarning, match=f"(expire|retention)={value} is ignored"):
+    with pytest.warns(RuntimeWarning, match=f"(expire|retention)={value} (is ignored|counts as 0)"):
 
         @app.sharded(expire=value)
         class Cart(q.Component[str]):
@@ -151,7 +165,7 @@ def test_boolean_erases_neither_keys_nor_results(value):
             async def add(self) -> None: ...
 
     assert app.definitions["Cart"].expire is None
-    assert app.definitions["Cart"].methods["add"].retention == RETENTION_SECONDS
+    assert app.definitions["Cart"].methods["add"].retention == (RETENTION_SECONDS if value else 0)
 
 
 @pytest.mark.parametrize("listen", ["None", "localhost", "127.0.0.1:", "127.0.0.1:http", 7500, False])

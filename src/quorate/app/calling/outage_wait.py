@@ -28,7 +28,7 @@ from quorate.app.model.retry import backoff
 from quorate.app.model.threads import current_place
 from quorate.errors import Indeterminate, QuorateError, SessionLost, Unreachable
 
-__all__ = ["OutageWait", "begin_outage_wait", "within_timeout"]
+__all__ = ["OutageWait", "begin_blocking_wait", "begin_outage_wait", "within_timeout"]
 
 T = TypeVar("T")
 
@@ -50,6 +50,13 @@ def begin_outage_wait(timeout: float | None = None) -> OutageWait | None:
     if type(context) is not StepContext or context.deadline is None or context.deadline <= time.monotonic():
         return None
     return OutageWait(context, context.deadline, None if isinstance(timeout, DefaultTimeout) else timeout)
+
+
+def begin_blocking_wait(timeout: float | None = None) -> OutageWait | None:
+    """Do the same for a request that blocks its thread. It gets no wait if that would block the worker's event loop."""
+    context, loop = current.get(), asyncio._get_running_loop()
+    is_on_loop = loop is not None and type(context) is StepContext and loop is context.runtime.loop
+    return None if is_on_loop else begin_outage_wait(timeout)
 
 
 async def within_timeout(requests: Coroutine[Any, Any, T], seconds: float) -> T:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from django.db import InterfaceError, OperationalError
 
-from quorate.app.calling.outage_wait import begin_outage_wait
+from quorate.app.calling.outage_wait import begin_blocking_wait
 from quorate.app.core.transient import is_transient
 from quorate.app.database.errors import may_be_disconnect
 from quorate.errors import QuorateError
@@ -29,7 +29,7 @@ def wait_for_database(connection: Any, request: Callable[[], T]) -> T:
     is_in_transaction = connection.in_atomic_block or not (
         connection.settings_dict["AUTOCOMMIT"] if connection.connection is None else connection.autocommit
     )
-    if is_in_transaction or connection.vendor != "postgresql" or (wait := begin_outage_wait()) is None:
+    if is_in_transaction or connection.vendor != "postgresql" or (wait := begin_blocking_wait()) is None:
         return request()
     while True:
         try:
@@ -43,7 +43,7 @@ def wait_for_database(connection: Any, request: Callable[[], T]) -> T:
 
 def wait_for_workers(request: Callable[[], T], lacks_workers: Callable[[], bool]) -> T:
     """Return the result of a read. In an attempt, repeat it, unless it has failed only because no worker runs."""
-    if (wait := begin_outage_wait()) is None:
+    if (wait := begin_blocking_wait()) is None:
         return request()
     is_outage = False
     while True:

@@ -8,8 +8,8 @@ from datetime import timedelta
 from types import FunctionType, GenericAlias
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
-from quorate._switches import default_if_boolean, warn_if_boolean
-from quorate.app.core.durations import Duration, to_seconds
+from quorate._switches import warn_if_boolean
+from quorate.app.core.durations import Duration, replace_boolean_retention, to_seconds
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.records.slots import Declaration
 from quorate.app.limits.limit import Limit
@@ -70,9 +70,9 @@ def parse_retentions(
 
     ``min_retention`` may exceed ``retention``, because a task with a short retention may inherit it from its queue.
     """
-    retention = default_if_boolean("retention", retention, RUN_RETENTION)
-    failed_retention = default_if_boolean("failed_retention", failed_retention, None)
-    min_retention = default_if_boolean("min_retention", min_retention, None)
+    retention = replace_boolean_retention("retention", retention, RUN_RETENTION)
+    failed_retention = replace_boolean_retention("failed_retention", failed_retention, None)
+    min_retention = replace_boolean_retention("min_retention", min_retention, None)
     seconds = to_seconds(retention, "retention", may_be_infinite=True)
     return Retentions(
         seconds,
@@ -82,12 +82,13 @@ def parse_retentions(
 
 
 def without_boolean_retentions(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Warn of each retention that is True or False, and leave it out, so that the inherited value applies."""
-    return {
-        name: value
+    """Replace each retention that is True or False. Leave out an ignored one, so that the inherited value applies."""
+    ignored = object()
+    replaced = {
+        name: replace_boolean_retention(name, value, ignored) if name in Retentions._fields else value
         for name, value in options.items()
-        if name not in Retentions._fields or default_if_boolean(name, value, None) is value
     }
+    return {name: value for name, value in replaced.items() if value is not ignored}
 
 
 def define_workflow(

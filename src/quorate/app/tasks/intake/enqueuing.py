@@ -19,7 +19,7 @@ from quorate import aio
 from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.api.core import Core
-from quorate.app.calling.outage_wait import begin_outage_wait
+from quorate.app.calling.outage_wait import begin_blocking_wait, begin_outage_wait
 from quorate.app.core._core import StepContext, new_message_id
 from quorate.app.core.django_tests import environment_url, inherited_url, is_refused, refuse_real_url
 from quorate.app.core.durations import FOREVER_SECONDS, DefaultTimeout, Duration, to_seconds
@@ -224,7 +224,7 @@ class Enqueuing:
             if asyncio._get_running_loop() is not None:
                 raise ConfigError(f"{self._task}.enqueue() cannot wait for this key's commits here: await aenqueue()")
             wait(resolve(barrier()))
-        if (outage_wait := begin_outage_wait(self._timeout)) is None:
+        if (outage_wait := begin_blocking_wait(self._timeout)) is None:
             self._write(self._timeout)
         else:
             outage_wait.write_sync(self._write)
