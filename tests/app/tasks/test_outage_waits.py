@@ -1,6 +1,7 @@
 """What ends the wait of an attempt's request. backends/test_chained_tasks.py has the requests that outlast outages."""
 
 import asyncio
+import importlib
 import types
 
 import pytest
@@ -8,9 +9,10 @@ import pytest
 import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
+from app.support.paths import APPS
 from quorate.app.core.durations import DefaultTimeout
 from quorate.errors import AccessDenied, ConnectionLost, NoQuorum, QuorateError, RequestTimeout
-from quorate.testing import run_app
+from quorate.testing import ProcessCluster, run_app
 
 SHORT = DefaultTimeout(0.5)
 
@@ -98,3 +100,22 @@ async def test_refusal_does_not_hide_that_an_earlier_write_may_be_stored(app):
     async with run_app(app):
         fail_writes(app, iter([stored_before(ConnectionLost("no answer"), 1), stored_before(AccessDenied("no"), 1)]))
         assert await first.execute() == "ConnectionLost after 2"
+
+
+@pytest.mark.parametrize("task", ["in_thread", "in_child"])
+@pytest.mark.parametrize(("begin", "end"), [("kill", "restart"), ("pause", "resume")])
+@in_event_loop
+async def test_enqueue_that_times_out_in_an_outage_uses_up_no_attempt(task, begin, end, tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(APPS)
+    code = importlib.import_module("impatient_app")
+    with ProcessCluster(1) as cluster:
+        async with code.app.run(cluster.url, processes=1, ttl=PATIENCE):
+            with pytest.raises(QuorateError, match="raised by the task itself"):
+                await (await code.pretend_outage.at(timeout=PATIENCE).start()).result(timeout=PATIENCE)
+            run = await getattr(code, task).at(timeout=PATIENCE).start(str(tmp_path))
+            await until((tmp_path / "began").exists)
+            getattr(cluster, begin)("a")
+            (tmp_path / "go").touch()
+            await until((tmp_path / "tried").exists)
+            getattr(cluster, end)("a")
+            assert await run.result(timeout=PATIENCE)

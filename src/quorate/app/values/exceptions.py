@@ -48,7 +48,15 @@ from quorate.mapping import models
 if sys.version_info >= (3, 14):
     import annotationlib
 
-__all__ = ["Exceptions", "free_locals", "is_from_stop_signal", "is_outage_or_refusal", "log_traceback", "members_of"]
+__all__ = [
+    "Exceptions",
+    "PreventedInChild",
+    "free_locals",
+    "is_from_stop_signal",
+    "is_outage_or_refusal",
+    "log_traceback",
+    "members_of",
+]
 
 DECLARED_BYTES_MAX: Final = VALUE_BYTES_MAX // 4
 """The size limit of an encoded ``@app.error`` exception.
@@ -85,6 +93,10 @@ def is_from_stop_signal(error: BaseException) -> bool:
     )
 
 
+class PreventedInChild(Exception):
+    """Stands for an error of a child process for which :func:`is_outage_or_refusal` was true there."""
+
+
 def is_outage_or_refusal(error: BaseException) -> bool:
     """Return whether an error comes from an outage or a refusal by Quorate, as opposed to a failure of user code.
 
@@ -93,6 +105,8 @@ def is_outage_or_refusal(error: BaseException) -> bool:
     """
     if isinstance(error, CallFailed):  # raised by a nested call
         return error._is_prevented or not error._has_run
+    if isinstance(error, PreventedInChild):
+        return True
     if members := members_of(error):
         return all(map(is_outage_or_refusal, members))
     if not (is_transient(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):

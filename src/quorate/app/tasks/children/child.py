@@ -44,7 +44,7 @@ from quorate.app.tasks.children.frames import read_frame, to_frame
 from quorate.app.tasks.children.process_groups import GroupChange, OwnGroup
 from quorate.app.tasks.children.settings import ChildState
 from quorate.app.tasks.intake.enqueuing import enqueue_through
-from quorate.app.values.exceptions import free_locals
+from quorate.app.values.exceptions import free_locals, is_outage_or_refusal
 from quorate.app.values.tracebacks import format_traceback
 from quorate.errors import CallFailed, ConfigError
 
@@ -103,6 +103,8 @@ class AttemptOutcome(NamedTuple):
     sentry_scope: bytes = b""
     class_path: tuple[str, str] | None = None
     """The module and the qualified name of the error's class."""
+    is_prevented: bool = False
+    """Whether the error comes from an outage or a refusal, and so uses up no attempt."""
 
 
 class ChildSettings(NamedTuple):
@@ -303,7 +305,7 @@ def _describe_error(error: BaseException, program: Any) -> AttemptOutcome:
     return AttemptOutcome(
         "error", b"", type(error).__name__, exceptions.text_of(error), format_traceback(error, exceptions),
         is_retried=program.task_step.policy.retry.covers(error), sentry_scope=export_sentry_scope(),
-        class_path=(type(error).__module__, type(error).__qualname__),
+        class_path=(type(error).__module__, type(error).__qualname__), is_prevented=is_outage_or_refusal(error),
     )  # fmt: skip
 
 

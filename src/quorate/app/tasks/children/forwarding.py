@@ -14,6 +14,7 @@ from typing import Any, TypeAlias, final
 
 from quorate.app.tasks.children.frames import read_frame, receive_frame, to_frame
 from quorate.app.tasks.intake.rows import Rows
+from quorate.app.values.exceptions import is_outage_or_refusal
 from quorate.errors import ConnectionLost, QuorateError
 
 __all__ = ["StoreRows", "WorkerDestination", "serve_child"]
@@ -60,6 +61,7 @@ async def serve_child(connection: socket.socket, store: StoreRows) -> None:
             try:
                 await store(rows, timeout)
             except QuorateError as error:
+                error._is_from_store = is_outage_or_refusal(error)  # the child gets no traceback to judge it by
                 answer = to_frame((error,))
             else:
                 answer = to_frame((None,))

@@ -49,6 +49,7 @@ from quorate.app.tasks.children.process_groups import EXIT_POLL_SECONDS, GroupCh
 from quorate.app.tasks.children.spawning import read_exit_code, start_process
 from quorate.app.tasks.processes import ProcessDied
 from quorate.app.transport.waiting import wait_for
+from quorate.app.values.exceptions import PreventedInChild
 from quorate.app.values.forwarding import forwarded_result
 from quorate.app.values.tracebacks import ChildTraceback
 from quorate.app.workflows.attempts.engine import Engine
@@ -518,8 +519,11 @@ def _restore_error(outcome: AttemptOutcome, context: Any) -> Exception:
     attributes: dict[str, Any] = dict(zip(("__module__", "__qualname__"), outcome.class_path or (), strict=False))
     if outcome.was_signaled:
         attributes["returncode"] = -signal.SIGTERM  # see is_from_stop_signal()
-    declared: Exception | None = context.runtime.extensions.exceptions.restore(failure)
-    return declared or mark_retried(type(outcome.type, (Exception,), attributes)(outcome.text), outcome.is_retried)
+    declared: Exception | None = (
+        None if outcome.is_prevented else context.runtime.extensions.exceptions.restore(failure)
+    )
+    base = PreventedInChild if outcome.is_prevented else Exception
+    return declared or mark_retried(type(outcome.type, (base,), attributes)(outcome.text), outcome.is_retried)
 
 
 def _describe_exit(code: int) -> ProcessDied:
