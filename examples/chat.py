@@ -1,7 +1,7 @@
 """A chat whose readers miss no line, also when its room moves to another worker: `quorate up -- python chat.py`."""
 
 import asyncio
-import contextlib
+import sys
 from collections.abc import AsyncIterator
 
 import quorate
@@ -37,10 +37,15 @@ class Room(q.Component[str]):
 async def read(room: str) -> AsyncIterator[str]:
     last = 0
     while True:
-        with contextlib.suppress(quorate.Indeterminate):  # the room has moved, or is quiet
+        try:
             async for number, text in Room.at(room, timeout=60).follow(last):
                 last = number
                 yield text
+        except quorate.Indeterminate:  # the room has moved, or is quiet
+            continue
+        except (quorate.NotHappened, quorate.CallFailed) as error:  # in an outage, it has no owner or cannot read
+            print(f"reconnecting: {error}", file=sys.stderr)
+        await asyncio.sleep(1)
 
 
 async def main() -> None:

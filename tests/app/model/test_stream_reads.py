@@ -7,6 +7,7 @@ import contextlib
 import runpy
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -160,3 +161,21 @@ async def test_readers_of_the_guides_chat_miss_no_line_through_moves(rig):
                     readers.append(asyncio.ensure_future(read_all()))
                 await room.at("lobby", timeout=PATIENCE).say(line)
         assert await asyncio.gather(*readers) == [lines] * 30
+
+
+@rigged
+async def test_reader_of_the_guides_chat_outlasts_an_outage_beyond_its_timeout(rig):
+    chat = runpy.run_path(str(Path(__file__).parents[3] / "examples/chat.py"))
+    app, room, references = chat["app"], chat["Room"], []
+
+    def impatient_at(key, timeout):
+        references.append(room.at(key, timeout=timeout if references else 0.05))
+        return references[-1]
+
+    chat["read"].__globals__["Room"] = SimpleNamespace(at=impatient_at)
+    async with app.connect(rig.client), contextlib.aclosing(chat["read"]("lobby")) as texts:
+        reader = asyncio.ensure_future(anext(texts))
+        await until(lambda: len(references) > 1 or reader.done())
+        async with app.run(rig.client, ttl=PATIENCE):
+            await references[-1].say("back")
+            assert await reader == "back"
