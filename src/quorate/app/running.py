@@ -290,7 +290,7 @@ class Running:
 
         Only components that define :meth:`Component.health` are asked.
         """
-        return {} if self.host is None else await checks.KeyChecks(self.host).ask_all()
+        return {} if self.host is None else await self.caller.home.run(checks.KeyChecks(self.host).ask_all())
 
     async def wait_for_signal(self) -> signal.Signals:
         """Wait for SIGTERM or SIGINT. Leaving the block of ``app.run()`` afterwards hands all slots over."""

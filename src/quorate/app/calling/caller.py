@@ -11,7 +11,7 @@ import copy
 import math
 import time
 import weakref
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from typing import Any, Final, NoReturn, final
 
 import msgspec
@@ -19,6 +19,7 @@ import msgspec
 from quorate._forks import after_fork
 from quorate.app.calling import refusals
 from quorate.app.calling.arrival import WAIT_FOR_RUN_METHOD, wait_for_run
+from quorate.app.calling.home_loop import HomeLoop
 from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.outage_wait import OutageWait, begin_outage_wait
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
@@ -86,6 +87,7 @@ class Caller(BaseCaller):
     def __init__(self, watcher: TableWatcher, peers: Peers, extensions: Extensions) -> None:
         super().__init__(random_id(8), watcher.table, peers.by_worker, extensions)
         self._loop = asyncio.get_running_loop()
+        self.home: Final = HomeLoop()
         self._watcher = watcher
         self._peers = peers
         self._pacer = Pacer()
@@ -97,7 +99,7 @@ class Caller(BaseCaller):
 
     def end(self, reason: str) -> None:
         """Make no more calls. References may outlive the app, and their calls raise ConfigError with this reason."""
-        self._ended = reason
+        self._ended = self.home.ended = reason
 
     def _check_peers(self) -> None:
         if self._checked_changes != self._table.placement_changes:
@@ -177,8 +179,7 @@ class Caller(BaseCaller):
         """Serve a call after the end of the app, or from a thread that has a connection of its own."""
         if self._ended:
             raise ConfigError(f"{reference!r}: {self._ended}")
-        elsewhere = asyncio.run_coroutine_threadsafe(self.call(reference, method, arguments, named), self._loop)
-        return await asyncio.wrap_future(elsewhere)
+        return await self.home.move(self.call(reference, method, arguments, named))
 
     async def _inherit(self, outgoing: Outgoing, context: Context | None) -> None:
         """Complete a call that is nested or has an ``idempotency_key``, and wait for its turn if it has one."""
@@ -472,10 +473,15 @@ class Caller(BaseCaller):
 
     async def stream(
         self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
-    ) -> AsyncIterator[Any]:
+    ) -> AsyncGenerator[Any, None]:
         """Yield the values of a stream. The reference's timeout applies to each value."""
         if self._ended:
             raise ConfigError(f"{reference!r}: {self._ended}")
+        if not self.home.is_here:
+            with self.home.reading(self.stream(reference, method, arguments, named)) as read:
+                while values := await read():
+                    yield values.pop()
+            return
         try:
             answers: asyncio.Queue[Answer] = asyncio.Queue()  # bounded by the credits
             peer, call, answer = await self._open_stream(
@@ -557,6 +563,8 @@ class Caller(BaseCaller):
         queue."""
         if self._ended:
             raise ConfigError(self._ended)
+        if not self.home.is_here:
+            return await self.home.move(self.broadcast(topic, value))
         context = current.get()
         if context is not None:
             if refusal := read_only_refusal(context):

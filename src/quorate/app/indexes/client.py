@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
-from threading import get_ident
 from typing import Any, Final, final
 
 import msgspec
@@ -42,8 +40,6 @@ class IndexClient:
         self.serve: Callable[[SearchRequest], Any] | None = None
         """Answers a search without a message, if this process is a worker."""
         self._caller = caller
-        self._loop = asyncio.get_running_loop()
-        self._thread = get_ident()
 
     async def ask(self, worker: str, request: IndexRequest, result: Any, seconds: float) -> Any:
         """Send a request to one worker, and return its answer as the type ``result``."""
@@ -54,8 +50,8 @@ class IndexClient:
 
     async def search(self, request: SearchRequest, result: Any) -> Any:
         """Return the answer of any worker that can serve a request. Raises NotHappened or InvalidArgument."""
-        if get_ident() != self._thread:
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.search(request, result), self._loop))
+        if not self._caller.home.is_here:
+            return await self._caller.home.move(self.search(request, result))
         context = current.get()
         if context is not None and context.barrier is not None:  # so the search sees a pipelined key's writes
             await context.barrier()

@@ -242,7 +242,7 @@ class RemoteClient(PermitClient):
         )
         asked_at = time.monotonic()
         with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
-            async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:  # type: ignore[type-var]
+            async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:
                 async for turns in stream:
                     if not host.is_alive():
                         # This worker's session may have ended, and the server may have granted these permits to others.

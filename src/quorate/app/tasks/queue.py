@@ -100,6 +100,9 @@ class TaskQueue:
 
     async def _count(self) -> QueueStatus:
         connection = await self._connect()
+        return await connection.caller.home.run(self._count_through(connection))
+
+    async def _count_through(self, connection: AppConnection) -> QueueStatus:
         table = connection.watcher.table
         if counters := counters_of(table):
             request = CountQueues(self.name, wants_fresh=True)
@@ -118,7 +121,7 @@ class TaskQueue:
         if task is not None and not (callable(task) and task in self._task_names):
             raise InvalidArgument(f"invalid task {task!r}: expected a task of the queue {self.name}, or None for all")
         connection, name = await self._connect(), pause_name(self.name, self._task_names.get(task))
-        await store_pause(connection.client, connection.watcher, name, is_paused=is_paused)
+        await connection.caller.home.run(store_pause(connection.client, connection.watcher, name, is_paused=is_paused))
 
     async def _connect(self) -> AppConnection:
         if (context := current.get()) is not None and context.barrier is not None:
