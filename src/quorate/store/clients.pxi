@@ -2,11 +2,12 @@
 
 A client is the part before the first ``@`` of a session's label. In a cluster with a secret, this is the name of the grant,
 because the nodes refuse other labels (csrc/rights.h). A session with another label is a client of its own: it has the limits of
-a session.
+a session. The label is used because nothing else in the log stays the same when a service restarts.
 
 A key counts for the client that wrote it last, also after the end of its session. A row of KEYS has no room for a name, so each
 client has a number as long as it has a session or a key. The rows of SESSIONS have this number too. Everything else here is
-counted from the rows.
+counted from the rows. Counting keys by prefix would be no simpler, and several grants may share a prefix. A client with a grant
+must write within a session, so that the writer is always known.
 
     CLIENTS  u16 number -> name
 """
