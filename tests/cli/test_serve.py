@@ -56,7 +56,7 @@ def test_node_starts_answers_over_http_and_stops(tmp_path: Path) -> None:
         assert node.end(signal.SIGINT) == 0
         assert [line.split(" ", 2)[1] for line in [*node.seen, *node.lines()]] == ["INFO"] * 3  # no other lines
     with Command(*arguments, cwd=tmp_path) as again:
-        assert "data_dir=data" in again.line("started")
+        assert f"data_dir={tmp_path / 'data'} " in again.line("started")
         assert again.end(signal.SIGTERM) == 0
 
 
