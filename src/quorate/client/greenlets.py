@@ -64,6 +64,9 @@ class _Answers:
         return entry
 
     def _wake(self) -> None:
+        if self.process != os.getpid():  # the hub has survived a fork, and would take the parent's wake-ups
+            self._readable.stop()
+            return
         for key, _, _ in self._completions.drain():
             self._waiting.pop(key)[1].set()
         if not self._waiting:

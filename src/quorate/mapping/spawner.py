@@ -10,13 +10,15 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import os
 import threading
+import time
 import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, final
 
 from quorate._forks import after_fork, resume_in_child
-from quorate.client.flow import Flow
+from quorate.client.flow import Flow, Step
 from quorate.errors import InvalidArgument, QuorateError
 from quorate.recipes.context import TaskRunner, ThreadRunner, ThreadWatchRunner
 
@@ -53,6 +55,26 @@ def _call_in_thread(function: Callable[[], Any], on_done: Callable[[Any], None])
     threading.Thread(target=work, name="quorate-check", daemon=True).start()
 
 
+def _only_in_this_process(flow: Flow[None]) -> Flow[None]:
+    """Never resume a flow in a forked child. Threads end at a fork, but the greenlets of gevent survive it."""
+    process = os.getpid()
+    resume: Callable[[Any], Step] = flow.send
+    outcome = None
+    while os.getpid() == process:
+        try:
+            step = resume(outcome)
+        except StopIteration:
+            return
+        finally:
+            outcome = None  # frees a large answer, and keeps an error out of a reference cycle
+        try:
+            resume, outcome = flow.send, (yield step)
+        except BaseException as error:
+            resume, outcome = flow.throw, error
+    while True:  # ending the flow would undo the work of the parent
+        time.sleep(3600)
+
+
 @final
 class _ThreadJob:
     def __init__(self, runner: ThreadWatchRunner, make_flow: Callable[[], Flow[None]], name: str) -> None:
@@ -69,7 +91,7 @@ class _ThreadJob:
 
     def _work(self) -> None:
         try:
-            self._runner.run(self._make_flow())
+            self._runner.run(_only_in_this_process(self._make_flow()))
         except QuorateError as error:
             _log.warning("%s ended: %s", self._name, error)
         except Exception:
