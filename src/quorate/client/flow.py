@@ -8,6 +8,11 @@ a flow can undo what it has begun.
 
 from __future__ import annotations
 
+import concurrent.futures
+import contextlib
+import inspect
+import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Generator
@@ -19,9 +24,27 @@ from quorate._switches import warn_if_boolean
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import Indeterminate, InvalidArgument, NodeFailed, QuorateError, Rejected
 
-__all__ = ["Answer", "Flow", "Future", "Pause", "Step", "done", "run", "seconds", "wait_for"]
+__all__ = [
+    "Answer",
+    "Flow",
+    "Future",
+    "Pause",
+    "Step",
+    "call_logging_errors",
+    "check_callback",
+    "done",
+    "not_done",
+    "run",
+    "seconds",
+    "wait_for",
+    "wait_limit",
+]
 
 T = TypeVar("T")
+
+_HANDOVER_SECONDS = 1.0
+
+_log = logging.getLogger("quorate.client")
 
 
 class Answer(Protocol):
@@ -121,6 +144,32 @@ def seconds(timeout: float, name: str = "timeout") -> float:
     return float(timeout)
 
 
+def wait_limit(timeout: float | None) -> float | None:
+    """Check the timeout of a wait for a future. As in `concurrent.futures`, a negative one has passed."""
+    if timeout is None or timeout == math.inf:
+        return None
+    return 0.0 if isinstance(timeout, (int, float)) and timeout < 0 else seconds(timeout)
+
+
+def not_done(timeout: float | None) -> Exception:
+    """Return the error of a wait for a future. It is not a QuorateError, which would be the operation's outcome."""
+    return concurrent.futures.TimeoutError(f"the operation is still pending after {timeout} s; wait for it again")
+
+
+def check_callback(callback: object) -> None:
+    """Raise InvalidArgument unless a future can call this."""
+    if not callable(callback) or inspect.iscoroutinefunction(callback):
+        raise InvalidArgument(f"invalid callback {callback!r}: expected a plain function that takes the future")
+
+
+def call_logging_errors(callback: Callable[[T], object], future: T) -> None:
+    """Call the callback of a future that is done."""
+    try:
+        callback(future)
+    except Exception:
+        _log.exception("a callback raised an exception when called with %r", future)
+
+
 @final
 class Future(Generic[T]):
     """The result of an operation that was sent with ``submit``. Any thread may call :meth:`result`.
@@ -128,8 +177,9 @@ class Future(Generic[T]):
     A signal handler may call it too while its thread waits for the same result.
     """
 
-    def __init__(self, flow: Flow[T]) -> None:
+    def __init__(self, flow: Flow[T], notify: Callable[..., None] = lambda call: call()) -> None:
         self._flow = flow
+        self._notify = notify  # runs the waits of callbacks
         self._lock = threading.RLock()
         self._generation = _generation
         self._steps: list[Step] = []  # the step that the flow waits for; empty while it runs, and at its end
@@ -148,21 +198,77 @@ class Future(Generic[T]):
         steps = self._steps[:]
         return self._ended or (bool(steps) and not isinstance(steps[0], Pause) and steps[0].done)
 
-    def result(self) -> T:
-        """Wait for the result and return it, or raise the error. The timeout is the one given to ``submit``."""
+    def result(self, timeout: float | None = None) -> T:
+        """Wait for the result and return it, or raise the error.
+
+        Raises ``concurrent.futures.TimeoutError`` after ``timeout`` seconds. The operation then goes on, until the
+        timeout that was given to ``submit``.
+        """
+        if (error := self.exception(timeout)) is not None:
+            rest_if_over()
+            raise error
+        return self._value
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Wait like :meth:`result`, and return the error, or None."""
+        if self._ended:
+            return self._error
+        self._check_process()
+        if timeout is None or (limit := wait_limit(timeout)) is None:
+            with self._lock:
+                while not self._ended:
+                    self._wait()
+        elif not self._wait_until(time.monotonic() + limit):
+            raise not_done(timeout)
+        return self._error
+
+    def add_done_callback(self, callback: Callable[[Future[T]], object]) -> None:
+        """Call ``callback(future)`` when the future is done, and log its exception.
+
+        If the future is done already, the call comes at once. Other callbacks of a client share a thread, and run in
+        the order in which they were added. They may use the client.
+        """
+
+        def wait_and_call() -> None:
+            self.exception()
+            call_logging_errors(callback, self)
+
+        check_callback(callback)
+        self._check_process()
+        if self.done:
+            wait_and_call()
+        else:
+            self._notify(wait_and_call)
+
+    def _check_process(self) -> None:
         if not self._ended and self._generation != _generation:
             raise NodeFailed(
                 "this request was sent by the parent process and cannot be awaited in a forked child; connect "
                 "again in the child",
                 outcome=Indeterminate("only the parent process gets the outcome"),
             )
-        with self._lock:
+
+    def _wait_until(self, deadline: float) -> bool:
+        """Take the steps that are answered in time, and return whether the flow has ended."""
+        # If the answer is there, another thread holds the lock only to take it.
+        if not self._lock.acquire(timeout=max(deadline - time.monotonic(), _HANDOVER_SECONDS if self.done else 0.0)):
+            return self._ended
+        try:
             while not self._ended:
+                for step in self._steps[:]:
+                    left = max(deadline - time.monotonic(), 0.0)
+                    if isinstance(step, Pause):
+                        continue  # pauses between attempts are short
+                    with contextlib.suppress(QuorateError):  # _wait() passes it to the flow
+                        wait_for(step, left)
+                    if not step.done:
+                        return False
                 self._wait()
-        if self._error is not None:
-            rest_if_over()
-            raise self._error
-        return self._value
+                if time.monotonic() > deadline and not self.done:
+                    return False
+            return True
+        finally:
+            self._lock.release()
 
     def _wait(self) -> None:
         steps = self._steps[:]

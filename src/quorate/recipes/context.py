@@ -94,6 +94,9 @@ class Notifier(Protocol):
 class ThreadRunner:
     """Carries flows out in the calling thread. Callbacks run in threads of their own."""
 
+    def __init__(self) -> None:
+        self._notify_futures = self.in_order()
+
     def run(self, flow: Flow[T]) -> T:
         """Return the result of a flow. The flow has ended when this returns, however the wait ended."""
         try:
@@ -128,7 +131,7 @@ class ThreadRunner:
 
     def start(self, flow: Flow[T]) -> Future[T]:
         """Begin a flow, and return its future result."""
-        return Future(flow)
+        return Future(flow, self._notify_futures)
 
     def call(self, function: Callable[P, T], *arguments: P.args, **named: P.kwargs) -> T:
         """Call a function that blocks."""

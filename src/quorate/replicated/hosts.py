@@ -6,15 +6,16 @@ For threads, a thread of the replica applies the commands. For asyncio, the prog
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 import time
 from collections.abc import Callable
 from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar, final
 
 from quorate.backends.reply import Reply
-from quorate.client.flow import Flow
+from quorate.client.flow import Flow, Pause, call_logging_errors, check_callback, not_done, wait_limit
 from quorate.engine.shutdown import rest_if_over
-from quorate.errors import InvalidArgument, Rejected
+from quorate.errors import InvalidArgument, Rejected, RequestTimeout
 from quorate.mapping.spawner import TaskSpawner, ThreadSpawner
 from quorate.mapping.wakeup import Wakeup
 from quorate.recipes.context import TaskRunner, ThreadRunner
@@ -43,7 +44,7 @@ def refuse_nested(gate: Gate) -> None:
 
 @final
 class ThreadFuture(Generic[T]):
-    """The result of :meth:`Replica.submit`. Any thread may use it."""
+    """The result of :meth:`Replica.submit`, with the methods of :class:`~quorate.client.flow.Future`."""
 
     __slots__ = ("_host", "_result", "_waiters", "done")
 
@@ -53,19 +54,50 @@ class ThreadFuture(Generic[T]):
         self._result: T | Failure
         self._waiters: list[Reply[None]] = []
 
-    def result(self) -> T:
+    def result(self, timeout: float | None = None) -> T:
         """Wait for the result of the command and return it, or raise like :meth:`Replica.call`."""
         if not self.done:
-            refuse_nested(self._host.gate)
-            # The sender ends the wait earlier and with a better error, unless a signal has interrupted it.
-            waiter: Reply[None] = Reply(2 * self._host.timeout + 1)
-            self._waiters.append(waiter)
-            if not self.done:
-                waiter.wait()
+            self._wait(timeout)
         if isinstance(self._result, Failure):
             rest_if_over()
             raise self._result.error
         return self._result
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Wait like :meth:`result`, and return the error, or None."""
+        if not self.done:
+            self._wait(timeout)
+        return self._result.error if isinstance(self._result, Failure) else None
+
+    def add_done_callback(self, callback: Callable[[ThreadFuture[T]], object]) -> None:
+        """Call ``callback(future)`` now if the future is done, and otherwise in a thread that may use the replica."""
+        check_callback(callback)
+        if self.done:
+            call_logging_errors(callback, self)
+            return
+        process = os.getpid()  # a forked child fails its copy of the future, but the callback is the parent's
+        waiter: Reply[None] = Reply()
+        waiter.then(lambda _: self._host.notify(callback, self) if os.getpid() == process else None)
+        self._add(waiter)
+
+    def _add(self, waiter: Reply[None]) -> None:
+        self._waiters.append(waiter)
+        if self.done:
+            waiter.set(None)
+
+    def _wait(self, timeout: float | None) -> None:
+        limit = wait_limit(timeout)
+        refuse_nested(self._host.gate)
+        # The sender ends the wait earlier and with a better error, unless a signal has interrupted it.
+        waiter: Reply[None] = Reply(2 * self._host.timeout + 1)
+        self._add(waiter)
+        try:
+            waiter.wait(limit)
+        except RequestTimeout:
+            self._waiters.remove(waiter)
+            if waiter.error is not None:
+                raise
+            raise not_done(timeout) from None
 
     def __repr__(self) -> str:
         return f"<Future {'done' if self.done else 'waiting'}>"
@@ -80,6 +112,7 @@ class ThreadHost:
         self.spawner: Final = ThreadSpawner(runner)
         self.runner: Final = runner
         self.timeout: Final = storage.timeout
+        self.notify: Final = runner.in_order()
         self._backend = storage.backend
 
     def new_future(self) -> ThreadFuture[Any]:
@@ -89,8 +122,9 @@ class ThreadHost:
         """Pass a result or a :class:`Failure` to each future."""
         for future, result in zip(futures, results, strict=True):
             future._result, future.done = result, True
-            for waiter in future._waiters:
-                waiter.set(None)
+            if future._waiters:
+                for waiter in future._waiters.copy():  # a wait that times out removes its own
+                    waiter.set(None)
 
     def send(self, flow: Flow[None], at_once: bool) -> None:
         """Run a flow that handles its own errors. ``at_once`` blocks, and saves the switch to another thread."""
@@ -151,6 +185,8 @@ class TaskHost:
         return self._loop.call_later(deadline - time.monotonic(), call).cancel
 
     def begin_change(self) -> Flow[None]:
+        while self.gate.on_idle is not None:  # rarely, the follower and an audit both wait
+            yield Pause(0.001)
         if self.gate.has_readers:
             wakeup = Wakeup()
             self.gate.on_idle = wakeup.set
