@@ -71,6 +71,19 @@ class PricedStock(Stock):
         self.prices[item] = cents
 
 
+@dataclass
+class Pool:
+    free: set[int] = field(default_factory=set)
+
+    @quorate.command
+    def give(self, number: int) -> None:
+        self.free.add(number)
+
+    @quorate.command
+    def take(self) -> int:
+        return self.free.pop()
+
+
 class Journal:
     def __init__(self) -> None:
         self.lines: list[Any] = []

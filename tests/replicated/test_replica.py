@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import gc
 import subprocess
 import sys
@@ -18,7 +19,8 @@ import quorate
 import quorate.aio
 from polling import until
 from quorate import InvalidArgument, Rejected, ReplicaStopped
-from quorate.replicated import sender
+from quorate.client.flow import Pause
+from quorate.replicated import records, sender, storage
 from replicated.objects import Journal, PricedStock, Stock, compact, hooks, latest, stored
 
 
@@ -296,6 +298,48 @@ def test_task_that_reads_holds_up_commands_but_not_other_tasks() -> None:
                 pass
 
     asyncio.run(main())
+
+
+def test_linearizable_read_waits_for_all_pages_of_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    poll, followers = storage.Storage.poll, []
+
+    def poll_one_entry(self: storage.Storage, after: int, seconds: float) -> Any:
+        page = yield from poll(self, after, seconds)
+        if not followers or self is not followers[0].storage:
+            return page
+        yield Pause(0.005)  # a reader that the last page has woken goes first
+        while not followers[0]._waiters:
+            yield Pause(0.005)
+        entries = [record for record in page.records if record.key.startswith(records.LOG)]
+        return storage.Page(entries[:1], entries[0].revision, page.entries - len(entries) + 1) if entries else page
+
+    async def main() -> None:
+        async with quorate.aio.local() as client, client.replicated("total", Total, timeout=60) as writer:
+            reader = await client.replicated("total", Total, timeout=60)
+            followers.append(reader._follower)
+            for _ in range(10):
+                await writer.call(Total.add, 1)
+            assert reader.index == 0
+            async with reader, reader.read(consistency="linearizable") as total:
+                assert total.value == 10
+
+    monkeypatch.setattr(storage.Storage, "poll", poll_one_entry)
+    asyncio.run(main())
+
+
+def test_command_is_called_directly_only_on_a_plain_instance_or_by_a_command(client: Any) -> None:
+    with client.replicated("stock", Stock, timeout=60) as replica, pytest.raises(KeyError):
+        replica.call(Stock.fail, "KeyError")  # which calls add()
+    for _ in ("from the log", "from a snapshot"):
+        with client.replicated("stock", Stock, timeout=60) as replica:
+            with replica.read() as stock:
+                with pytest.raises(Rejected, match=r"use replica.call\(Stock.add"):
+                    stock.add("pen", 100)
+                assert Stock().add("pen") == copy.deepcopy(stock).add("pen") == 1
+            with pytest.raises(Rejected, match="directly"):
+                Stock.add(stock, "pen")
+        assert stock.counts == {"failures": 1}
+        compact(client)
 
 
 def test_reader_may_await_another_task_that_reads() -> None:

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import functools
+import itertools
+import math
+import random
 import threading
 import uuid
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
+from decimal import Decimal
+from typing import Any, ClassVar
 
 import msgspec
 import pytest
 
 import quorate
 from quorate.replicated.classes import machine_of
-from replicated.objects import latest, stored
+from replicated.objects import HOME, compact, latest, stored
 
 NOON = datetime(2020, 1, 1, 12, tzinfo=timezone.utc)
 
@@ -113,3 +119,120 @@ def test_default_that_differs_between_replicas_is_refused(threads: quorate.Clien
 
     with pytest.raises(quorate.InvalidArgument, match="the default of id changes"):
         threads.replicated("stock", Unique)
+
+
+class Helper:
+    def __init__(self) -> None:
+        self.total = 0
+
+
+@dataclass
+class Quiet:
+    hidden: Any = field(default=None, compare=False)
+
+
+class Slotted:
+    __slots__ = ("slot",)
+
+
+@dataclass
+class Workshop(Slotted, Shop):
+    quiet: Quiet = field(default_factory=Quiet)
+    anything: Any = None
+    weights: dict[float, set[float]] = field(default_factory=dict)
+    recent: deque[Price] = field(default_factory=lambda: deque(maxlen=2))
+    days: dict[str, deque[datetime] | None] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self.helper, self.random, self.ids, self.choose = Helper(), random.Random(1), itertools.count(), min
+        self.changed = threading.Event()
+        self.quiet.parent = self
+
+    @functools.cached_property
+    def cache(self) -> list[int]:
+        return []
+
+    @quorate.command
+    def sell(self, prices: deque[Price]) -> None:
+        self.recent += prices
+
+    @quorate.command
+    def double(self, value, other=None):
+        return value * 2
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda shop: setattr(shop.quiet, "hidden", Decimal(1)), "the Decimal in Workshop.quiet.hidden into str"),
+        (lambda shop: setattr(shop, "anything", deque()), "the deque in Workshop.anything"),
+        (lambda shop: setattr(shop, "slot", 1), "slot would be lost"),
+        (lambda shop: setattr(shop, "choose", max), "choose would be lost"),
+        (lambda shop: setattr(shop.helper, "total", 1), "helper would be lost"),
+        (lambda shop: shop.random.random(), "random would be lost"),
+        (lambda shop: next(shop.ids), "ids would be lost"),
+        (lambda shop: shop.cache.append(1), "cache would be lost"),
+    ],
+)
+def test_snapshot_is_refused_for_data_that_equality_does_not_see(change: Callable[[Any], None], message: str) -> None:
+    shop = Workshop(weights={math.nan: {math.nan, 1.0}}, days={"a": deque([NOON]), "b": None})
+    shop.changed.set()
+    assert shop.cache == []
+    check(shop)
+    change(shop)
+    with pytest.raises(quorate.InvalidArgument, match=message):
+        check(shop)
+
+
+@pytest.mark.parametrize("fields", [{"anything": (1,)}, {"weights": {1: set()}}, {"weights": {1.0: {2}}}])
+def test_change_of_a_type_alone_is_a_warning(fields: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    check(Workshop(**fields))
+    assert [record.levelname for record in caplog.records if "decoding turns the" in record.message] == ["WARNING"]
+
+
+def test_field_without_an_annotation_is_reported_and_keeps_the_log(
+    threads: quorate.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    @dataclass
+    class Careless:
+        counts = {}  # noqa: RUF012
+        total = 0
+        limit = 5
+        rates: ClassVar[dict[str, int]] = {"a": 1}
+        tally: dict[str, int] = field(default_factory=Counter)
+
+        @quorate.command
+        def add(self, item: str) -> None:
+            self.counts[item] = self.total = 0
+
+    with threads.replicated("stock", Careless, timeout=60) as replica:
+        assert [name for name in ("counts", "total", "limit", "rates", "tally") if f".{name}" in caplog.text] == [
+            "counts", "total", "tally"
+        ]  # fmt: skip
+        replica.call(Careless.add, "pen")
+    threads.replicated("stock", Careless, log_bytes=1, timeout=60).close()
+    assert "the class attribute Careless.counts has changed" in caplog.text
+    assert threads.count(prefix=f"{HOME}live/log/") == 1
+
+
+def test_deque_keeps_its_items_and_its_bound(threads: quorate.Client, caplog: pytest.LogCaptureFixture) -> None:
+    with threads.replicated("stock", Workshop, timeout=60) as replica:
+        replica.call(Workshop.sell, deque([Price(1.0), Price(2.0)]))
+        compact(threads, Workshop)
+        replica.call(Workshop.sell, deque([Price(3.0)]))
+        with pytest.raises(quorate.InvalidArgument, match="the deque in"):
+            replica.call(Workshop.double, deque())
+    assert stored(threads, Workshop).recent == deque([Price(2.0), Price(3.0)])
+    assert not [record for record in caplog.records if record.name == "quorate.replicated"]
+
+
+@pytest.mark.parametrize(
+    "value", [Decimal("1.50"), uuid.UUID(int=1), (1, 2), [{"a": (1,)}], [Price()], [NOON.astimezone(timezone.max)]]
+)
+def test_changed_argument_is_one_warning_for_each_parameter(threads: quorate.Client, value: Any) -> None:
+    with threads.replicated("stock", Workshop, timeout=60) as replica:
+        replica.call(Workshop.double, [1, math.nan, NOON, {"a": None}])  # a warning would fail the test
+        with pytest.warns(RuntimeWarning, match=r"Workshop.double\((value|other)\)") as caught:
+            results = [replica.call(Workshop.double, value, other=value) for _ in range(3)]
+    assert [warning.filename for warning in caught] == 2 * [__file__]
+    assert results == 3 * [msgspec.msgpack.decode(msgspec.msgpack.encode(value)) * 2]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,9 @@ import xxhash
 import quorate
 from polling import until
 from quorate import ReplicaStopped
+from quorate.client.flow import Pause
 from quorate.replicated import storage
-from replicated.objects import HOME, PricedStock, Stock, compact, latest, stored
+from replicated.objects import HOME, Pool, PricedStock, Stock, compact, latest, stored
 
 
 def test_log_stays_bounded(client: Any) -> None:
@@ -112,6 +114,64 @@ def test_random_command_is_reported_but_not_the_order_of_a_set(
         replica.call(Stock.add, "pen")
     assert ("the replicas of 'stock' differ" in caplog.text) == differs
     assert ("differ in counts after command 1" in caplog.text) == differs
+
+
+def test_replica_that_differs_continues_from_the_snapshot_without_going_back(
+    client: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read_state, may_read = storage.Storage.read_state, threading.Event()
+
+    def read_late(*arguments: Any) -> Any:
+        while not may_read.is_set():
+            yield Pause(0.005)
+        return (yield from read_state(*arguments))
+
+    monkeypatch.setattr(storage.Storage, "read_state", read_late)
+    with client.replicated("stock", PricedStock, timeout=60) as replica:
+        replica.call(Stock.add, "pen")
+        with replica.read() as stock:
+            stock.counts["pen"] = 100
+        compact(client, PricedStock)
+        replica.upgrade(2)
+        assert replica.call(Stock.add, "pen") == 101
+        may_read.set()
+    with replica.read() as stock:
+        assert (stock.counts, replica.index, replica.version) == ({"pen": 2}, 2, 2)
+    assert "differ in counts after command 1" in caplog.text
+
+
+def test_pop_from_a_set_is_reported_and_replicas_agree_again(
+    threads: quorate.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    with threads.replicated("stock", Pool, timeout=60) as replica:
+        assert "Pool.take calls pop() on the set free" in caplog.text
+        for number in range(4):
+            replica.call(Pool.give, number)
+        replica.call(Pool.give, replica.call(Pool.take))  # the set remembers where pop() has stopped
+        compact(threads, Pool)
+        replica.call(Pool.take)
+        assert latest(replica) != stored(threads, Pool)
+        compact(threads, Pool)
+        until(lambda: latest(replica) == stored(threads, Pool))
+    assert "differ in free" in caplog.text
+    assert "order of a set" in caplog.text
+
+
+@dataclass
+class Archive(Stock):
+    @quorate.command
+    def fill(self, count: int) -> None:
+        self.notes += [f"{number:01000}" for number in range(count)]
+
+
+def test_50_megabytes_are_stored_compared_and_loaded() -> None:
+    with quorate.local() as client, client.replicated("stock", Archive, timeout=100) as replica:
+        replica.call(Archive.fill, 50_000)
+        replica.call(Archive.gamble)
+        compact(client, Archive)
+        loaded = stored(client, Archive)
+        assert sum(map(len, loaded.notes)) == 50_000_000
+        until(lambda: latest(replica) == loaded)
 
 
 @dataclass

@@ -7,12 +7,16 @@ nodes know nothing of objects, and run no code of users. Read the files in this 
     machine.py     the decorator `command`, and a user's class as a state machine of bytes
     typed.py       the same for a class with commands; it needs msgspec
     classes.py     chooses between these two
-    comparison.py  compares two states of a class with commands
+    codec.py       the encoding of fields and arguments
+    comparison.py  finds what decoding has changed, and how two replicas differ; `_exact.pyx` is its quick part
+    mistakes.py    what the definition of a class shows, such as a field without an annotation
+    unknown.py     keeps the stored values for which the class has no field
     records.py     the stored format
     storage.py     the reads and transactions on the keys of an object
     sender.py      gathers this process's commands into entries of the log
     follower.py    loads the object and applies its log
-    snapshots.py   decides who writes a snapshot and when, and compares the state with those of others
+    snapshots.py   decides who writes a snapshot and when
+    audit.py       compares the state with the snapshots of others, and corrects it
     listener.py    calls a callback after changes
     hosts.py       what differs between threads and asyncio
     _gate.pyx      keeps reads and commands apart

@@ -1,114 +1,264 @@
-"""Compares the states of a class with commands: those of two replicas, or a state and its decoded snapshot. Pure."""
+"""Compares a value with its decoded copy, or the states of two replicas, in all that a command can reach. Pure.
+
+``==`` is not enough: 1 equals 1.0, a defaultdict equals a dict, two references to one list equal two lists, and a class
+may leave fields out of its ``__eq__``. And NaN does not equal itself.
+
+The walk handles all values that have the same path together, as a *column*. That is much faster than a visit to each.
+"""
 
 from __future__ import annotations
 
 import dataclasses
-import functools
-from collections.abc import Iterator
+import enum
+import itertools
+import operator
+import types
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
+from decimal import Decimal
 from itertools import chain, compress
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, final
 
-from quorate.errors import InvalidArgument
-from quorate.replicated.machine import NEEDS_MSGSPEC
+from quorate.replicated._exact import is_exact
+from quorate.replicated.codec import SCALARS, fields_of, is_record
 
-try:
-    import msgspec
-except ImportError as error:
-    raise ImportError(NEEDS_MSGSPEC) from error
+__all__ = ["Difference", "Kind", "attributes_of", "differences", "differing_fields", "is_equal"]
 
-__all__ = ["check_round_trip", "differing_fields", "fields_of"]
+_FAMILIES: Final = ((dict,), (list, tuple), (set, frozenset), (deque,))
+"""Containers whose items can be compared, even if their types differ."""
+_RESOURCES: Final = frozenset(
+    {"_thread", "threading", "asyncio", "_asyncio", "concurrent", "gevent", "logging", "prometheus_client", "quorate"}
+)
+"""The packages whose objects belong to one process, and are not a part of the state."""
+_CORRECT_ANNOTATION: Final = "correct its annotation"
 
-_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+
+class Kind(enum.Enum):
+    """What differs."""
+
+    VALUE = "value"
+    TYPE = "type"  # of equal values
+    ORDER = "order"  # of the keys of equal dictionaries
+    UNKNOWN = "unknown"  # the object does not show its content
 
 
-def fields_of(value: Any) -> list[str]:
-    """Return the names of the fields of a dataclass, a Struct or an attrs class. Other values have none."""
-    if dataclasses.is_dataclass(value):
-        return [field.name for field in dataclasses.fields(value)]
-    if isinstance(value, msgspec.Struct):
-        return list(value.__struct_fields__)
-    return [attribute.name for attribute in getattr(value, "__attrs_attrs__", ())]
+class Difference(NamedTuple):
+    """``text`` says what decoding has changed, and what to do."""
+
+    kind: Kind
+    text: str
+
+
+def differences(path: str, original: Any, copy: Any, *, sharing: bool = False) -> Iterator[Difference]:
+    """Yield how a copy differs. With ``sharing``, both must also have the same objects in several places."""
+    return _Walk(sharing=sharing, fields_only=False).run(_Column(path, [original], [copy], _CORRECT_ANNOTATION))
+
+
+def is_equal(left: Any, right: Any) -> bool:
+    """Return whether two values differ at most in types, in the order of keys, and in what is not a field."""
+    found = _Walk(sharing=False, fields_only=True).run(_Column("", [left], [right], ""))
+    return all(difference.kind is not Kind.VALUE for difference in found)
 
 
 def differing_fields(left: Any, right: Any) -> list[str]:
     """Return the names of the fields whose values differ."""
-    return [name for name in fields_of(left) if not _is_same(getattr(left, name, None), getattr(right, name, None))]
+    names = fields_of(type(left))
+    return [name for name in names if not is_equal(getattr(left, name, None), getattr(right, name, None))]
 
 
-def _is_same(left: Any, right: Any) -> bool:
-    """Like ``==``, but also true for two NaNs, and for objects without ``__eq__`` that have the same fields."""
-    if left == right:
-        return True
-    if isinstance(left, dict) and isinstance(right, dict):
-        return left.keys() == right.keys() and all(_is_same(value, right[key]) for key, value in left.items())
-    if isinstance(left, (list, tuple)) and isinstance(right, (list, tuple)):
-        return len(left) == len(right) and all(map(_is_same, left, right))
-    if type(left) is type(right) and fields_of(left):
-        return not differing_fields(left, right)
-    return bool(left != left and right != right)
+def attributes_of(cls: type, instances: Iterable[Any] = ()) -> list[str]:
+    """Return the names of a class's fields and slots, and of the further attributes of some instances."""
+    members = chain.from_iterable(vars(base).items() for base in cls.__mro__)
+    names = {name for name, member in members if isinstance(member, types.MemberDescriptorType)}
+    if cls.__dictoffset__:
+        names.update(chain.from_iterable(map(vars, instances)))
+    fields = fields_of(cls)
+    return fields + sorted(names.difference(fields, ["__orig_class__", "_attrs_cached_hash"]))
 
 
-def check_round_trip(state: Any, decoded: Any) -> None:
-    """Raise InvalidArgument if a command could have another effect on the decoded state than on the original.
+class _Column(NamedTuple):
+    path: str
+    lefts: list[Any]
+    rights: list[Any]
+    advice: str
 
-    Equality is not enough: a defaultdict equals a dict, and two references to one list equal two lists.
-    """
-    if fields := differing_fields(state, decoded):
-        raise InvalidArgument(f"decoding changes the values of {', '.join(fields)}; correct their annotations")
-    original_ids: set[int] = set()
-    copy_ids: set[int] = set()
-    for path, originals, copies in _columns(type(state).__name__, [state], [decoded]):
-        sample = originals[0]
-        if _is_mutable(sample):
-            original_ids.update(map(id, originals))
-            copy_ids.update(map(id, copies))
-            if len(original_ids) < len(copy_ids):
-                raise InvalidArgument(
-                    f"the {type(sample).__name__} in {path} is also stored elsewhere in the state, and decoding would "
-                    "make two of it; store a copy or an id instead"
-                )
-        if isinstance(sample, dict) and type(sample) is not dict and dict in map(type, copies):
-            raise InvalidArgument(f"decoding turns the {type(sample).__name__} in {path} into a dict; store a dict")
-        if isinstance(sample, datetime) and list(map(datetime.tzname, originals)) != list(map(datetime.tzname, copies)):
-            raise InvalidArgument(f"decoding changes the time zone of {path}; store the time in UTC")
-        if fields_of(sample) and hasattr(sample, "__dict__"):
-            _check_attributes(originals, copies)
+    def select(self, flags: list[bool]) -> _Column:
+        return self._replace(lefts=list(compress(self.lefts, flags)), rights=list(compress(self.rights, flags)))
+
+    def agrees_in(self, function: Callable[[Any], Any]) -> bool:
+        return list(map(function, self.lefts)) == list(map(function, self.rights))
+
+    def part(self, suffix: str, function: Callable[[Any], Any]) -> _Column:
+        lefts, rights = list(map(function, self.lefts)), list(map(function, self.rights))
+        return _Column(self.path + suffix, lefts, rights, self.advice)
+
+    def items(self, function: Callable[[Any], Iterable[Any]] = iter) -> _Column:
+        lefts, rights = (list(chain.from_iterable(map(function, side))) for side in (self.lefts, self.rights))
+        return _Column(f"{self.path}[]", lefts, rights, self.advice)
+
+    def changed(self) -> Difference:
+        return Difference(Kind.VALUE, f"decoding changes the value of {self.path}; {self.advice}")
 
 
-def _columns(path: str, originals: list[Any], copies: list[Any]) -> Iterator[tuple[str, list[Any], list[Any]]]:
-    """Yield all values that have the same path and type together, which is much faster than a visit to each."""
-    for kind in set(map(type, originals)) - _SCALARS:
-        has_kind = [type(value) is kind for value in originals]
-        left, right = list(compress(originals, has_kind)), list(compress(copies, has_kind))
-        yield path, left, right
-        if issubclass(kind, (dict, list, tuple)):
-            items: Any = dict.values if issubclass(kind, dict) else iter
-            yield from _columns(f"{path}[]", *(list(chain.from_iterable(map(items, side))) for side in (left, right)))
-        for name in fields_of(left[0]):
-            yield from _columns(
-                f"{path}.{name}", *([getattr(value, name, None) for value in side] for side in (left, right))
+@final
+class _Walk:
+    def __init__(self, *, sharing: bool, fields_only: bool) -> None:
+        self._fields_only = fields_only
+        self._sharing = sharing
+        self._pending: deque[_Column] = deque()
+        self._left_ids: set[int] = set()  # of the mutable objects
+        self._right_ids: set[int] = set()
+        self._pairs: set[tuple[int, int]] = set()  # the ids of all that was compared and can be in a cycle
+        self._visited: list[_Column] = []  # keeps temporary objects alive, so that their ids stay unique
+
+    def run(self, first: _Column) -> Iterator[Difference]:
+        self._pending.append(first)
+        while self._pending:
+            column = self._pending.popleft()
+            left_types, right_types = set(map(type, column.lefts)), set(map(type, column.rights))
+            if left_types <= SCALARS and is_exact(column.lefts, column.rights, {}):
+                continue
+            if any(map(operator.is_, column.lefts, column.rights)):
+                self._pending.appendleft(column.select(list(map(operator.is_not, column.lefts, column.rights))))
+            elif len(left_types) == len(right_types) == 1:
+                yield from self._compare(column, left_types.pop(), right_types.pop())
+            else:
+                pairs = list(zip(map(type, column.lefts), map(type, column.rights), strict=True))
+                self._pending += [column.select([pair == one for pair in pairs]) for one in dict.fromkeys(pairs)]
+
+    def _compare(self, column: _Column, left: type, right: type) -> Iterator[Difference]:
+        is_container = any(issubclass(left, family) and issubclass(right, family) for family in _FAMILIES)
+        if left is not right:
+            change = f"decoding turns the {left.__name__} in {column.path} into {right.__name__}"
+            if right is type(dataclasses.MISSING):
+                yield column.changed()
+                return
+            if is_container and right is dict:
+                yield Difference(Kind.VALUE, f"{change}; use a dict")
+                return
+            if not is_container and not all(map(_equals, column.lefts, column.rights)):
+                yield Difference(Kind.VALUE, f"{change}; {column.advice}")
+                return
+            yield Difference(Kind.TYPE, f"{change}; use the annotated type, or correct the annotation")
+        is_opaque = left.__eq__ is object.__eq__ or callable(column.lefts[0])  # type: ignore[comparison-overlap]
+        if not (is_container or is_record(left) or is_opaque or left is bytearray):
+            yield from _compare_values(column)
+            return
+        if self._sharing and _is_mutable(left) and not self._is_shared_alike(column):
+            yield Difference(
+                Kind.VALUE,
+                f"the {left.__name__} in {column.path} is also stored elsewhere in the state, but only before or only "
+                "after decoding; store a copy or an id instead",
             )
+        if not (column := self._not_visited(column)).lefts:
+            return
+        if is_container:
+            yield from self._compare_items(column)
+        elif is_record(left):
+            self._compare_attributes(column, left)
+        elif is_opaque:
+            yield from self._compare_opaque(column, left)
+        else:
+            yield from _compare_values(column)
+
+    def _is_shared_alike(self, column: _Column) -> bool:
+        """Return whether each object has only one partner on the other side."""
+        before = len(self._left_ids), len(self._right_ids)
+        self._left_ids.update(map(id, column.lefts))
+        self._right_ids.update(map(id, column.rights))
+        added = len(self._left_ids) - before[0], len(self._right_ids) - before[1]
+        return added == 2 * (len(column.lefts),) or added == 2 * (len(set(_ids(column)) - self._pairs),)
+
+    def _not_visited(self, column: _Column) -> _Column:
+        self._visited.append(column)
+        pairs = _ids(column)
+        new = set(pairs) - self._pairs
+        self._pairs |= new
+        if len(new) == len(pairs):
+            return column
+        places = {pair: place for place, pair in enumerate(pairs)}
+        return column.select([pair in new and places[pair] == place for place, pair in enumerate(pairs)])
+
+    def _compare_items(self, column: _Column) -> Iterator[Difference]:
+        sample = column.lefts[0]
+        if not column.agrees_in(len) or (isinstance(sample, deque) and not column.agrees_in(lambda one: one.maxlen)):
+            yield column.changed()
+            return
+        items = column.items()
+        if isinstance(sample, (dict, set, frozenset)) and items.lefts != items.rights:
+            orders = list(map(_in_order_of, column.lefts, column.rights))
+            stored, items = items.rights, items._replace(rights=list(chain.from_iterable(orders)))
+            if isinstance(sample, dict) and stored != items.rights:
+                kind = Kind.VALUE if isinstance(sample, OrderedDict) else Kind.ORDER
+                yield Difference(kind, f"decoding changes the order of {column.path}; sort its keys before a loop")
+                rights = [{key: right[key] for key in keys} for right, keys in zip(column.rights, orders, strict=True)]
+                column = column._replace(rights=rights)
+        self._pending.append(items)
+        if isinstance(sample, dict):
+            self._pending.append(column.items(operator.methodcaller("values")))
+
+    def _compare_attributes(self, column: _Column, cls: type) -> None:
+        fields = fields_of(cls)
+        instances = chain(column.lefts, column.rights if type(column.rights[0]) is cls else ())
+        for name in fields if self._fields_only else attributes_of(cls, instances):
+            part = column.part(f".{name}", lambda value: getattr(value, name, dataclasses.MISSING))  # noqa: B023
+            if name not in fields:  # so __post_init__ or a cached_property has to rebuild it
+                part = part._replace(advice=f"the attribute {name} would be lost; make it a field of {cls.__name__}")
+            self._pending.append(part)
+
+    def _compare_opaque(self, column: _Column, cls: type) -> Iterator[Difference]:
+        if cls.__module__.partition(".")[0] in _RESOURCES:
+            return
+        try:
+            self._pending.append(column.part("", _content_of))
+        except Exception:  # each library has its own error for what cannot be copied
+            yield Difference(Kind.UNKNOWN, f"the {cls.__name__} in {column.path} is not stored; keep no data in it")
 
 
-def _is_mutable(value: Any) -> bool:
-    if isinstance(value, msgspec.Struct):
-        return not value.__struct_config__.frozen
-    if fields_of(value):
-        hash_method: object = type(value).__hash__
-        return hash_method in (None, object.__hash__)  # a frozen class hashes its fields
-    return isinstance(value, (dict, list, set, bytearray))
+def _ids(column: _Column) -> list[tuple[int, int]]:
+    return list(zip(map(id, column.lefts), map(id, column.rights), strict=True))
 
 
-def _check_attributes(originals: list[Any], copies: list[Any]) -> None:
-    """Raise unless ``__post_init__`` has rebuilt each attribute that is not a field."""
-    kind = type(originals[0])
-    for name in set(chain.from_iterable(map(vars, originals))).difference(fields_of(originals[0])):
-        if name == "__orig_class__" or isinstance(getattr(kind, name, None), functools.cached_property):
-            continue
-        lefts, rights = ([getattr(value, name, dataclasses.MISSING) for value in side] for side in (originals, copies))
-        pairs = {(id(left), id(right)): (left, right) for left, right in zip(lefts, rights, strict=True)}
-        for left, right in pairs.values():  # each only once, because many children may refer to one large parent
-            is_opaque = callable(left) or type(left).__eq__ is object.__eq__  # such as a lock
-            if not (type(left) is type(right) if is_opaque else _is_same(left, right)):
-                raise InvalidArgument(f"the attribute {name} would be lost; make it a field of {kind.__name__}")
+def _equals(left: Any, right: Any) -> bool:
+    if isinstance(left, Decimal) and left.is_nan():  # comparing a signaling NaN raises
+        return isinstance(right, Decimal) and right.is_nan()
+    return bool(left == right or (left != left and right != right))
+
+
+def _compare_values(column: _Column) -> Iterator[Difference]:
+    if is_exact(column.lefts, column.rights, {}):
+        return
+    if not all(map(_equals, column.lefts, column.rights)):
+        yield column.changed()
+    elif isinstance(column.lefts[0], datetime):
+        if not column.agrees_in(datetime.tzname):
+            yield Difference(Kind.VALUE, f"decoding changes the time zone of {column.path}; use UTC")
+        elif not column.agrees_in(lambda moment: moment.fold):
+            yield Difference(Kind.TYPE, f"decoding drops the fold of {column.path}; use UTC")
+
+
+def _in_order_of(left: Any, right: Any) -> list[Any]:
+    """Return the keys or elements of ``right`` in the order of their partners in ``left``, which has as many."""
+    partners = {item: item for item in right}
+    if not partners.keys() >= set(left):  # NaN, objects without __eq__, or a real difference
+        lefts, rights = ([item for item in one if item not in other] for one, other in ((left, right), (right, left)))
+        partners.update(zip(sorted(lefts, key=repr), sorted(rights, key=repr), strict=True))
+    return [partners[item] for item in left]
+
+
+def _content_of(value: Any) -> Any:
+    """Return what the module `copy` would take from an object without ``__eq__``, such as a ``random.Random``."""
+    if isinstance(value, (itertools.count, enum.Enum)):
+        return repr(value)
+    if callable(value):
+        return getattr(value, "__qualname__", None)
+    return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]
+
+
+def _is_mutable(cls: Any) -> bool:
+    if hasattr(cls, "__struct_config__"):
+        return not cls.__struct_config__.frozen
+    if is_record(cls):
+        return cls.__hash__ in (None, object.__hash__) or cls.__setattr__ is object.__setattr__
+    return issubclass(cls, (dict, list, set, deque, bytearray))

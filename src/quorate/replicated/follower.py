@@ -13,6 +13,8 @@ import asyncio
 import contextlib
 import copy
 import enum
+import functools
+import itertools
 import logging
 import time
 import weakref
@@ -40,7 +42,7 @@ from quorate.errors import (
 from quorate.replicated import records
 from quorate.replicated.classes import machine_of
 from quorate.replicated.hosts import Host, refuse_nested, this_thread
-from quorate.replicated.machine import check_version
+from quorate.replicated.machine import check_version, owners
 from quorate.replicated.records import LOG, SNAPSHOT, WRITER, Position, Record, Snapshot
 from quorate.replicated.sender import Sender
 from quorate.replicated.snapshots import Snapshots
@@ -78,7 +80,7 @@ class Follower:
         self.listeners: Final[list[Callable[[], None]]] = []  # called after changes; they must not block
         self._host = host
         self._gate = host.gate
-        self._gate.state = self.machine.state
+        self._publish()
         self._class = cls
         self._code_version = max(check_version(version), self.machine.version)
         self._error: QuorateError | None = None  # why the replica has ended
@@ -87,11 +89,27 @@ class Follower:
         self._mark = HistoryMark(storage.backend)
         self._waiters: dict[Reply[None], int] = {}  # linearizable reads, and the number of entries that each needs
         self._cleanups: list[Callable[[], None]] = []
-        self._snapshots = Snapshots(storage, host.spawner, log_bytes)
+        self._snapshots = Snapshots(storage, host.spawner, log_bytes, functools.partial(self._change, self._adopt))
         self._sender = self._new_sender()
 
     def _new_sender(self) -> Sender:
         return Sender(self.storage, self._host, self._require, lambda: self._snapshots.make_room(self.position))
+
+    def _publish(self) -> None:
+        """Let readers see the machine's state, which is a new object."""
+        owners.pop(id(self._gate.state), None)
+        self._gate.state = self.machine.state
+        owners[id(self.machine.state)] = self
+
+    def check_direct_call(self, state: object, name: str) -> None:
+        """See :class:`~quorate.replicated.machine.Owner`."""
+        if self._gate.is_changing and this_thread.is_in_command:
+            return
+        if self._error is None or self._gate.is_held():  # the program may keep the last state of a closed replica
+            raise Rejected(
+                f"cannot call the command {name} directly, which would change only this replica of "
+                f"{self.storage.name}; use replica.call({type(state).__name__}.{name}, ...) outside read()"
+            )
 
     @property
     def is_stale(self) -> bool:
@@ -101,6 +119,8 @@ class Follower:
 
     def open(self) -> Flow[None]:
         """Load the object, and follow it in the background."""
+        for mistake in self.machine.mistakes():
+            _log.warning("the class of %s has a likely mistake: %s", self.storage.name, mistake)
         yield from self.storage.open(self.machine.encoding)
         self._cleanups.append(self.storage.backend.on_state(self._on_state))
         try:
@@ -117,7 +137,8 @@ class Follower:
 
     def submit(self, command: bytes, version: int, at_once: bool) -> Any:
         """Send a command that needs this version of the object, and return its future."""
-        self._check_usable()
+        if self._error is not None or this_thread.is_in_command or self._gate.is_held():  # saves three calls
+            self._check_usable()
         return self._sender.submit(command, version if version > self.position.version else 0, at_once)
 
     def catch_up(self) -> Flow[None]:
@@ -257,7 +278,7 @@ class Follower:
             yield from self._change(self._restore, snapshot, data)
         news = self._not_applied(snapshot, page.records)
         self._mark = mark  # only now is this history known to include the replica's entries
-        self._snapshots.on_snapshot(snapshot, self.machine)
+        self._snapshots.on_snapshot(snapshot)
         self._snapshots.on_load(snapshot, page)
         yield from self._apply_page(page._replace(records=news))
         self._enter(Phase.FOLLOWING)
@@ -292,7 +313,7 @@ class Follower:
                 self.position.revision = record.revision
                 yield from self._change(self._snapshots.on_claim, record, self.position, self.machine)
             elif record.key == SNAPSHOT:
-                self._snapshots.on_snapshot(records.from_json(Snapshot, record.value), self.machine)
+                self._snapshots.on_snapshot(records.from_json(Snapshot, record.value))
         self.position.revision = page.revision
         self._check_running()
         for waiter, entries in self._waiters.copy().items():
@@ -300,7 +321,8 @@ class Follower:
                 waiter.set(None)
         for listener in self.listeners.copy():
             listener()
-        self._snapshots.write_if_due(self.position)
+        if not self.machine.lacks_values:  # its claim would only hold up the replicas that have them
+            self._snapshots.write_if_due(self.position)
 
     def _change(self, function: Callable[..., None], *arguments: Any) -> Flow[None]:
         """Run code of the user's class while nobody reads. If it fails, stop before a reader can see the state."""
@@ -312,7 +334,7 @@ class Follower:
         except ReplicaStopped as error:
             self._stop(error)
         except BaseException as error:
-            is_restore = function == self._restore
+            is_restore = function in (self._restore, self._adopt)
             self._stop_after(error, "loading the snapshot" if is_restore else f"command {self.position.index + 1}")
         finally:
             this_thread.is_in_command = False
@@ -321,9 +343,24 @@ class Follower:
 
     def _restore(self, snapshot: Snapshot, data: bytes) -> None:
         self._check_code(snapshot.version)
-        self.machine.restore(data, snapshot.commands)
-        self._gate.state = self.machine.state
+        self.machine.restore(data, snapshot.commands, snapshot.shape)
+        self._publish()
         self.position = Position(**{name: getattr(snapshot, name) for name in vars(self.position)})
+
+    def _adopt(self, snapshot: Snapshot, data: bytes, entries: list[bytes]) -> None:
+        """Build the present state again, from an earlier snapshot and the entries that were applied after it."""
+        if snapshot.entries + len(entries) != self.position.entries:
+            return  # a later snapshot was loaded meanwhile
+        self.machine.restore(data, snapshot.commands, snapshot.shape)
+        self._publish()
+        indexes, version = itertools.count(snapshot.index + 1), snapshot.version
+        for content in map(records.decode_entry, entries):
+            if not isinstance(content, int):
+                for command in content:
+                    self.machine.apply(next(indexes), command)
+            elif content > version:
+                version = content
+                self.machine.upgrade()
 
     def _apply_entry(self, record: Record) -> None:
         position, machine = self.position, self.machine
@@ -335,11 +372,12 @@ class Follower:
                 result = machine.apply(position.index + 1, command)
                 position.index += 1
                 if is_own:
-                    results.append(machine.detach(result))
+                    results.append(None if result is None else machine.detach(result))
         elif content > position.version:
             self._check_code(content)
             position.version = content
-            machine.used.clear()
+            machine.upgrade()
+        self._snapshots.on_entry(record.value)
         position.entries += 1
         position.last_entry = record.key.decode()
         position.log_bytes += len(record.value) + records.ENTRY_OVERHEAD
@@ -405,7 +443,8 @@ class Follower:
         self._snapshots.forget_jobs()
         if is_torn:  # the fork came in the middle of a command
             self.machine, self.position = machine_of(self._class), Position()
-            self._gate.state, self._gate.obstacle = self.machine.state, self._wait_until_loaded
+            self._publish()
+            self._gate.obstacle = self._wait_until_loaded
 
     def _wait_until_loaded(self) -> None:
         deadline = time.monotonic() + self.storage.timeout

@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar, overload
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast, overload
 
 from quorate.errors import InvalidArgument
 
-__all__ = ["NEEDS_MSGSPEC", "Failure", "Machine", "check_version", "command", "commands_of", "failure_of"]
+__all__ = [
+    "NEEDS_MSGSPEC",
+    "Failure",
+    "Machine",
+    "Verdict",
+    "check_version",
+    "command",
+    "commands_of",
+    "failure_of",
+    "owners",
+    "without_guard",
+]
 
 NEEDS_MSGSPEC: Final = "a class with @quorate.command needs msgspec: pip install msgspec"
 
@@ -17,6 +30,18 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 VERSION_MAX: Final = (1 << 32) - 1
 _SINCE: Final = "__quorate_since__"
+
+
+class Owner(Protocol):
+    """The replica that a state belongs to."""
+
+    def check_direct_call(self, state: object, name: str) -> None:
+        """Raise Rejected if calling this command on the state would bypass the log."""
+
+
+owners: Final[weakref.WeakValueDictionary[int, Owner]] = weakref.WeakValueDictionary()
+"""By the id of the state, because a state may allow neither further attributes nor weak references."""
+_guards: Final[weakref.WeakSet[Callable[..., Any]]] = weakref.WeakSet()
 
 
 @overload
@@ -27,7 +52,8 @@ def command(method: F | None = None, /, *, since: int = 1) -> F | Callable[[F], 
     """Mark a method as a command of a replicated object: see :class:`Replica`.
 
     Every replica runs it, so it must depend only on the object and its arguments. With ``since``, calls are refused
-    until :meth:`Replica.upgrade` has raised the object to that version.
+    until :meth:`Replica.upgrade` has raised the object to that version. A direct call on the state of a replica raises
+    Rejected, unless another command makes it.
 
     >>> @dataclass
     ... class Total:
@@ -47,9 +73,22 @@ def command(method: F | None = None, /, *, since: int = 1) -> F | Callable[[F], 
         if not inspect.isfunction(function) or function.__code__.co_flags & suspending:
             raise InvalidArgument(f"invalid command {function!r}: expected a plain method, without `async` or `yield`")
         setattr(function, _SINCE, since)
-        return function
+
+        @functools.wraps(function)
+        def guard(*arguments: Any, **named: Any) -> Any:
+            if arguments and (owner := owners.get(id(arguments[0]))) is not None:
+                owner.check_direct_call(arguments[0], function.__name__)
+            return function(*arguments, **named)
+
+        _guards.add(guard)
+        return cast(F, guard)
 
     return mark if method is None else mark(method)
+
+
+def without_guard(method: Any) -> Any:
+    """Return a command as a replica calls it: without the check of :func:`command`, but with other decorators."""
+    return method.__wrapped__ if method in _guards else method
 
 
 def check_version(version: int) -> int:
@@ -83,6 +122,14 @@ def failure_of(error: Exception) -> Failure:
     return Failure(error)
 
 
+class Verdict(NamedTuple):
+    """How the snapshot of another replica relates to this replica's state at the same place."""
+
+    differing: list[str]  # the names of fields
+    dropped: list[str]  # the paths in those fields that the writer did not know
+    has_unknown: bool  # whether it has values for which this code has no field
+
+
 class Machine:
     """Runs an object that has ``apply``, ``snapshot`` and ``restore``. `typed.py` has the subclass for commands."""
 
@@ -90,11 +137,29 @@ class Machine:
     version = 1
     """The highest version of the object that this code can run."""
     code = ""
-    """Equal for machines whose snapshots can be compared. Empty if they cannot."""
+    """Equal for classes with the same fields and commands. Empty if snapshots cannot be compared."""
 
     def __init__(self, state: Any) -> None:
         self.state = state
         self.used: set[str] = set()  # names of the commands that were applied since the last upgrade
+
+    @property
+    def shape(self) -> str:
+        """Equal for states that have the same fields at every depth. Empty if those are not known."""
+        return ""
+
+    @property
+    def lacks_values(self) -> bool:
+        """Whether the log has values that this code could not put into a snapshot."""
+        return False
+
+    def mistakes(self) -> list[str]:
+        """Return the likely mistakes in the class, before any command has run."""
+        return []
+
+    def upgrade(self) -> None:
+        """Forget what only code of earlier versions needs."""
+        self.used.clear()
 
     def encode(self, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, int]:
         """Return the command for a call, and the version that it needs."""
@@ -122,10 +187,10 @@ class Machine:
     def check_snapshot(self, data: bytes) -> None:
         """Raise an exception if a snapshot is known not to restore the present state."""
 
-    def restore(self, data: bytes, used: list[str]) -> None:
+    def restore(self, data: bytes, used: list[str], shape: str = "") -> None:
         """Replace the state by a snapshot, which the commands with these names have produced."""
         self.state.restore(data)
 
-    def compare(self, ours: bytes, theirs: bytes) -> list[str]:
-        """Return the names of the fields that are known to differ between two snapshots."""
-        return []
+    def compare(self, ours: bytes, theirs: bytes, shape: str = "") -> Verdict:
+        """Compare two snapshots. ``shape`` is that of the second. Any thread may call this."""
+        return Verdict([], [], False)

@@ -68,6 +68,7 @@ class Snapshot(Position):
     size: int = 0
     checksum: str = ""
     code: str = ""
+    shape: str = ""
     commands: list[str] = field(default_factory=list)
 
 

@@ -22,6 +22,7 @@ from quorate.errors import AccessDenied, QuorateError, Rejected
 from quorate.mapping.spawner import Spawner
 from quorate.recipes.names import new_token
 from quorate.replicated import records
+from quorate.replicated.audit import Adopt, Audit
 from quorate.replicated.machine import Machine
 from quorate.replicated.records import Claim, Position, Record, Snapshot
 from quorate.replicated.storage import Page, Storage, checksum_of
@@ -42,8 +43,9 @@ _log = logging.getLogger("quorate.replicated")
 class Snapshots:
     """One replica's part in the snapshots of its object. ``log_bytes`` is the least log between two of them."""
 
-    def __init__(self, storage: Storage, spawner: Spawner, log_bytes: int) -> None:
+    def __init__(self, storage: Storage, spawner: Spawner, log_bytes: int, adopt: Adopt) -> None:
         self._storage = storage
+        self._adopt = adopt
         self._spawner = spawner
         self._log_bytes = log_bytes
         self._latest = Snapshot()
@@ -52,13 +54,15 @@ class Snapshots:
         self._take_over_at = math.inf  # the same for a replica that is being opened, if a claim has no snapshot
         self._is_trimmed = True  # at the last load
         self._room_at = 0.0  # when this replica may try again to make room
-        self._own_state: tuple[int, bytes] | None = None  # at the revision of another replica's claim
+        self._replace_at = 0  # the least Position.log_bytes of a snapshot that this replica replaces at once
         self.forget_jobs()
 
     def forget_jobs(self) -> None:
         """Begin without background work. A forked child has none of its parent's."""
         self._may_write = Slot(True)  # taken while this replica writes a snapshot
         self._may_compare = Slot(True)
+        self._next_audit: Audit | None = None  # from another replica's claim until its snapshot
+        self._running_audit: Audit | None = None
         self._own_claim = b""
         self._captured: Reply[tuple[Snapshot, bytes] | None] = Reply()  # the state at that claim
         self._stop_writing: Callable[[], None] = lambda: None
@@ -66,7 +70,7 @@ class Snapshots:
     @property
     def is_idle(self) -> bool:
         """Whether this replica neither writes nor compares a snapshot."""
-        return bool(self._may_write and self._may_compare)
+        return bool(self._may_compare and self._may_write)  # in this order, because an audit may begin a write
 
     def close(self) -> None:
         """Give up the snapshot that this replica is writing."""
@@ -74,8 +78,8 @@ class Snapshots:
         self._stop_writing()
 
     def write_if_due(self, position: Position) -> None:
-        """Try to write the next snapshot if the log is long enough."""
-        if position.log_bytes >= self._due_at:
+        """Try to write the next snapshot if the log is long enough, and this replica's state is not in doubt."""
+        if position.log_bytes >= self._due_at and self._may_compare:
             self._start_writing(position.log_bytes)
 
     def take_over(self, position: Position) -> None:
@@ -94,12 +98,18 @@ class Snapshots:
             self._room_at = time.monotonic() + FULL_STORE_SECONDS
             self._start_writing(position.log_bytes)
 
+    def on_entry(self, entry: bytes) -> None:
+        """Keep an applied entry for as long as an audit may have to apply it again."""
+        for audit in (self._next_audit, self._running_audit):
+            if audit is not None:
+                audit.entries.append(entry)
+
     def on_claim(self, record: Record, position: Position, machine: Machine) -> None:
         """Encode the state at a claim. The caller keeps it from changing."""
         if record.revision == self._claim_revision:
             return  # the keys were read again
         claimed_at = records.from_json(Claim, record.value).log_bytes
-        self._claim_revision, self._own_state = record.revision, None
+        self._claim_revision, self._next_audit = record.revision, None
         self._due_at = claimed_at + max(self._interval(), claimed_at - self._latest.log_bytes)
         self._take_over_at = (claimed_at + self._due_at) // 2
         captured = self._captured
@@ -108,17 +118,17 @@ class Snapshots:
                 data = machine.snapshot()
                 machine.check_snapshot(data)  # after the trim, it is the only copy
                 snapshot = Snapshot(**vars(position), size=len(data), checksum=checksum_of(data))
-                snapshot.code, snapshot.commands = machine.code, sorted(machine.used)
+                snapshot.code, snapshot.shape, snapshot.commands = machine.code, machine.shape, sorted(machine.used)
                 captured.set((snapshot, data))
             elif machine.code:
-                self._own_state = record.revision, machine.snapshot()
+                self._next_audit = Audit(position, machine)
         except Exception:
             _log.exception(
                 "cannot take a snapshot of %s, so its log keeps growing; correct its class", self._storage.name
             )
         captured.set(None)
 
-    def on_snapshot(self, snapshot: Snapshot, machine: Machine) -> None:
+    def on_snapshot(self, snapshot: Snapshot) -> None:
         """Take note of a stored snapshot, and compare it with the state that this replica had there."""
         if snapshot == self._latest:
             return
@@ -127,10 +137,12 @@ class Snapshots:
             self._claim_revision = snapshot.revision
             self._captured.set(None)
         self._due_at = snapshot.log_bytes + self._interval()
-        (revision, ours), self._own_state = self._own_state or (0, b""), None
-        is_comparable = revision == snapshot.revision and machine.code == snapshot.code
-        if is_comparable and checksum_of(ours) != snapshot.checksum and self._may_compare.take():
-            self._start(self._compare(snapshot, ours, machine), self._may_compare, "compare")
+        audit, self._next_audit = self._next_audit, None
+        if audit is None or audit.revision != snapshot.revision or audit.is_settled_by(snapshot):
+            return
+        if self._may_compare.take():
+            self._running_audit = audit
+            self._start(self._compare(audit, snapshot), self._may_compare, "compare")
 
     def on_load(self, snapshot: Snapshot, later: Page) -> None:
         """Forget a claim that a restored cluster has lost. ``later`` has the stored records after the snapshot."""
@@ -142,13 +154,13 @@ class Snapshots:
     def _interval(self) -> int:
         return max(self._log_bytes, self._latest.size // STATE_PER_LOG)
 
-    def _start_writing(self, log_bytes: int) -> None:
+    def _start_writing(self, log_bytes: int, *, replaces: bool = False) -> None:
         if self._may_write.take():
             self._due_at = log_bytes + self._interval()  # in case the claim cannot be written
             self._captured = Reply()
             self._own_claim = records.to_json(Claim(new_token().decode(), log_bytes))
             has_log = log_bytes > self._latest.log_bytes  # otherwise the last writer may have died before its trim
-            flow = self._write(self._claim_revision) if has_log else self._storage.trim()
+            flow = self._write(self._claim_revision) if has_log or replaces else self._storage.trim()
             self._stop_writing = self._start(flow, self._may_write, "write")
 
     def _start(self, flow: Flow[None], turn: Slot[bool], verb: str) -> Callable[[], None]:
@@ -173,15 +185,12 @@ class Snapshots:
             yield from self._storage.write_snapshot(self._own_claim, *captured)
             yield from self._storage.trim()
 
-    def _compare(self, snapshot: Snapshot, ours: bytes, machine: Machine) -> Flow[None]:
-        """Compare the decoded states. Different bytes prove nothing, because equal sets may have different orders."""
-        theirs = yield from self._storage.read_state(snapshot)
-        if theirs is not None and (fields := machine.compare(ours, theirs)):
-            _log.error(
-                "the replicas of %s differ in %s after command %d, so a command is not deterministic. Pass times and "
-                "random values as arguments, and change nothing inside read(). Then restart the replicas, which will "
-                "all load the same snapshot",
-                self._storage.name,
-                ", ".join(fields),
-                snapshot.index,
-            )
+    def _compare(self, audit: Audit, snapshot: Snapshot) -> Flow[None]:
+        try:
+            is_complete = yield from audit.run(self._storage, snapshot, self._adopt)
+        finally:
+            self._running_audit = None
+        # Two classes may each lack a field of the other. Without new commands, they must not take turns forever.
+        if not is_complete and snapshot.log_bytes >= self._replace_at:
+            self._replace_at = snapshot.log_bytes + 1
+            self._start_writing(snapshot.log_bytes, replaces=True)

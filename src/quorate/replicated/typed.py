@@ -5,28 +5,35 @@ from __future__ import annotations
 import copy
 import functools
 import inspect
+import logging
 import operator
+import re
 import typing
-from collections.abc import Callable
 from typing import Any, Final, final
 
 import xxhash
 
+from quorate._switches import warn_caller
 from quorate.errors import InvalidArgument
-from quorate.replicated.comparison import check_round_trip, differing_fields, fields_of
-from quorate.replicated.machine import NEEDS_MSGSPEC, Failure, Machine, commands_of, failure_of
+from quorate.replicated._exact import is_exact
+from quorate.replicated.codec import CODEC_ERRORS, SCALARS, classes_in, decoder_of, encode, fields_of, has_deque
+from quorate.replicated.comparison import Kind, attributes_of, differences, differing_fields
+from quorate.replicated.machine import NEEDS_MSGSPEC, Failure, Machine, Verdict, commands_of, failure_of, without_guard
+from quorate.replicated.mistakes import check_class_attributes, mistakes_in, remember_class_attributes
+from quorate.replicated.unknown import Survey, UnknownValues, split
 
 try:
     import msgspec
-    from msgspec.msgpack import Decoder, encode
     from msgspec.structs import astuple
 except ImportError as error:
     raise ImportError(NEEDS_MSGSPEC) from error
 
 __all__ = ["TypedMachine"]
 
-_CODEC_ERRORS: Final = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
-_IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes, Failure})
+_AND_UNKNOWN: Final = "+"
+_IMMUTABLE: Final = SCALARS | {Failure}
+
+_log = logging.getLogger("quorate.replicated")
 
 
 @final
@@ -36,7 +43,7 @@ class _Command:
     def __init__(self, cls: type, name: str, since: int) -> None:
         self.name = name
         self.since = since
-        self.method = getattr(cls, name)
+        self.method = without_guard(getattr(cls, name))
         _, *parameters = inspect.signature(self.method).parameters.values()
         if any(parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD) for parameter in parameters):
             raise TypeError(f"the command {name} has *args or **kwargs")
@@ -48,6 +55,22 @@ class _Command:
         self.array = msgspec.defstruct(
             name, fields, tag=name, tag_field="$command", array_like=True, kw_only=True, forbid_unknown_fields=True
         )
+        self.classes = classes_in(annotation for _, annotation, _ in fields)
+        self.paths = [f"{cls.__name__}.{name}({parameter.name})" for parameter in parameters]
+        self._unreported = dict(enumerate(self.paths))
+
+    def report_changes(self, passed: tuple[Any, ...], decoded: tuple[Any, ...], records: dict[type, Any]) -> None:
+        """Warn of arguments that arrive changed, once for each parameter. Existing programs may rely on the change."""
+        for place, path in self._unreported.copy().items():
+            if is_exact(passed[place], decoded[place], records):
+                continue
+            for difference in differences(path, passed[place], decoded[place]):
+                if difference.kind is Kind.VALUE and has_deque(passed[place]):  # so no such program exists
+                    raise InvalidArgument(f"an argument would not arrive as it was passed: {difference.text}")
+                if difference.kind is not Kind.UNKNOWN:
+                    warn_caller(f"an argument does not arrive as it was passed: {difference.text}")
+                    self._unreported.pop(place, None)
+                    break
 
     def bind(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:
         """Return the values of all parameters. Defaults are stored too, because later code may have others."""
@@ -67,6 +90,13 @@ def _default_of(parameter: inspect.Parameter) -> Any:
     return msgspec.field(default_factory=lambda: copy.deepcopy(parameter.default))
 
 
+def _encodes_to(value: Any, data: bytes) -> bool:
+    try:
+        return encode(value) == data
+    except CODEC_ERRORS:
+        return False
+
+
 @final
 class TypedMachine(Machine):
     """See :class:`~quorate.replicated.machine.Machine`."""
@@ -79,16 +109,17 @@ class TypedMachine(Machine):
         try:
             commands = [_Command(cls, name, since) for name, since in self._versions.items()]
             arrays: list[Any] = [command.array for command in commands]
-            self._decode_command = Decoder(functools.reduce(operator.or_, arrays)).decode
-            self._decode_state: Callable[[bytes], Any] = Decoder(cls).decode
+            self._decode_command = decoder_of(functools.reduce(operator.or_, arrays))
+            self._decode_state = decoder_of(cls)
             # Decoding turns a defaultdict into a dict, for example. All replicas must begin with what a snapshot holds.
             super().__init__(self._decode_state(encode(cls())))
-        except (*_CODEC_ERRORS, NameError) as error:
+        except (*CODEC_ERRORS, NameError) as error:
             raise InvalidArgument(
                 f"cannot replicate {cls.__name__}: {error}; expected a dataclass or msgspec.Struct with a default for "
                 "each field, and fields and named parameters of types that msgspec supports"
             ) from error
-        if fields := differing_fields(self.state, self._decode_state(encode(cls()))):
+        one, other = self.state, self._decode_state(encode(cls()))
+        if fields := [name for name in differing_fields(one, other) if getattr(one, name) != getattr(other, name)]:
             raise InvalidArgument(
                 f"cannot replicate {cls.__name__}: the default of {', '.join(fields)} changes, so replicas would "
                 "differ; use a constant, and set the value by a command"
@@ -101,7 +132,37 @@ class TypedMachine(Machine):
             if command.name in vars(base)
         }
         self.version = max(self._versions.values())
-        self.code = xxhash.xxh3_64_hexdigest(encode([sorted(fields_of(self.state)), sorted(self._versions.items())]))
+        self.code = xxhash.xxh3_64_hexdigest(encode([sorted(fields_of(cls)), sorted(self._versions.items())]))
+        self._state_classes = classes_in([cls])
+        self._classes = classes_in([cls, *(one for command in commands for one in command.classes)])
+        self._records = {one: tuple(attributes_of(one)) for one in self._classes if not issubclass(one, dict)}
+        stored_names = [getattr(one, "__struct_encode_fields__", fields_of(one)) for one in self._state_classes]
+        self._shape = xxhash.xxh3_64_hexdigest(encode(stored_names))
+        self._unknown = UnknownValues(self._classes)
+        self._reported: set[str] = set()
+        remember_class_attributes(self._state_classes)
+
+    @property
+    def shape(self) -> str:
+        return self._shape + _AND_UNKNOWN if self._unknown else self._shape
+
+    @property
+    def lacks_values(self) -> bool:
+        return bool(self._unknown.obstacle)
+
+    def mistakes(self) -> list[str]:
+        changes = differences(self._class_name, type(self.state)(), self.state, sharing=True)
+        texts: list[str] = []
+        try:
+            texts += mistakes_in(self._state_classes, self.state)
+            texts += [change.text for change in changes if change.kind is Kind.VALUE]
+        except Exception as error:  # from the __eq__ of an attribute, for example
+            texts.append(f"checking it raised {error!r}; keep plain data in its attributes")
+        return texts
+
+    def upgrade(self) -> None:
+        super().upgrade()
+        self._unknown.clear()
 
     def encode(self, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, int]:
         command = self._by_method.get(method)
@@ -112,24 +173,32 @@ class TypedMachine(Machine):
             if named or command.keywords or len(arguments) != command.count:
                 arguments = command.bind(arguments, named)
             data = encode((command.name, *arguments))
-            self._decode_command(data)  # once stored, a command that cannot be decoded would stop every replica
-        except _CODEC_ERRORS as error:
+            # Once stored, a command that cannot be decoded would stop every replica.
+            decoded = astuple(self._decode_command(data))
+        except CODEC_ERRORS as error:
             raise InvalidArgument(f"invalid arguments for {command.name}{command.signature}: {error}") from None
+        if not is_exact(arguments, decoded, self._records):
+            command.report_changes(arguments, decoded, self._records)
         return data, command.since
 
     def check(self, command: bytes) -> int:
         try:
             return self._by_array[type(self._decode_command(command))].since
-        except _CODEC_ERRORS as error:
+        except CODEC_ERRORS as error:
             raise InvalidArgument(f"invalid command for {self._class_name}: {error}; use call(method, ...)") from None
 
     def apply(self, index: int, command: bytes) -> Any:
         try:
             array = self._decode_command(command)
-        except _CODEC_ERRORS as error:
+        except CODEC_ERRORS as error:
             raise InvalidArgument(f"{self._class_name} cannot decode the command: {error}") from None
         known = self._by_array[type(array)]
         self.used.add(known.name)
+        if known.classes and not _encodes_to(array, command):
+            survey = Survey(known.classes)
+            for path, value, data in zip(known.paths, astuple(array), split(command)[1:], strict=False):
+                survey.visit(path, value, data)
+            self._unknown.add(survey)
         try:
             if known.keywords:
                 return known.call_with_keywords(self.state, astuple(array))
@@ -145,16 +214,47 @@ class TypedMachine(Machine):
             return Failure(TypeError(f"the command was applied, but its result cannot be copied: {error}"))
 
     def snapshot(self) -> bytes:
-        return encode(self.state)
+        return self._unknown.encode(self.state)
 
     def check_snapshot(self, data: bytes) -> None:
-        check_round_trip(self.state, self._decode_state(data))
+        if self._unknown.obstacle:
+            raise InvalidArgument(self._unknown.obstacle)
+        check_class_attributes(self._state_classes)
+        for kind, text in differences(self._class_name, self.state, self._decode_state(data), sharing=True):
+            if kind is Kind.VALUE:
+                raise InvalidArgument(text)
+            if text not in self._reported:
+                self._reported.add(text)
+                _log.warning("a replica that loads a snapshot may behave differently: %s", text)
 
-    def restore(self, data: bytes, used: list[str]) -> None:
+    def restore(self, data: bytes, used: list[str], shape: str = "") -> None:
         # Such a command would have stopped this replica. Its effects may be in fields that decoding would drop.
         if unknown := [name for name in used if name not in self._versions]:
             raise InvalidArgument(f"{self._class_name} lacks commands that the object has used: {', '.join(unknown)}")
         self.state, self.used = self._decode_state(data), set(used)
+        self._unknown.clear()
+        self._unknown.add(self._survey(self.state, data, shape))
 
-    def compare(self, ours: bytes, theirs: bytes) -> list[str]:
-        return differing_fields(self._decode_state(ours), self._decode_state(theirs))
+    def compare(self, ours: bytes, theirs: bytes, shape: str = "") -> Verdict:
+        try:
+            stored = self._decode_state(theirs)
+        except CODEC_ERRORS as error:
+            raise InvalidArgument(f"{self._class_name} cannot decode it: {error}; deploy the newer code") from None
+        try:
+            fields = differing_fields(self._decode_state(ours), stored)
+        except CODEC_ERRORS as error:
+            return Verdict([f"a value that does not fit its annotation ({error})"], [], False)
+        survey = self._survey(stored, theirs, shape, is_thorough=bool(fields))
+        has_unknown = bool(survey.carriers or survey.stranded)
+        if shape.removesuffix(_AND_UNKNOWN) == self._shape:
+            return Verdict(fields, [], has_unknown)
+        dropped = sorted(path for path in survey.missing if re.split(r"[.\[]", path)[1] in fields)
+        if not dropped and not has_unknown and shape.endswith(_AND_UNKNOWN):  # the writer has only passed values on
+            dropped = [f"{self._class_name}.{name}" for name in fields]
+        return Verdict(fields, dropped, has_unknown)
+
+    def _survey(self, state: Any, data: bytes, shape: str, *, is_thorough: bool = False) -> Survey:
+        survey = Survey(self._state_classes, is_thorough=is_thorough)
+        if shape != self._shape:
+            survey.visit(self._class_name, state, data)
+        return survey

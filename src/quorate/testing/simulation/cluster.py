@@ -27,7 +27,7 @@ from quorate.testing.simulation.requests import Request, UnwatchedRequest
 from quorate.testing.simulation.rollbacks import RollbackCheckers
 from quorate.testing.simulation.state_machine import WRITE, Registers
 from quorate.testing.simulation.transcript import format_seconds
-from quorate.testing.simulation.typed_machine import Raised, SimulatedObject
+from quorate.testing.simulation.typed_machine import Raised, SimulatedObject, effect_of_snapshots
 from quorate.testing.simulation.world import SECOND, World
 
 __all__ = ["SimCluster"]
@@ -187,12 +187,16 @@ class SimCluster(World):
                 raise self._failure(
                     "state machine safety", f"the state of node {node.id} differs from what its log produces"
                 )
+        if self._codec is not None:
+            commands = [data for _, (_, kind, data) in sorted(applied.items()) if kind == COMMAND]
+            if effect := effect_of_snapshots(type(self._codec.state), commands):
+                raise self._failure("state machine safety", effect)
         verdict = check(self.history)
         if verdict.linearizable is False:
             raise self._failure("linearizability", verdict.explain())
 
     def _differ(self, ours: bytes, theirs: bytes) -> bool:
-        return ours != theirs and (self._codec is None or bool(self._codec.compare(ours, theirs)))
+        return ours != theirs and (self._codec is None or bool(self._codec.compare(ours, theirs).differing))
 
     # -- commands
 

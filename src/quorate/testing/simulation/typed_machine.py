@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, final
+from typing import Any, Final, final
 
 from quorate.replicated.classes import machine_of
 from quorate.replicated.machine import Failure
 
-__all__ = ["Raised", "SimulatedObject"]
+__all__ = ["Raised", "SimulatedObject", "effect_of_snapshots"]
+
+LOADS_MAX: Final = 100
+"""How often :func:`effect_of_snapshots` loads a snapshot. Each load takes time in proportion to the state."""
 
 
 @dataclass(frozen=True)
@@ -37,4 +41,24 @@ class SimulatedObject:
         return data
 
     def restore(self, data: bytes) -> None:
-        self.machine.restore(data, [])
+        self.machine.restore(data, [], self.machine.shape)
+
+
+def effect_of_snapshots(cls: Callable[[], Any], commands: list[bytes]) -> str:
+    """Return how a replica that often loads snapshots comes to differ from one that never does, or "" if it does not.
+
+    Simulated nodes share a process, and rarely load a snapshot. So their sets would mostly have the same order.
+    """
+    from quorate.replicated.comparison import differing_fields, is_equal  # they need msgspec
+
+    steady, loading = SimulatedObject(cls), SimulatedObject(cls)
+    advice = "after a snapshot was loaded; look for a command that depends on the order of a set, as pop() does"
+    for index, command in enumerate(commands, 1):
+        if index % (len(commands) // LOADS_MAX + 1) == 0:
+            with contextlib.suppress(Exception):  # no replica would store a snapshot of this state
+                loading.restore(loading.snapshot())
+        one, other = steady.apply(index, command), loading.apply(index, command)
+        if one != other and not is_equal(one, other):
+            return f"command {index} returns {other!r} instead of {one!r} {advice}"
+    fields = differing_fields(steady.machine.state, loading.machine.state)
+    return f"the state differs in {', '.join(fields)} {advice}" if fields else ""

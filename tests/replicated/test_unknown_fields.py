@@ -1,0 +1,104 @@
+"""Code that lacks a field keeps its values, whether the field is new or was removed."""
+
+import dataclasses
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+
+import quorate
+from polling import until
+from replicated.objects import HOME, compact, latest, stored
+
+
+@dataclass(frozen=True)
+class Order:
+    count: int
+
+
+@dataclass(frozen=True)
+class NotedOrder(Order):
+    note: str = ""
+
+
+def book_of(order: Any) -> Any:
+    @dataclass
+    class Book:
+        orders: dict[str, order] = field(default_factory=dict)
+
+        @quorate.command
+        def put(self, name: str, value: order) -> None:
+            self.orders[name.replace(" ", "")] = value
+
+    return Book
+
+
+def copying(book: Any) -> Any:
+    class Copying(book):
+        @quorate.command
+        def clear(self, name: str) -> None:
+            self.orders[name] = dataclasses.replace(self.orders[name], count=0)
+
+    return Copying
+
+
+Old, New = book_of(Order), book_of(NotedOrder)
+
+
+def call(client: quorate.Client, cls: Any, command: str, *arguments: Any) -> None:
+    with client.replicated("stock", cls, timeout=60) as replica:
+        replica.call(getattr(cls, command), *arguments)
+
+
+def test_values_survive_the_snapshots_of_other_code_until_an_upgrade(
+    threads: quorate.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name in "ab":
+        call(threads, New, "put", name, NotedOrder(1, "fragile"))
+    for count in range(3):
+        compact(threads, Old)
+        call(threads, Old, "put", "b", Order(count))
+    assert "does not know the stored field Book.put(value).note" in caplog.text
+    assert "does not know the stored field Book.orders[].note" in caplog.text
+    assert stored(threads, New).orders == {"a": NotedOrder(1, "fragile"), "b": NotedOrder(2)}
+
+    with threads.replicated("stock", Old, version=2, timeout=60) as replica:
+        replica.upgrade(2)
+    threads.replicated("stock", Old, version=2, log_bytes=1, timeout=60).close()
+    with threads.replicated("stock", New, version=2, timeout=60) as replica:
+        assert latest(replica).orders["a"] == NotedOrder(1)
+
+
+def test_code_that_may_have_copied_a_value_leaves_the_snapshot_to_other_code(
+    threads: quorate.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    old, new = copying(Old), copying(New)
+    call(threads, new, "put", "a", NotedOrder(1, "fragile"))
+    call(threads, old, "clear", "a")
+    with threads.replicated("stock", old, log_bytes=1, timeout=60) as replica:
+        for count in range(5):
+            replica.call(old.put, "b", Order(count))
+        assert "cannot trim its log" in caplog.text
+        assert threads.count(prefix=f"{HOME}live/log/") == 7
+        compact(threads, new)
+        replica.call(old.put, "b", Order(9))
+        until(lambda: not threads.count(prefix=f"{HOME}live/log/"))
+    assert stored(threads, new).orders["a"] == NotedOrder(0, "fragile")
+
+
+def test_snapshot_that_lacks_a_field_is_replaced(threads: quorate.Client, caplog: pytest.LogCaptureFixture) -> None:
+    @dataclass
+    class Noting(Old):
+        notes: list[str] = field(default_factory=list)
+
+        @quorate.command
+        def put(self, name: str, value: Order) -> None:
+            super().put(name, value)
+            self.notes.append(name)
+
+    with threads.replicated("stock", Noting, timeout=60) as replica:
+        for count in (1, 2):  # the second time, the old code passes on a value that is out of date
+            replica.call(Noting.put, "a", Order(1))
+            compact(threads, Old)
+            until(lambda count=count: caplog.text.count("lacks values of Noting.notes") == count)
+            until(lambda count=count: stored(threads, Noting).notes == count * ["a"])
