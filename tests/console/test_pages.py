@@ -21,6 +21,7 @@ from quorate.app.sync import SyncRunning
 from quorate.backends.urls import is_service_url
 from quorate.cli.commands.status import query_members
 from quorate.testing import ProcessCluster
+from replicated.objects import HOME, PricedStock, compact
 
 httpx = pytest.importorskip("httpx")
 server = pytest.importorskip("quorate.console.server", exc_type=ImportError)
@@ -182,6 +183,27 @@ def test_coordination_page_shows_holders_and_releases_them(url):
         refused = http.post(target(response, "Release"))
         assert "nobody holds it with the token" in refused.text
         assert target(refused, "Back") == "/coordination"
+
+
+def test_coordination_page_shows_the_index_version_and_log_of_an_object(url, monkeypatch):
+    with quorate.connect(url) as client, client.replicated("stock", PricedStock) as replica, visit(url) as http:
+
+        def page():
+            return words(http.get("/coordination"))
+
+        assert re.search("stock replicated index 0 · version 1 · log 0 entries, .* snapshot none", page())
+        for future in [replica.submit(PricedStock.add, "pen") for _ in range(1000)]:
+            future.result()
+        assert "index 1,000 · version 1" in page()
+        compact(client, PricedStock)
+        replica.upgrade(2)
+        for cents in range(9):
+            replica.call(PricedStock.price, "pen", cents)
+        assert re.search("index 1,009 · version 2 · log 10 entries, .* at 1,000", page())
+        monkeypatch.setattr("quorate.console.objects.READ_BYTES_MAX", 1)
+        assert re.search(r"index ≥ 1,00\d .* log 10 entries, ≥", page())
+        client.put(f"{HOME}live/snapshot", b"[]")
+        assert "changed by another program" in page()
 
 
 @pytest.mark.slow

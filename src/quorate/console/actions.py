@@ -106,7 +106,8 @@ async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
             return Action(
                 f"Release {query.get('namespace', '')}{text(name)} from the holder with token {token}",
                 "The next waiter gets it at once. The holder goes on until it notices, so only resources that check "
-                "the fencing token are safe.",
+                "the fencing token are safe. If its process has ended, it may hold a full lease for something that "
+                "still runs, such as a database.",
                 link("coordination", namespace=query.get("namespace")),
                 lambda: inside(client, query).lock(name).force_release("released in the console", token),
             )

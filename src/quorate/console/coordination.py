@@ -12,6 +12,7 @@ from urllib.parse import unquote_to_bytes
 from quorate.aio import Client
 from quorate.app.admin.state import Document
 from quorate.client.keys import prefix_end, range_of
+from quorate.console.objects import describe_object
 from quorate.console.query import Query
 from quorate.errors import AccessDenied, Rejected, Unsupported
 from quorate.recipes import group_view
@@ -92,6 +93,8 @@ async def _recipes(client: Client, prefix: bytes, start: bytes) -> Document:
             figures = {"waiting": items - claimed, "in progress": claimed, "idle consumers": consumers}
         elif kind == b"group":
             figures = {"members": await client.count(prefix=home + group_view.PREFIX)}
+        elif kind == b"replicated":
+            figures = await describe_object(client, home)
         elif kind == b"counter":
             with contextlib.suppress(Rejected):  # another program has overwritten it
                 figures = {"value": await client.counter(name).get()}
