@@ -4,7 +4,7 @@ import contextlib
 
 from polling import until
 from postgres.ledger import PATIENCE
-from postgres.setups import role_of
+from postgres.setups import connect, role_of
 from recipes.waiting import ThreadCall
 
 
@@ -26,6 +26,24 @@ def waiting(pair, url, event="SyncRep", routine="quorate_kv_commit"):
     """Return the server processes that wait for an event in a routine of the URL's schema."""
     is_inside = f"""strpos(query, '"{role_of(url)}".{routine}') > 0"""
     return pair.primary.sql(f"SELECT pid FROM pg_stat_activity WHERE wait_event = '{event}' AND {is_inside}").split()
+
+
+def cut_waits_short(pair, url, cause="pg_cancel_backend", routine="quorate_kv_commit"):
+    """End the waits for the standby, and return once PostgreSQL shows their commits."""
+    processes = ", ".join(until(lambda: waiting(pair, url, routine=routine)))
+    rows = pair.primary.sql(f"SELECT backend_xid, {cause}(pid) FROM pg_stat_activity WHERE pid IN ({processes})")
+    transactions = {row.partition("|")[0] for row in rows.split()}
+    until(lambda: transactions.isdisjoint(pair.primary.sql("SELECT backend_xid FROM pg_stat_activity").split()))
+
+
+@contextlib.contextmanager
+def writers(url, count):
+    """Yield clients whose sessions are open."""
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(connect(url)) for _ in range(count)]
+        for client in clients:
+            client.put("ready", b"")
+        yield clients
 
 
 def hold_up(pair, url, writes):

@@ -9,7 +9,7 @@ from backends.setups import installed
 from polling import until
 from postgres.ledger import PATIENCE
 from postgres.setups import connect, dump, restore, role_of, vanish
-from postgres.standbys import hold_up, patient_url, stopped, waiting
+from postgres.standbys import cut_waits_short, hold_up, patient_url, stopped, waiting, writers
 from quorate.backends.postgres import pending
 from quorate.testing import PgBouncer
 from recipes.waiting import ThreadCall
@@ -22,18 +22,8 @@ def alone(synchronous):
     return patient_url(synchronous)
 
 
-@contextlib.contextmanager
-def writers(url, count):
-    """Yield clients whose sessions are open."""
-    with contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(connect(url)) for _ in range(count)]
-        for client in clients:
-            client.put("ready", b"")
-        yield clients
-
-
 def disturb_confirmations(server, url, statement):
-    """Run a statement between the two transactions of each write."""
+    """Run a statement in the confirmation of each write."""
     schema = role_of(url)
     server.sql(
         f"CREATE FUNCTION {schema}.disturb() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {statement}; RETURN NEW; "
@@ -83,16 +73,14 @@ def test_condition_is_checked_against_pending_writes(synchronous, alone):
         assert [call.result() for call in calls] == [1, 2]
 
 
-def test_crash_between_the_two_transactions_costs_no_lock_no_pause_and_no_event(synchronous, alone):
+def test_crash_before_the_confirmation_costs_no_lock_no_pause_and_no_event(synchronous, alone):
     primary = synchronous.primary
     with writers(alone, 2) as (writer, holder), holder.lock("x", lease=60) as lock, holder.watch("k") as watch:
         is_before_crash = f"pg_postmaster_start_time() = '{primary.sql('SELECT pg_postmaster_start_time()')}'"
-        primary.sql("ALTER SYSTEM SET wal_writer_delay = '10s'", "SELECT pg_reload_conf()")  # to lose the write
         disturb_confirmations(primary, alone, f"PERFORM pg_sleep({PATIENCE}) WHERE {is_before_crash}")
         write = ThreadCall(partial(writer.put, "k", b""))
-        until(lambda: waiting(synchronous, alone, "PgSleep"))
+        until(lambda: waiting(synchronous, alone, "PgSleep", "quorate_kv_confirm"))
         assert holder.get("k") is None
-        primary.sql("ALTER SYSTEM RESET wal_writer_delay")
         primary.kill()
         primary.restart()
         assert write.result() == watch.next(PATIENCE).revision
@@ -106,7 +94,9 @@ def test_crash_between_the_two_transactions_costs_no_lock_no_pause_and_no_event(
 @pytest.mark.parametrize("statement", ["RAISE disk_full", "RAISE lock_not_available", "RETURN NULL"])
 def test_failed_confirmation_does_not_look_like_a_rollback(synchronous, alone, statement):
     with writers(alone, 2) as (writer, reader), reader.watch("k") as watch:
-        disturb_confirmations(synchronous.primary, alone, statement)
+        primary, attempts = synchronous.primary, f"{role_of(alone)}.attempts"
+        primary.sql(f"CREATE SEQUENCE {attempts}; GRANT USAGE ON {attempts} TO PUBLIC")
+        disturb_confirmations(primary, alone, f"IF nextval('{attempts}') % 2 = 1 THEN {statement}; END IF")
         assert [writer.increment("k") for _ in range(2)] == [1, 2]
         assert [watch.next(PATIENCE).value for _ in range(2)] == [b"1", b"2"]
 
@@ -144,16 +134,16 @@ def test_history_keeps_what_readers_need_and_stays_bounded(synchronous, alone):
         primary.sql(f"UPDATE {schema}.quorate_kv_head SET history_bytes = 640000")
         revision = anna.put("k", b"old")
         with stopped(synchronous.standby):
-            calls = hold_up(synchronous, alone, [partial(anna.put, "k", b"new")])
-            calls.append(ThreadCall(partial(ben.put, "larger than the history", bytes(700_000))))
-            until(lambda: waiting(synchronous, alone, "transactionid"))
+            writes = [partial(anna.put, "k", b"new"), partial(ben.put, "larger than the history", bytes(700_000))]
+            calls = hold_up(synchronous, alone, writes)
+            cut_waits_short(synchronous, alone)
             assert reader.get("k").value == b"old"
         assert [call.result() for call in calls] == [revision + 1, revision + 2]
-        assert primary.sql(f"SELECT min(revision) FROM {schema}.quorate_kv_history") == str(revision + 2)
         with stopped(synchronous.standby):
             [call] = hold_up(synchronous, alone, [partial(ben.put, "k", bytes(700_000))])
             assert primary.sql(f"SELECT max(revision) FROM {schema}.quorate_kv_history") == str(revision + 2)
         assert call.result() == revision + 3
+        assert primary.sql(f"SELECT min(revision) FROM {schema}.quorate_kv_history") == str(revision + 2)
 
 
 def test_role_that_may_not_update_the_history_still_writes(synchronous, alone):

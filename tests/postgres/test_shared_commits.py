@@ -11,7 +11,7 @@ from polling import until
 from postgres.ledger import PATIENCE, command
 from postgres.noting_app import make_app
 from postgres.setups import connect
-from postgres.standbys import hold_up, patient_url, stopped, waiting
+from postgres.standbys import cut_waits_short, hold_up, patient_url, stopped, waiting
 
 pytestmark = pytest.mark.usefixtures("long_leases")
 
@@ -81,10 +81,9 @@ def test_task_is_neither_acknowledged_nor_run_if_its_wait_for_the_standby_is_cut
             with stopped(synchronous.standby):
                 [call] = hold_up(synchronous, url, enqueues(notes, "a"))
                 assert count_rows(url) == 0
-                synchronous.primary.sql(*(f"SELECT {cause}({pid})" for pid in waiting(synchronous, url)))
-                until(lambda: count_rows(url))  # PostgreSQL shows any commit whose wait has ended
+                cut_waits_short(synchronous, url, cause)
                 until(lambda: waiting(synchronous, url))  # the enqueuer asks for the outcome
-                until(lambda: waiting(synchronous, url, routine="quorate_commit"))  # the worker stores the run
+                assert count_rows(url) == 0
                 assert call.waits
                 assert attempts == ["first"]
             return call.result()

@@ -26,7 +26,7 @@ from quorate.postgres.pool import Pool, PooledConnection
 from quorate.postgres.sql import OTHER_OWNER, OTHER_SERVER, OTHER_VERSION
 from quorate.postgres.url import DatabaseUrl
 
-__all__ = ["Database", "NotReady", "ServerChanged"]
+__all__ = ["Database", "NotReady", "ServerChanged", "WaitInterrupted"]
 
 CONFLICTS_MAX: Final = 20
 
@@ -37,6 +37,10 @@ class ServerChanged(Unreachable):
 
 class NotReady(Unreachable):
     """The server answers, but the tables are not in a state in which they can be used."""
+
+
+class WaitInterrupted(Exception):
+    """The cause of an error if the server has committed a statement, but stopped waiting for its standby."""
 
 
 _REFUSALS: Final[dict[str, type[QuorateError]]] = {
@@ -99,7 +103,7 @@ class Database:
         confirmed it.
 
         Canceling a write that waits for the standby makes it visible to others. So with ``may_cancel=False``, a
-        statement that takes too long is not canceled; only its connection is closed.
+        statement is not canceled if it takes too long or its task is canceled; only its connection is closed.
 
         If the pool has more than one connection, it reserves one for statements with ``is_urgent``.
         """
@@ -141,7 +145,7 @@ class Database:
                 self.pool.close_idle()  # the idle connections go to the same read-only server
             elif is_suspect:
                 self.pool.suspect_idle()
-        raise self._outage_error("its synchronous standby does not confirm commits", is_commit)
+        raise self._outage_error("its synchronous standby does not confirm commits", is_commit) from WaitInterrupted()
 
     async def _prepare(self, connection: PooledConnection, query: str, deadline: float) -> Any:
         # asyncpg switches JIT off and on while it looks up types. The transaction keeps all of that on one server
@@ -205,6 +209,9 @@ async def _fetch_or_hang_up(
     alarm = asyncio.get_running_loop().call_later(_seconds_until(deadline), connection.driver.terminate)
     try:
         rows: list[Any] = await statement.fetch(*arguments)
+    except asyncio.CancelledError:
+        connection.driver.terminate()  # asyncpg would cancel the statement in the next turn of the loop
+        raise
     except asyncpg.ConnectionDoesNotExistError:
         if time.monotonic() >= deadline:
             raise asyncio.TimeoutError from None

@@ -128,13 +128,14 @@ class _Waiter(NamedTuple):
 
 @final
 class Pool:
-    """Lends out at most ``url.connections`` connections, in the order of the requests.
+    """Lends out at most ``size_max`` connections, in the order of the requests.
 
     A caller marks a statement that must not wait as *urgent*. It goes before the others, and gets a new connection even
     from a crowded server. A pool that has had such a statement and has several connections keeps one free for the next.
     """
 
     def __init__(self, url: DatabaseUrl) -> None:
+        self.size_max = url.connections
         self._url = url
         self._idle: list[PooledConnection] = []
         self._suspects: list[PooledConnection] = []
@@ -279,7 +280,7 @@ class Pool:
         is_due = self._busy_ticks >= GROW_TICKS and now - self._refused_at >= self._refused_seconds
         if self._urgent_waiters:
             is_due |= now - max(self._urgent_waiters[0].since, self._refused_at) >= URGENT_SECONDS
-        if (is_due or self._suspects) and self._size < self._url.connections:
+        if (is_due or self._suspects) and self._size < self.size_max:
             self._opening = self._opening or _start(self._open())
 
     async def _open(self) -> None:
@@ -356,7 +357,7 @@ class Pool:
             await asyncio.sleep(SHRINK_SECONDS)
             self._idle.sort(key=lambda connection: (not connection.driver.is_closed(), connection.is_listening))
             # A running statement may be blocked, and the server may refuse a new connection for an urgent one.
-            needed = max(self._peak_demand, self._ordinary_count + self._reserved_count)
+            needed = max(min(self._peak_demand, self.size_max), self._ordinary_count + self._reserved_count)
             while self._size + len(self._suspects) > needed and (unused := self._suspects or self._idle):
                 unused.pop(0).driver.terminate()
             with contextlib.suppress(Exception):  # the statements report an outage

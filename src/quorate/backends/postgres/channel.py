@@ -17,19 +17,24 @@ import dataclasses
 import json
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Final, NamedTuple, final
 
 from quorate.backends.postgres.schema import ROUTINES_VERSION, TABLES, create_statement
 from quorate.errors import AccessDenied, ConfigError, Indeterminate, QuorateError, Rejected, Unreachable
 from quorate.postgres.copies import refuse_empty_copy
-from quorate.postgres.database import Database, NotReady, ServerChanged
+from quorate.postgres.database import Database, NotReady, ServerChanged, WaitInterrupted
 from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Head", "StatementChannel"]
 
 CONNECTIONS: Final = 3
 """The most connections that a client has. If it has several, one is kept free for renewing sessions."""
+STALL_SECONDS: Final = 0.1
+"""A write that takes longer is *stalled*, as by a missing standby.
+
+While stalled writes occupy all connections that reads could use, the client may open one more, if its URL allows that.
+"""
 STATEMENT_SECONDS: Final = 6.0
 """The minimum timeout of a statement. It applies if the URL's ``timeout``, which also limits calls, is shorter.
 
@@ -42,6 +47,7 @@ SERVER_CHANGES_MAX: Final = 3
 """How many times one request is tried if the database server keeps restarting or changing."""
 
 _ATTACH: Final = "CALL {schema}.quorate_kv_attach(NULL, $1, $2)"
+_CONFIRM: Final = "CALL {schema}.quorate_kv_confirm($1, $2, $3, $4)"
 
 _log = logging.getLogger("quorate.backends")
 
@@ -85,6 +91,9 @@ class StatementChannel:
         """
         self._on_server_run = follow
         self._ordinary_statement_limit = asyncio.Semaphore(max(connections - 1, 1))
+        self._write_limit = asyncio.Semaphore(max(connections - 1, 1))
+        self._has_spare_connection = url.connections > CONNECTIONS
+        self._stalled_writes = 0
         self._attaching: asyncio.Task[QuorateError | None] | None = None
         self._is_attached = False
         self._attached_at = self._pause = 0.0
@@ -104,30 +113,85 @@ class StatementChannel:
         query: str,
         arguments: Callable[[], tuple[object, ...]],
         *,
-        is_commit: bool = False,
         urgent_seconds: float | None = None,
         is_renewal: bool = False,
     ) -> list[Any]:
         """Return the rows of a routine. ``arguments`` is called when the run is known, and may raise.
 
         With ``urgent_seconds`` as its time limit, the statement does not wait behind the queue of requests. With
-        ``is_renewal``, it also gets a connection of its own if necessary. A commit is never canceled, because other
-        clients would then see it before a synchronous standby has it.
+        ``is_renewal``, it also gets a connection of its own if necessary.
         """
+        turn = contextlib.nullcontext if urgent_seconds else lambda: self._ordinary_statement_limit
+        return await self._run(query, arguments, turn, timeout=urgent_seconds, is_urgent=is_renewal)
+
+    async def write(self, query: str, arguments: Callable[[], tuple[object, ...]]) -> list[Any]:
+        """Like :meth:`fetch`, for a routine that waits for the standby, but changes no key."""
+        return await self._run(query, arguments, self._turn_to_write)
+
+    async def commit(self, query: str, arguments: Callable[[], tuple[object, ...]], hint: str | None) -> list[Any]:
+        """Like :meth:`fetch`, for a routine that changes keys. Confirm its revision if it asks; see `pending.py`.
+
+        ``hint`` is for the notification. A commit is never canceled, because the routines of earlier releases would
+        then show it before a synchronous standby has it.
+        """
+        return await self._run(query, arguments, self._turn_to_write, is_commit=True, hint=hint)
+
+    @contextlib.asynccontextmanager
+    async def _turn_to_write(self) -> AsyncIterator[None]:
+        """Wait for a place among the ordinary statements, and leave it to reads if the write stalls."""
+        is_stalled = False
+
+        def stall() -> None:
+            nonlocal is_stalled
+            if is_stalled := self._has_spare_connection:
+                self._count_stalled_writes(+1)
+                self._ordinary_statement_limit.release()
+
+        async with self._write_limit:
+            await self._ordinary_statement_limit.acquire()
+            alarm = asyncio.get_running_loop().call_later(STALL_SECONDS, stall)
+            try:
+                yield
+            finally:
+                alarm.cancel()
+                if is_stalled:
+                    self._count_stalled_writes(-1)
+                else:
+                    self._ordinary_statement_limit.release()
+
+    def _count_stalled_writes(self, change: int) -> None:
+        self._stalled_writes += change
+        self.database.pool.size_max = CONNECTIONS + (self._stalled_writes == CONNECTIONS - 1)
+
+    async def _run(
+        self,
+        query: str,
+        arguments: Callable[[], tuple[object, ...]],
+        turn: Callable[[], contextlib.AbstractAsyncContextManager[object]],
+        *,
+        timeout: float | None = None,
+        is_urgent: bool = False,
+        is_commit: bool = False,
+        hint: str | None = None,
+    ) -> list[Any]:
         for _ in range(SERVER_CHANGES_MAX):
             if not self._is_attached:
                 await self.attached()
-            async with contextlib.nullcontext() if urgent_seconds else self._ordinary_statement_limit:
+            async with turn():
                 if not self._is_attached or (head := self.head) is None:
                     continue  # a statement has failed meanwhile, so all waiting ones share the next attempt
                 values = (head.run, self.revision, *arguments())
                 try:
                     rows = await self.database.fetch(
-                        query, *values, is_commit=is_commit, timeout=urgent_seconds, may_cancel=not is_commit,
-                        is_urgent=is_renewal,
+                        query, *values, is_commit=is_commit, timeout=timeout, may_cancel=not is_commit,
+                        is_urgent=is_urgent,
                     )  # fmt: skip
+                    if is_commit and (revision := -rows[0][0]) > 0:
+                        await self._confirm(head, revision, hint)
+                        rows = [(revision, *rows[0][1:])]
                 except (Unreachable, Indeterminate, ConfigError) as error:
-                    if head is self.head:
+                    # A server that only lacks its standby still answers reads, which would wait for the attaching.
+                    if head is self.head and not isinstance(error.__cause__, WaitInterrupted):
                         self._is_attached = False
                     if isinstance(error, (ServerChanged, ConfigError)):  # the tables may be being replaced
                         continue
@@ -140,6 +204,12 @@ class StatementChannel:
             if is_commit:  # the check for lost revisions on the new server did not include this commit
                 raise Indeterminate(f"the database {self.url.shown} got a new server during the commit")
         raise Unreachable(self.trouble or f"the database {self.url.shown} is unavailable: it leads to changing servers")
+
+    async def _confirm(self, head: Head, revision: int, hint: str | None) -> None:
+        try:
+            await self.database.fetch(_CONFIRM, head.run, revision, revision, hint)
+        except QuorateError as error:  # the revision is stored, so no error may look like a rollback
+            raise Indeterminate(f"the commit could not be confirmed: {error}") from None
 
     async def _try_to_attach(self) -> QuorateError | None:
         first, longest = PAUSE_SECONDS

@@ -53,7 +53,7 @@ REFUSAL_SECONDS: Final = 1.0
 
 _OPEN: Final = "CALL {schema}.quorate_kv_open($1, $2, $3, $4, $5, NULL, NULL)"
 _RENEW: Final = "CALL {schema}.quorate_kv_renew($1, $2, $3, NULL, NULL)"
-_END: Final = "CALL {schema}.quorate_kv_end($1, $2, $3, $4, NULL)"
+_END: Final = "CALL {schema}.quorate_kv_end($1, $2, $3, $4, 0)"
 _COUNT_DOWN: Final = "CALL {schema}.quorate_kv_count_down($1, $2, $3, NULL)"
 
 _log = logging.getLogger("quorate.backends")
@@ -157,7 +157,7 @@ class LeaseSupervisor:
     async def _insert(self, lease: Lease, label: str) -> bool:
         ttl_ms = min(math.ceil(lease.ttl * 1000), 2**31 - 1)
         text = label.encode("ascii", "backslashreplace").decode().replace("\0", "")  # valid in every encoding
-        [(_, max_lease_ms)] = await self._channel.fetch(_OPEN, lambda: (lease.id, ttl_ms, text))
+        [(_, max_lease_ms)] = await self._channel.write(_OPEN, lambda: (lease.id, ttl_ms, text))
         if ttl_ms > max_lease_ms:
             raise LimitExceeded(
                 f"the database {self._channel.url.shown} allows leases of at most {max_lease_ms / 1000:g} s, but "
@@ -195,7 +195,7 @@ class LeaseSupervisor:
                 raise Unreachable("the session was renewed, or the server has changed")
             return session, renewals
 
-        await self._channel.fetch(_END, arguments, is_commit=True)
+        await self._channel.commit(_END, arguments, hint="")
         self._abandoned.discard(session)
         self._sightings.pop(session, None)
         self._on_contact()
@@ -305,6 +305,11 @@ class LeaseSupervisor:
         return any(session not in self._sightings for session in sessions)
 
     async def _outlast(self, sessions: Iterable[int]) -> None:
+        await self._await_change(sessions)
+        # Readers see the keys of an ended session while its placeholder exists; see quorate_kv_end.
+        await self._await_change(session for session in self._sightings if session < 0)
+
+    async def _await_change(self, sessions: Iterable[int]) -> None:
         for session, seen in [(session, self._sightings.get(session)) for session in sessions]:
             while seen and self._sightings.get(session) is seen and self.is_connected and self._may_tidy:
                 if time.monotonic() > seen.expires + self._channel.url.timeout:
@@ -332,7 +337,7 @@ class LeaseSupervisor:
                     await self._end(session, sighting.renewals)
             head, is_over = channel.head, channel.withheld_until <= time.monotonic()
             if not self._is_counted_down and head is not None and head.withheld_ms:
-                await channel.fetch(
+                await channel.write(
                     _COUNT_DOWN, lambda: (max(math.ceil((channel.withheld_until - time.monotonic()) * 1000), 0),)
                 )
             self._is_counted_down = is_over and head is channel.head

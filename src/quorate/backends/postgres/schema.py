@@ -34,7 +34,7 @@ TABLES: Final = ("quorate_kv_head", "quorate_kv_rows", "quorate_kv_history", "qu
 HISTORY_BYTES: Final = 16 << 20
 """The size limit of the history. Each change counts with its key, its old value, its new value and 200 more bytes."""
 
-ROUTINES_VERSION: Final = 4
+ROUTINES_VERSION: Final = 5
 """The version of the SQL routines. Each version keeps the signatures and results of the earlier ones.
 
 A database that reports no version has version 1.
@@ -128,6 +128,10 @@ _FINISH_REVISION: Final = """IF _total = _before THEN
         -- The lower bounds skip the rows that vacuum has not removed yet.
         SELECT revision - 1 INTO _oldest FROM {schema}.quorate_kv_history
         WHERE revision > _head.oldest AND total_bytes > _total - _head.history_bytes ORDER BY revision LIMIT 1;
+        IF {client_confirms} THEN  -- readers still need the confirmed revision, and all after it
+            SELECT least(_oldest, {confirmed_by_row} - 1) INTO _oldest FROM {schema}.quorate_kv_history l
+            WHERE l.revision = _revision - 1 ORDER BY l.total_bytes DESC LIMIT 1;
+        END IF;
         IF _oldest > _head.oldest THEN
             DELETE FROM {schema}.quorate_kv_history WHERE revision BETWEEN _head.oldest AND _oldest;
             UPDATE {schema}.quorate_kv_head SET oldest = _oldest WHERE version = 1;
@@ -190,7 +194,7 @@ BEGIN
     INSERT INTO {schema}.quorate_kv_history VALUES (_era, 0);
 END $$;
 
--- Returns the head as JSON, with the run. It writes only if it has to begin an era.
+-- Returns the head as JSON, with the run. It writes only at the beginning of an era.
 CREATE PROCEDURE {schema}.quorate_kv_attach(INOUT _result text, _schema text, _seen bigint) LANGUAGE plpgsql AS $$
 DECLARE
     _is_locked boolean := false;
@@ -226,6 +230,16 @@ BEGIN
         PERFORM FROM {schema}.quorate_kv_head WHERE version = 1 FOR UPDATE;
         _is_locked := true;  -- and look again, because another client may be faster
     END LOOP;
+    -- An era confirms all revisions, and its commit may be visible although the standby lacks it. So wait for the
+    -- standby, unless a later revision shows that another client has done so.
+    IF current_setting('synchronous_standby_names') <> '' AND current_setting('transaction_read_only') = 'off'
+        AND has_table_privilege('{schema}.quorate_kv_history', 'UPDATE')
+    THEN
+        {durably}
+        PERFORM FROM {schema}.quorate_kv_history WHERE revision > 1
+            AND revision = (SELECT era FROM {schema}.quorate_kv_head WHERE version = 1)
+            AND revision = (SELECT max(revision) FROM {schema}.quorate_kv_history) FOR KEY SHARE;
+    END IF;
     SELECT to_jsonb(h) || jsonb_build_object(
         'routines', {routines_version}, 'run', {run}, 'server_version', current_setting('server_version')
     ) INTO _result FROM {schema}.quorate_kv_head h WHERE version = 1;
@@ -410,7 +424,8 @@ BEGIN
         WHERE g.modified <> coalesce((SELECT r.modified FROM {schema}.quorate_kv_rows r WHERE r.key = g.key), 0)
     );
     IF NOT FOUND THEN
-        IF _confirmed < _revision THEN  -- an empty revision confirms the pending ones, which the caller must read next
+        -- The caller must read the pending revisions next. Unless it confirms them, an empty revision does.
+        IF _confirmed < _revision AND NOT {client_confirms} THEN
             _revision := _revision + 1;
             INSERT INTO {schema}.quorate_kv_history VALUES (_revision, _total);
         END IF;
@@ -442,11 +457,13 @@ CREATE PROCEDURE {schema}.quorate_kv_commit(
 DECLARE
     _result record;
     _mark bigint;
-    _is_local boolean := current_setting('synchronous_commit') = 'local';
+    _may_unlock boolean := current_setting('synchronous_commit') <> 'local';
+    _client_confirms boolean := false;
     _news text;
 BEGIN
     {read_committed}
     {durably}
+    {choose_confirmer}
     _result := {schema}.quorate_kv_write(
         _run, _seen, _session, _guards, _guard_revisions, _reserved, _keys, _values, _owners, _hint, _start, _end
     );
@@ -456,11 +473,37 @@ BEGIN
     _seen_values := _result._seen_values;
     _seen_numbers := _result._seen_numbers;
     _news := current_setting('quorate.news', true);
-    IF _numbers <> '{}' AND NOT _is_local AND current_setting('synchronous_standby_names') <> '' THEN
+    IF _numbers <> '{}' AND current_setting('synchronous_standby_names') <> '' THEN
         {mark_pending}
+        IF _may_unlock THEN
+            {await_unlocked}
+        END IF;
     END IF;
-    IF _mark IS NOT NULL THEN
-        {confirm}
+    IF _client_confirms THEN
+        IF _mark IS NOT NULL OR {schema}.quorate_kv_revision(_run, _seen) < _revision THEN
+            _revision := -_revision;
+            _news := '';
+        END IF;
+    END IF;
+    {commit_and_notify}
+END $$;
+
+-- Shows readers a revision that the caller knows the standby to have, and all earlier ones.
+CREATE PROCEDURE {schema}.quorate_kv_confirm(_run text, _seen bigint, INOUT _revision bigint, _hint text)
+LANGUAGE plpgsql AS $$
+DECLARE
+    _news text;
+BEGIN
+    {read_committed}
+    {by_index}
+    PERFORM set_config('lock_timeout', '5s', true), set_config('synchronous_commit', 'local', true);
+    IF {schema}.quorate_kv_revision(_run, _seen) < _revision THEN
+        UPDATE {schema}.quorate_kv_history SET created = revision
+        WHERE revision = _revision AND key IS NULL AND created IS NOT NULL RETURNING revision INTO STRICT _revision;
+    END IF;
+    DELETE FROM {schema}.quorate_kv_sessions WHERE session BETWEEN -_revision AND -1;  -- see quorate_kv_end
+    IF _hint IS NOT NULL AND pg_notification_queue_usage() < 0.1 THEN
+        SELECT channel || '/' || _revision || ' ' || _hint INTO _news FROM {schema}.quorate_kv_head WHERE version = 1;
     END IF;
     {commit_and_notify}
 END $$;
@@ -538,21 +581,45 @@ BEGIN
                 NULL, created, version + 1, NULL, value, modified, session
             FROM deleted RETURNING total_bytes
         ) SELECT coalesce(max(total_bytes), _before) INTO _total FROM recorded;
+        IF _total = _before AND {client_confirms} THEN  -- failed attempts to open must not add pending revisions
+            _revision := _revision - 1;
+            RETURN;
+        END IF;
         {finish_revision}
     END IF;
 END $$;
 
 -- Ends a session and deletes its keys. With `_renewals`, it does so only if the session has not been renewed since.
+--
+-- If the caller fails to confirm the end, no further write may come. So a pending end leaves a *placeholder*: a session
+-- whose id is the negated revision. The confirmation deletes it. Otherwise it expires, and brings another client here.
 CREATE PROCEDURE {schema}.quorate_kv_end(
     _run text, _seen bigint, _session bigint, _renewals bigint, INOUT _revision bigint
 ) LANGUAGE plpgsql AS $$
 DECLARE
+    _former bigint;
+    _mark bigint;
+    _may_unlock boolean := false;
+    _client_confirms boolean := false;
     _news text;
 BEGIN
     {read_committed}
     {durably}
-    _revision := {schema}.quorate_kv_remove(_run, _seen, _session, _renewals);
-    _news := current_setting('quorate.news', true);
+    {choose_confirmer}
+    IF _client_confirms THEN
+        {by_index}
+        PERFORM FROM {schema}.quorate_kv_head WHERE version = 1 FOR UPDATE;
+        SELECT max(revision) INTO _former FROM {schema}.quorate_kv_history;
+        _revision := {schema}.quorate_kv_remove(_run, _seen, greatest(_session, 0), _renewals);
+        IF _revision > _former THEN
+            {mark_pending}
+            INSERT INTO {schema}.quorate_kv_sessions VALUES (-_revision, 1000, 0, 'a pending end');
+        END IF;
+        _revision := -_revision;
+    ELSE
+        _revision := {schema}.quorate_kv_remove(_run, _seen, _session, _renewals);
+        _news := current_setting('quorate.news', true);
+    END IF;
     {commit_and_notify}
 END $$;
 
@@ -610,11 +677,13 @@ def create_statement(max_lease: float) -> str:
         ("{reads}", _READ_HEADER),
         ("{check}", _CHECK_HEAD.replace("{lock}", "") + pending.FIND_CONFIRMED),
         ("{check_locked}", _CHECK_HEAD.replace("{lock}", "FOR UPDATE OF h") + pending.AWAIT_PENDING),
-        ("{confirmed_by_row}", pending.CONFIRMED_BY_ROW),
+        ("{choose_confirmer}", pending.CHOOSE_CONFIRMER),
         ("{mark_pending}", pending.MARK_PENDING),
-        ("{confirm}", pending.CONFIRM),
+        ("{await_unlocked}", pending.AWAIT_UNLOCKED),
         ("{commit_and_notify}", _COMMIT_AND_NOTIFY),
         ("{finish_revision}", _FINISH_REVISION),
+        ("{confirmed_by_row}", pending.CONFIRMED_BY_ROW),
+        ("{client_confirms}", pending.CLIENT_CONFIRMS),
         ("{routines_version}", str(ROUTINES_VERSION)),
         ("{run}", _RUN),
         ("{database}", _DATABASE),

@@ -26,7 +26,7 @@ _IS_PAUSE_OVERDUE: Final = (  # it takes the run and the revision, and returns a
     " FROM {schema}.quorate_kv_head WHERE version = 1"
 )
 _COMMIT: Final = (
-    "CALL {schema}.quorate_kv_commit($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, NULL, NULL, NULL, NULL, NULL)"
+    "CALL {schema}.quorate_kv_commit($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, 0, NULL, NULL, NULL, NULL)"
 )
 
 
@@ -159,7 +159,7 @@ class PostgresSession:
                     reserved = list(filter(self._is_reserved, reserved))
             return self.id, *guards, reserved, keys, values, owners, hint, *(look or (None, None))
 
-        [(revision, numbers, *seen)] = await self._channel.fetch(_COMMIT, arguments, is_commit=True)
+        [(revision, numbers, *seen)] = await self._channel.commit(_COMMIT, arguments, hint)
         if numbers is None:
             return Committed(0)
         if writes and not numbers:
