@@ -304,6 +304,10 @@ class DatabaseMarks:
         if rows and rows[0][0] is None:
             raise self._transaction_ended_error()
         if rows:
+            if self._pool.dialect == "postgresql":
+                # The row is also visible if its commit's wait for a synchronous standby was cut short. This transaction
+                # waits for the standby only if it writes.
+                yield "UPDATE quorate_marks SET entry = entry WHERE app = ? AND step = ?", self._app, mark.step
             return _Claim(result=bytes(rows[0][0]))
         if self._pool.dialect == "postgresql":  # the insert met a row, which has been deleted since
             raise Obstacle("another attempt has given the step its outcome")

@@ -197,11 +197,14 @@ class Catalog:
         missing = "ARRAY(SELECT marker FROM unnest($3::text[]) marker WHERE strpos(value ->> 'kind', marker) = 0)"
         kind = f"(value ->> 'kind') || array_to_string({missing}, '')"
         marked = f"jsonb_object_agg(key, value || jsonb_build_object('kind', {kind}))"
-        await self._database.fetch(
+        is_changed = await self._database.fetch(
             f"UPDATE {{schema}}.quorate_apps SET components = coalesce((SELECT {marked} FROM jsonb_each(components)), "
-            f"components) {_DURABLY} WHERE name = $1 AND cluster = $2 AND strpos(components::text, $4) = 0",
+            f"components) {_DURABLY} WHERE name = $1 AND cluster = $2 AND strpos(components::text, $4) = 0 RETURNING 1",
             self.app, cluster, markers, markers[-1],
         )  # fmt: skip
+        if not is_changed:  # a synchronous standby may lack an earlier attempt; a row lock waits for it like a write
+            query = f"SELECT {_DURABLY}, {{schema}}.quorate_apps a WHERE name = $1 FOR KEY SHARE OF a"
+            await self._database.fetch(query, self.app)
 
     async def highest_epoch(self, registration: Registration) -> int:
         """Return the highest epoch at which a slot was taken, or 0."""
