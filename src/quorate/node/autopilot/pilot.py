@@ -70,7 +70,7 @@ class Pilot:
         self._hints: dict[int, tuple[str, str]] = {}
         self._rivals: list[str] = []
         self._leaderless_since: float | None = now
-        self._leave_by = math.inf
+        self._left_at = math.inf
         self._ticket, self._objection, self._ordered_at = 0, "", math.inf  # the last order to recover
         self._warning, self._warn_at = "", now + WARN_SECONDS
 
@@ -88,7 +88,7 @@ class Pilot:
     def leave(self, now: float) -> None:
         """Announce that this node stops. It may do so when the phase is ENDED."""
         if self.phase not in (Phase.LEAVING, Phase.ENDED):
-            self.phase, self._leave_by = Phase.LEAVING, now + LEAVE_SECONDS
+            self.phase, self._left_at = Phase.LEAVING, now
 
     def step(self, view: View, now: float) -> float:
         """Do what is due, and return the seconds until the next step if no news comes before."""
@@ -99,6 +99,7 @@ class Pilot:
         self._show(view, self.card.waits_for, now)
         self._answer_knocks(now)
         self._consider_recovery(view, now)
+        self._follow_successor(view, now)
         if self.phase is Phase.LEAVING and self._may_stop(view, now):
             self.phase = Phase.ENDED
         if self.phase is Phase.ENDED:
@@ -178,7 +179,6 @@ class Pilot:
         survey.ask([card.leader_address for card in cards], now, survey.pace(now))
         if leaders:
             return self._apply_to(leaders[-1])
-        self._follow_successor(view, now)
         silent = recovery.missing_majority(self.card, cards, view.membership)
         if silent and _is_member(view) and survey.has_asked(self._all_addresses(view)):
             address = survey.own_address
@@ -201,10 +201,12 @@ class Pilot:
 
     def _follow_successor(self, view: View, now: float) -> None:
         """Leave a cluster that a person has replaced by a recovery, or, if this node has no data, by a restore."""
-        if self.phase is Phase.LEAVING or not self._has_lost_leader(now):
+        if self.phase not in (Phase.JOINING, Phase.READY) or self.record.is_removed or not self._has_lost_leader(now):
             return
-        old = self.record.cluster
-        successors = recovery.living_clusters([card for _, card in self.survey.cards() if old in card.predecessors])
+        old, cards = self.record.cluster, [card for _, card in self.survey.cards()]
+        if any(card.cluster == old and card.leader == card.id != self.record.id for card in cards):
+            return
+        successors = recovery.living_clusters([card for card in cards if old in card.predecessors])
         if not successors and not self.card.has_data and not _is_member(view):
             successors = self._clusters_of_peers() if self.survey.has_asked(self.survey.peers) else []
         if len(successors) == 1 and successors[0].cluster != old and successors[0].has_data:
@@ -228,7 +230,8 @@ class Pilot:
         if objection := recovery.find_objection(self.card, [card for _, card in self.survey.cards(since)]):
             self.refuse_recovery(self._ticket, objection)
         else:
-            self._restart(self.record._replace(recovers=True), f"recovering the cluster {self.record.cluster}")
+            record = self.record._replace(recovers=True, is_removed=False)
+            self._restart(record, f"recovering the cluster {record.cluster}")
 
     def _restart(self, record: Record, reason: str) -> None:
         self._host.log(logging.WARNING, reason)
@@ -273,11 +276,14 @@ class Pilot:
 
     def _may_stop(self, view: View, now: float) -> bool:
         is_released = view.roster is not None and (self.record.id, self.card.run) in view.roster.stopped
-        if is_released or not _is_member(view) or self._is_policy_paused(view) or self._has_lost_leader(now):
+        # A ready node does not read the leader's card, so the last one may be from before the policy began.
+        is_paused = self._is_policy_paused(view) and self.survey.has_asked([self.card.leader_address], self._left_at)
+        if is_released or is_paused or not _is_member(view) or self._has_lost_leader(now):
             return True
-        if now >= self._leave_by:
-            self._host.log(logging.WARNING, "stopping as a member, because the leader found no successor in time")
-        return now >= self._leave_by
+        if now - self._left_at < LEAVE_SECONDS:
+            return False
+        self._host.log(logging.WARNING, "stopping as a member, because the leader found no successor in time")
+        return True
 
     def _leader_card(self, view: View) -> Card | None:
         card = self.card if view.leader == self.record.id else self.survey.card_at(self.card.leader_address)
