@@ -1,0 +1,190 @@
+"""What must hold at every moment. The laws judge by disks, logs and messages, and not by what a pilot believes."""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections import Counter, defaultdict
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from autopilot.simulator.clock import Clock
+from autopilot.simulator.machines import Disk, Network
+from quorate import raft
+from quorate.node.autopilot.documents import Card, Record
+from quorate.node.autopilot.policy import Decision
+from quorate.node.membership import DEMOTE, PROMOTE, REMOVE
+
+if TYPE_CHECKING:
+    from autopilot.simulator.process import Process
+    from autopilot.simulator.replica import Replica
+
+NOTICE_SECONDS = 2.1
+"""How long a leader may miss that a node leaves: a read of its card can time out, and the result counts as fresh."""
+LAG_SECONDS = 4.0
+"""A new voter has all entries of this age. The leader compares logs with the older of two samples of its own."""
+
+
+class Violation(AssertionError):
+    """A broken law. The text begins with its name."""
+
+
+def require(condition: object, law: str, text: str) -> None:
+    if not condition:
+        raise Violation(f"{law}: {text}")
+
+
+def has_majority(configuration: raft.Configuration, ids: Collection[int]) -> bool:
+    halves = [configuration.incoming, configuration.outgoing or configuration.incoming]
+    return all(2 * sum(id in ids for id in half) > len(half) for half in halves)
+
+
+@dataclass
+class History:
+    """What a cluster has committed."""
+
+    entries: list[raft.Entry] = field(default_factory=list)
+    times: list[float] = field(default_factory=list)
+    configuration: raft.Configuration = field(default_factory=raft.Configuration)
+    vote_changes: int = 0
+    inherited: list[bytes] = field(default_factory=list)
+    """The commands of its predecessor that a survivor still had."""
+
+    @property
+    def commands(self) -> list[bytes]:
+        return self.inherited + [entry.data for entry in self.entries if entry.kind == raft.COMMAND]
+
+
+class Laws:
+    def __init__(self, clock: Clock, network: Network) -> None:
+        self.clock, self.network = clock, network
+        self.histories: defaultdict[str, History] = defaultdict(History)
+        self.counts: Counter[str] = Counter()
+        self.lost_clusters: set[str] = set()
+        """Those that a person has rightly ordered to recover."""
+        self.removals: set[int] = set()
+        """The members whose removal a person has asked for."""
+        self.removed: set[int] = set()
+        self._foundings: dict[str, set[int]] = {}  # the ids in the founder's view
+        self._proposals: list[tuple[str, set[int]]] = []
+        self._acceptors: defaultdict[str, set[int]] = defaultdict(set)
+
+    # At most one cluster is founded
+
+    def shown(self, process: Process, card: Card) -> None:
+        record = process.machine.disk.record
+        is_durable = card.promised == record.promised and card.accepted in (None, record.accepted)
+        require(is_durable, "founding", f"{process.machine} shows a promise that is not on its disk")
+
+    def saved(self, process: Process, record: Record) -> None:
+        machine, before = process.machine, process.machine.disk.record
+        require(not record.is_removed or record.id in self.removals, "removal", f"nobody has removed {machine}")
+        if record.accepted and record.accepted != before.accepted and not record.cluster:
+            require(record.accepted.ballot >= before.promised, "founding", f"{machine} breaks its promise")
+            self._acceptors[record.accepted.cluster].add(record.id)
+            if record.accepted.ballot.proposer == record.id:
+                self._proposals.append((record.accepted.cluster, self._view_of(process)))
+        if record.cluster and not before.cluster:
+            self._check_setting(process, record)
+            if record.cluster not in self.histories:
+                self._founded(process, record.cluster)
+
+    def _check_setting(self, process: Process, record: Record) -> None:
+        is_allowed = process.settings.cluster in ("", record.cluster, *record.predecessors)
+        require(is_allowed, "founding", f"{process.machine} enters a cluster against its setting `cluster`")
+
+    def _view_of(self, process: Process) -> set[int]:
+        others = [address for address in process.peers if address != process.machine.address]
+        return {process.machine.id, *(process.answered_by.get(address, 0) for address in others)}
+
+    def _founded(self, process: Process, cluster: str) -> None:
+        view, machine = self._view_of(process), process.machine
+        require(view <= self._acceptors[cluster], "founding", f"{machine} founds without the consent of every peer")
+        require(len(view) >= process.settings.size, "founding", f"{machine} founds with fewer nodes than `size`")
+        self._foundings[cluster], self.histories[cluster] = view, History()
+        for other in self._foundings.keys() - {cluster}:
+            is_excused = self._was_unseen(other, by=cluster) or self._was_unseen(cluster, by=other)
+            require(is_excused, "one cluster", f"{machine} founds a second cluster, although the views share a disk")
+        self.counts["foundings" if len(self._foundings) == 1 else "foundings from disjoint views"] += 1
+
+    def _was_unseen(self, cluster: str, *, by: str) -> bool:
+        """Return whether ``by`` was proposed from a view that shares no disk with the founding of ``cluster``."""
+        return any(proposed == by and not view & self._foundings[cluster] for proposed, view in self._proposals)
+
+    # No acknowledged write is lost
+
+    def elected(self, leader: Replica) -> None:
+        committed = self.histories[leader.cluster].entries
+        if committed and leader.core.term >= committed[-1].term:
+            has_all = leader.disk.entries[: len(committed)] == committed
+            require(has_all, "writes", f"{leader.machine} leads without a committed entry")
+
+    def applied(self, replica: Replica, entry: raft.Entry) -> None:
+        history = self.histories[replica.cluster]
+        if entry.index > len(history.entries):
+            history.entries.append(entry)
+            history.times.append(self.clock.now)
+            if entry.kind == raft.CONFIGURATION:
+                self._configured(replica, history, replica.core.configuration_at(entry.index))
+        elif entry != history.entries[entry.index - 1]:
+            raise Violation(f"writes: {replica.machine} applies another entry at {entry.index}")
+
+    def recovered(self, process: Process, disk: Disk) -> None:
+        old = process.machine.disk.record.cluster
+        require(old in self.lost_clusters, "recovery", f"{process.machine} recovers a cluster that needs no recovery")
+        self.lost_clusters.remove(old)
+        self.removed.discard(disk.record.id)  # the person has chosen it again
+        disks = [machine.disk for machine in self.network.machines.values() if machine.disk.record.cluster == old]
+        kept = {entry.data for survivor in disks for entry in survivor.entries}
+        inherited = [command for command in self.histories[old].commands if command in kept]
+        self.histories[disk.record.cluster] = History(inherited=inherited)
+        self.counts["recoveries"] += 1
+
+    def abandoned(self, process: Process, record: Record) -> None:
+        self._check_setting(process, record)
+        is_harmless = record.abandons in record.predecessors or not process.machine.disk.entries
+        require(is_harmless, "writes", f"{process.machine} gives up the data of a cluster that nobody has recovered")
+
+    # No change costs a running majority
+
+    def decided(self, leader: Replica, decision: Decision) -> None:
+        self.counts["decisions"] += 1
+        promoted = {id for operation, id, _, _ in decision.changes if operation == PROMOTE}
+        demoted = {id for operation, id, _, _ in decision.changes if operation in (DEMOTE, REMOVE)}
+        before = set(leader.configuration.incoming)
+        after = before - demoted | promoted
+        text = f"{leader.machine} decides: {decision.reason}"
+        members = [machine for machine in self.network.machines.values() if machine.id in leader.configuration.members]
+        require(all(machine.has_peers for machine in members), "moving to peers", text)
+        require(leader.is_settled, "one change at a time", text)
+        if after == before:
+            return
+        require(decision.reason, "reasons", text)
+        # No leader can know of a failure before the node has been silent for a moment.
+        running = {id for id in after if leader.silence(id) <= leader.machine.settings.quiet_seconds}
+        running &= {leader.id, *leader.links}
+        require(2 * len(running) > len(after), "running majority", text)
+        sizes = dict(leader.roster.sizes) if leader.roster else {}
+        size = max(leader.machine.settings.size, *(sizes.get(id, 0) for id in leader.configuration.members))
+        require(len(after) >= min(len(before), size), "size", text)
+        for machine in members:
+            if machine.id in promoted and machine.process:
+                require(self.clock.now - machine.process.leaving_since < NOTICE_SECONDS, "no vote for a leaver", text)
+                due = bisect(self.histories[leader.cluster].times, self.clock.now - LAG_SECONDS)
+                require(len(machine.disk.entries) >= due, "no vote for a laggard", text)
+
+    def _configured(self, replica: Replica, history: History, configuration: raft.Configuration) -> None:
+        before, history.configuration = history.configuration, configuration
+        history.vote_changes += configuration.incoming != before.incoming
+        added = set(configuration.members) - set(before.members)
+        require(not (before.index and added & self.removed), "removal", "a removed node is a member again")
+        # The roster lacks a member for a moment after it is added, and before the policy itself removes it.
+        known = dict(replica.roster.sizes) if replica.roster else {}
+        self.removed |= {id for id in before.members if id not in configuration.members and id in known} & self.removals
+
+    # Readiness
+
+    def became_ready(self, process: Process) -> None:
+        replica = process.replica
+        is_member = replica and replica.leader and replica.id in replica.configuration.members
+        require(is_member, "readiness", f"{process.machine} is ready without a place or without a leader")

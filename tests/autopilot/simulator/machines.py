@@ -1,0 +1,85 @@
+"""Machines, their disks, and the network and DNS between them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from random import Random
+from typing import TYPE_CHECKING
+
+from quorate.node.autopilot.documents import Founder, Record
+from quorate.node.autopilot.settings import Settings
+from quorate.raft import Entry, HardState
+
+if TYPE_CHECKING:
+    from autopilot.simulator.process import Process
+
+
+@dataclass(eq=False)
+class Disk:
+    record: Record
+    founders: tuple[Founder, ...] = ()
+    hard_state: HardState | None = None
+    entries: list[Entry] = field(default_factory=list)
+
+    @property
+    def last_entry(self) -> tuple[int, int]:
+        return (self.entries[-1].term, self.entries[-1].index) if self.entries else (0, 0)
+
+
+@dataclass(eq=False)
+class Machine:
+    name: str
+    address: str
+    settings: Settings
+    disk: Disk
+    has_peers: bool = True
+    """Whether it starts with the setting. Otherwise it runs Raft without a pilot."""
+    process: Process | None = None
+
+    @property
+    def id(self) -> int:
+        return self.disk.record.id
+
+    def __repr__(self) -> str:
+        return f"{self.name}#{self.id % 1000}@{self.address}"
+
+
+class Network:
+    def __init__(self, random: Random) -> None:
+        self.machines: dict[str, Machine] = {}
+        """By address."""
+        self.cuts: list[tuple[set[Machine], set[Machine]]] = []
+        self.laggards: list[Machine] = []
+        """They get heartbeats but no entries, as during a large snapshot."""
+        self.dns_faults: list[Callable[[Machine, list[str]], list[str]]] = []
+        self.latency = random.choice((0.001, 0.005, 0.02))
+        self.lists_stopped = random.random() < 0.7
+        """Whether DNS has the machines whose node does not run."""
+        self.version = 0
+        """Grows whenever a failed attempt to connect may be worth repeating."""
+        self._random = random
+
+    def delay(self) -> float:
+        return self.latency * (0.5 + self._random.random())
+
+    def free_address(self) -> str:
+        """Return one of a few addresses, so that they are often used again."""
+        addresses = (f"h{number}:7400" for number in range(len(self.machines) + 3))
+        return self._random.choice([address for address in addresses if address not in self.machines])
+
+    def is_cut(self, one: Machine, other: Machine) -> bool:
+        return any((one in left and other in right) or (one in right and other in left) for left, right in self.cuts)
+
+    def reach(self, caller: Machine, address: str) -> Process | None:
+        machine = self.machines.get(address)
+        return None if machine is None or (self.cuts and self.is_cut(caller, machine)) else machine.process
+
+    def listed(self) -> list[str]:
+        return [address for address, machine in self.machines.items() if machine.process or self.lists_stopped]
+
+    def look_up(self, caller: Machine) -> list[str]:
+        addresses = self.listed()
+        for fault in self.dns_faults:
+            addresses = fault(caller, addresses)
+        return addresses

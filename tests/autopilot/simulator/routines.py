@@ -1,0 +1,148 @@
+"""What happens to a settled cluster without any other fault. So each script can check a promise without an excuse."""
+
+from __future__ import annotations
+
+from autopilot.simulator import faults
+from autopilot.simulator.clock import Script
+from autopilot.simulator.laws import History, has_majority, require
+from autopilot.simulator.machines import Machine
+from autopilot.simulator.world import World
+from quorate.node.autopilot.documents import Message
+
+STEADY_SECONDS = 80.0
+"""How long a node that has often been absent may wait for a vote."""
+
+
+def _members(world: World) -> list[Machine]:
+    """Return the machines of the members in a random order, and discard those that wait for a place."""
+    members = world.history.configuration.members
+    for machine in world.machines:
+        if machine.id not in members:
+            world.discard(machine)
+    return world.random.sample(world.machines, len(world.machines))
+
+
+def _require_majority(world: World, history: History, law: str) -> None:
+    running = [replica.id for replica in world.replicas]
+    require(has_majority(history.configuration, running), law, "no majority of the voters runs")
+
+
+def await_ready(world: World, machines: list[Machine], seconds: float) -> Script:
+    def complaint() -> str:
+        unready = [machine for machine in machines if not (machine.process and machine.process.is_ready)]
+        return f"{unready} are not ready" if unready else ""
+
+    yield from world.expect("readiness", seconds, complaint)
+
+
+def scale_out(world: World) -> Script:
+    _members(world)
+    machines = [world.add() for _ in range(min(world.random.randint(1, 4), 9 - len(world.machines)))]
+    yield from faults.start_all(world, machines)
+    yield from await_ready(world, machines, STEADY_SECONDS)
+
+
+def scale_in(world: World) -> Script:
+    """Any nodes stop at once. A majority runs all the time, and they take no vote with them."""
+    history, members = world.history, _members(world)
+    leaving = members[max(world.sizes) + world.random.choice((0, 0, 1, 2)) :]
+    for seconds in world.stop(*leaving):
+        yield seconds
+        _require_majority(world, history, "scaling in")
+    for machine in leaving:
+        require(machine.id not in history.configuration.incoming, "scaling in", f"{machine} has stopped as a voter")
+        world.discard(machine)
+
+
+def roll_out(world: World) -> Script:
+    """Each node is restarted or replaced as soon as the one before is ready."""
+    history, members = world.history, _members(world)
+    voters = len(history.configuration.incoming)
+    kind = world.random.choice(("restart", "move", "replace", "surge") if voters > 2 else ("restart", "move"))
+    for machine in members[:4]:
+        if kind == "surge" and len(members) < 10:
+            world.start(successor := world.add())
+            yield from await_ready(world, [successor], STEADY_SECONDS)
+            yield from world.stop(machine)
+            world.discard(machine)
+            _require_majority(world, history, "rollout")
+            continue
+        yield from world.stop(machine)
+        if voters > 2:
+            _require_majority(world, history, "rollout")
+        successor = machine
+        if kind != "restart":
+            world.discard(machine)
+            successor = world.add(world.random.choice((machine.name, ""))) if kind == "replace" else machine
+            world.bring_back(successor)
+        yield world.random.uniform(0, 1)
+        world.start(successor)
+        yield from await_ready(world, [successor], STEADY_SECONDS)
+        if len(members) == voters and len(world.sizes) == 1:
+            has_vote = any(replica.id == successor.id and replica.standing == "voter" for replica in world.replicas)
+            require(has_vote, "readiness", f"{successor} is ready while a vote is due to it")
+
+
+def lose_volume(world: World) -> Script:
+    """A node that returns with an empty disk is ready within ten seconds."""
+    history, (machine, *_) = world.history, _members(world)
+    if len(history.configuration.incoming) > 2:
+        world.discard(machine)
+        world.start(successor := world.add(machine.name, machine.address))
+        yield from await_ready(world, [successor], 10.0)
+
+
+def flap_briefly(world: World) -> Script:
+    """Absences that are shorter than ``replace_after`` move no vote."""
+    history, (machine, *_) = world.history, _members(world)
+    before = history.vote_changes
+    for _ in range(3):
+        yield from faults.cut_off(world, [machine], world.random.uniform(0.5, min(world.replace_after - 1.5, 20)))
+        yield world.random.uniform(1.5, 3)
+    require(history.vote_changes == before, "flapping", f"the votes have followed {machine}")
+
+
+def flap_slowly(world: World) -> Script:
+    """A node that keeps returning for only three seconds soon gets no vote any more."""
+    history, (machine, *_) = world.history, _members(world)
+    if world.replace_after > 10:
+        return
+    for absence in range(4):
+        yield from faults.cut_off(world, [machine], 2 * world.replace_after + 2)
+        had_vote = machine.id in history.configuration.incoming
+        yield 3.0
+        got_vote = not had_vote and machine.id in history.configuration.incoming
+        require(absence < 2 or not got_vote, "flapping", f"{machine} gets a vote after {absence + 1} absences")
+
+
+def start_namesake(world: World) -> Script:
+    """A newcomer waits while the member of its name answers."""
+    history, (machine, *_) = world.history, _members(world)
+    world.start(namesake := world.add(machine.name))
+    yield 6.0
+    members = history.configuration.members
+    require(machine.id in members and namesake.id not in members, "namesake", f"{namesake} has not waited")
+    world.discard(namesake)
+
+
+def recover_by_mistake(world: World) -> Script:
+    """A node refuses to recover a cluster that has a leader."""
+    process, ticket = world.random.choice(world.processes), world.random.getrandbits(48)
+    world.disturb(f"{process.machine} is told to recover")
+    process.hear(Message(recovery=ticket))
+    yield 5.0
+    card = process.pilot.card
+    require(card.recovery == ticket and card.objection, "recovery", f"{process.machine} has not refused")
+
+
+ALL = (
+    scale_out,
+    scale_in,
+    scale_in,
+    roll_out,
+    lose_volume,
+    flap_briefly,
+    flap_slowly,
+    start_namesake,
+    recover_by_mistake,
+)

@@ -1,0 +1,199 @@
+"""The gate's seeds of the simulator, and the planted bugs that these same seeds must catch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+
+from autopilot.simulator import faults, routines, stories
+from autopilot.simulator.clock import Script
+from autopilot.simulator.laws import Violation, require
+from autopilot.simulator.world import World
+from quorate.node.autopilot import founding, policy, recovery
+from quorate.node.autopilot.documents import Ballot
+
+Story = Callable[[World, int], Script]
+
+
+def play(story: Story, seed: int, *, skips: bool = True) -> World:
+    world = World(seed, skips=skips)
+    try:
+        world.clock.run(story(world, seed))
+    except Violation:
+        print(f"seed {seed}", *world.trace, sep="\n")
+        raise
+    return world
+
+
+def contested_founding(world: World, seed: int) -> Script:
+    yield from stories.found_in_contest(world, 4)
+
+
+def alone(episode: stories.Episode, nodes: int) -> Story:
+    def story(world: World, seed: int) -> Script:
+        world.replace_after = 10.0
+        yield from stories.found(world, nodes)
+        yield from stories.settle(world)
+        world.write()
+        yield from episode(world)
+        yield from stories.settle(world)
+
+    return story
+
+
+def stop_beside_silent_voters(world: World) -> Script:
+    """Two of five voters crash, and then a third is stopped."""
+    first, second, third = world.random.sample(world.machines, 3)
+    world.kill(first)
+    world.kill(second)
+    yield 2.0
+    yield from world.stop(third)
+    yield 2.0
+    require(world.leader, "running majority", "the cluster has no leader")
+
+
+def lose_majority(world: World) -> Script:
+    """Three of five disks are lost, and one survivor has missed the last writes."""
+    behind, _, *lost = world.random.sample(world.machines, 5)
+    world.kill(behind)
+    for _ in range(3):
+        yield 0.5
+        world.write()
+    for machine in lost:
+        world.discard(machine)
+
+
+GATE: dict[str, tuple[Story, int]] = {
+    "whole stories": (stories.story, 30),
+    "founding": (contested_founding, 40),
+    "scale in": (alone(routines.scale_in, 9), 4),
+    "rollout": (alone(routines.roll_out, 3), 8),
+    "lost volume": (alone(routines.lose_volume, 3), 3),
+    "brief flapping": (alone(routines.flap_briefly, 4), 3),
+    "slow flapping": (alone(routines.flap_slowly, 5), 2),
+    "namesake": (alone(routines.start_namesake, 3), 1),
+    "removal": (alone(faults.remove_member, 4), 3),
+    "silent voters": (alone(stop_beside_silent_voters, 5), 3),
+    "lost majority": (alone(lose_majority, 5), 6),
+}
+
+
+def play_gate(name: str) -> None:
+    story, seeds = GATE[name]
+    for seed in range(1, seeds + 1):
+        play(story, seed)
+
+
+@pytest.mark.parametrize("name", GATE)
+def test_laws_hold(name: str) -> None:
+    play_gate(name)
+
+
+def test_laws_hold_if_no_time_is_skipped() -> None:
+    assert play(alone(faults.move_all, 5), 1, skips=False).clock.raft_lag == 0
+
+
+@pytest.mark.slow
+def test_laws_hold_with_more_nodes_than_places() -> None:
+    assert play(stories.story, stories.CROWD_EVERY).laws.counts["crowd"] == 1
+
+
+def test_seed_repeats_its_story() -> None:
+    assert play(stories.story, 1).trace == play(stories.story, 1).trace
+
+
+def test_silent_learner_is_forgotten_after_an_hour_and_joins_again() -> None:
+    def episode(world: World) -> Script:
+        history = world.history
+        (spare,) = (machine for machine in world.machines if machine.id in history.configuration.learners)
+        world.kill(spare)
+        yield 3590.0
+        assert spare.id in history.configuration.learners
+        yield 40.0
+        assert not history.configuration.learners
+
+    assert len(play(alone(episode, 4), 1).history.configuration.learners) == 1
+
+
+# Each planted bug takes the real function, and then its arguments.
+
+
+def ignore_silent_peers(real: Any, quorum: Any, survey: Any) -> Any:
+    return "" if len(quorum) >= 3 and all(card.may_found and card.address for card in quorum) else real(quorum, survey)
+
+
+def ignore_size(real: Any, quorum: Any, survey: Any) -> Any:
+    return real([card._replace(size=1) for card in quorum], survey)
+
+
+def ignore_accepted_proposals(real: Any, self: Any, record: Any, quorum: Any) -> Any:
+    return real(self, record, [card._replace(accepted=None) for card in quorum])
+
+
+def forget_promise(real: Any, record: Any, cards: Any) -> Any:
+    lower = [card for card in cards if card.accepted and card.accepted.ballot < record.promised]
+    if lower and record.accepted is None:
+        return real(record._replace(promised=Ballot()), [lower[0]._replace(promised=Ballot())])
+    return real(record, cards)
+
+
+def skip_second_phase(real: Any, self: Any, record: Any, quorum: Any, now: float) -> Any:
+    return real(self, record, [card._replace(accepted=record.accepted) for card in quorum], now)
+
+
+def assume(real: Any, situation: Any, **health: Any) -> Any:
+    return real(situation._replace(members=[member._replace(**health) for member in situation.members]))
+
+
+def replace_at_once(real: Any, situation: Any) -> Any:
+    return real(situation._replace(replace_after=0.0))
+
+
+def shrink_below_size(real: Any, situation: Any) -> Any:
+    members = [member._replace(card=member.card and member.card._replace(size=1)) for member in situation.members]
+    return real(situation._replace(members=members))
+
+
+def never(real: Any, *arguments: Any) -> None:
+    return None
+
+
+def ignore_newer_logs(real: Any, own: Any, cards: Any) -> Any:
+    return real(own, [card._replace(last_entry=(0, 0)) for card in cards])
+
+
+BUGS = {
+    "founds without a silent peer": (founding, "find_obstacle", ignore_silent_peers, "founding", "founding"),
+    "founds with too few": (founding, "find_obstacle", ignore_size, "founding", "founding"),
+    "adopts no proposal": (founding.Proposer, "_propose", ignore_accepted_proposals, "founding", "one cluster"),
+    "breaks a promise": (founding, "accept", forget_promise, "founding", "founding"),
+    "awaits no acceptance": (founding.Proposer, "advance", skip_second_phase, "founding", "founding"),
+    "counts on silent voters": (
+        policy,
+        "decide",
+        partial(assume, answers=True, is_caught_up=True),
+        "silent voters",
+        "running majority",
+    ),
+    "trusts a flapping node": (policy, "decide", partial(assume, is_steady=True), "slow flapping", "flapping"),
+    "replaces at once": (policy, "decide", replace_at_once, "brief flapping", "flapping"),
+    "shrinks below size": (policy, "_take_vote", shrink_below_size, "rollout", "size"),
+    "hands no vote on": (policy, "_take_vote", never, "scale in", "scaling in"),
+    "stays even": (policy, "_make_odd", never, "whole stories", "settling"),
+    "is ready before its vote": (policy, "is_vote_due", never, "rollout", "readiness"),
+    "forgets a removal": (policy, "_was_removed", never, "removal", "removal"),
+    "recovers an older log": (recovery, "find_objection", ignore_newer_logs, "lost majority", "writes"),
+}
+"""Where each is planted, the seeds that catch it, and the law that it breaks."""
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_planted_bug_fails_the_gate(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    owner, function, bug, seeds, law = BUGS[name]
+    real = getattr(owner, function)
+    monkeypatch.setattr(owner, function, lambda *arguments: bug(real, *arguments))
+    with pytest.raises(Violation, match=f"^{law}:"):
+        play_gate(seeds)
