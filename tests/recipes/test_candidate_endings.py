@@ -50,6 +50,10 @@ ENDINGS = {
     "stopped loop": "asyncio.new_event_loop().run_until_complete(stand_in_loop())",
     "closed loop": "loop = asyncio.new_event_loop(); loop.run_until_complete(stand_in_loop()); loop.close()",
     "no new threads": "stand(); threading.Thread.start = refuse",
+    "closed loop, no new threads": (
+        "from quorate.recipes import calls; calls._EXIT_STARTS_THREADS = False; loop = asyncio.new_event_loop(); "
+        "loop.run_until_complete(stand_in_loop()); threading.Thread.start = refuse; loop.close()"
+    ),
     "gevent": "stand()",
 }
 
@@ -115,8 +119,10 @@ def test_candidate_steps_down_before_its_node_stops_and_returns_with_it(tmp_path
         token = candidate.wait(30).token
         node.stop()
         assert leaders == [token]
+        with pytest.raises(quorate.NodeFailed):
+            candidate.wait(30)
         node.start()
-        assert until(lambda: candidate.term).token > token
+        assert candidate.wait(30).token > token
 
 
 @pytest.mark.parametrize("call", ["close", "resign", "close of the client"])
@@ -151,6 +157,27 @@ def test_end_of_the_loop_lets_a_running_on_deposed_finish(one_node: Any) -> None
     client = asyncio.run(main())
     assert leaders == [b"me"]
     asyncio.run(client.close())
+
+
+def test_term_lasts_for_a_lease_if_the_end_of_the_loop_cancels_a_part_of_on_deposed(one_node: Any) -> None:
+    async def main() -> Any:
+        async def stop() -> None:
+            stopping.set()
+            await asyncio.gather(asyncio.Event().wait())  # in a task of its own
+
+        async def resign(term: Any) -> None:
+            times.append(time.monotonic())
+            await term.resign()
+
+        stopping = asyncio.Event()
+        client = await quorate.aio.connect(url_of(one_node))
+        client.election("gathering", lease=1).candidate(on_elected=resign, on_deposed=stop)
+        await stopping.wait()
+        return client
+
+    times: list[float] = []
+    asyncio.run(asyncio.run(main()).close())
+    assert time.monotonic() - times[0] >= 1  # a slow machine only adds to it
 
 
 def test_canceled_on_deposed_keeps_the_term_for_a_lease() -> None:

@@ -7,6 +7,7 @@ import contextlib
 import inspect
 import logging
 import queue
+import sys
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextvars import ContextVar
@@ -19,6 +20,8 @@ from quorate.client.flow import Flow, run
 from quorate.client.runner import AsyncRunner
 
 __all__ = ["Caller", "Outcome", "TaskCaller", "ThreadCaller", "mistake_in"]
+
+_EXIT_STARTS_THREADS: Final = sys.version_info < (3, 12)
 
 _log = logging.getLogger("quorate.recipes")
 
@@ -116,10 +119,7 @@ class ThreadCaller(Caller):
                 ended.set(outcome)
 
         reserve, self._reserve = self._reserve, None if is_vital else _reserve_thread()
-        if reserve is None:
-            CallbackThread().call(call)
-        else:
-            reserve.put(call)
+        _call_in_thread(call, reserve)
         return ended
 
     def is_inside(self) -> bool:
@@ -137,6 +137,13 @@ def _reserve_thread() -> queue.SimpleQueue[Callable[[], None]] | None:
     return calls
 
 
+def _call_in_thread(call: Callable[[], None], reserve: queue.SimpleQueue[Callable[[], None]] | None) -> None:
+    if reserve is None:
+        CallbackThread().call(call)
+    else:
+        reserve.put(call)
+
+
 @final
 class _CallTask(asyncio.Task[Outcome]):
     """A task that gets ``patience`` more seconds when `asyncio.run` cancels all tasks at its end."""
@@ -148,12 +155,12 @@ class _CallTask(asyncio.Task[Outcome]):
         self._was_interrupted = False
 
     def cancel(self, msg: Any = None) -> bool:
+        self._was_interrupted = True  # also by a shutdown, which cancels the tasks that the callback awaits
         loop = self.get_loop()
         if not loop.is_running():  # a timeout in the callback cancels while the loop runs
             self._on_shutdown()
             loop.call_later(self._patience, self.cancel, msg)
             return not self.done()
-        self._was_interrupted = True
         return super().cancel(msg)
 
     def outcome(self) -> Outcome:
@@ -173,6 +180,7 @@ class TaskCaller(Caller):
         self._task: _CallTask | None = None
         self._call: Reply[Outcome] | None = None  # the end of the latest call
         self._call_in_loop: Reply[Outcome] | None = None  # the same, unless the loop was closed before
+        self._reserve: queue.SimpleQueue[Callable[[], None]] | None = None  # in case the loop is closed at the exit
         self._is_open = False
 
     def open(self, retire: Callable[[], Flow[None]], patience: float) -> None:
@@ -223,10 +231,13 @@ class TaskCaller(Caller):
             finally:
                 ended.set(Outcome.UNFINISHED)  # it may have needed the closed loop
 
+        reserve, self._reserve = self._reserve, None if is_vital or _EXIT_STARTS_THREADS else _reserve_thread()
         if self._soon(begin):
             self._call_in_loop = ended
+            if reserve is not None:
+                reserve.put(lambda: None)  # ends its thread
         elif is_vital:
-            CallbackThread().call(call_in_new_loop)
+            _call_in_thread(call_in_new_loop, reserve)
         else:
             ended.set(Outcome.UNFINISHED)
         return ended

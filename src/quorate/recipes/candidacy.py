@@ -34,7 +34,7 @@ from quorate._switches import warn_caller
 from quorate.backends.reply import Reply, settled
 from quorate.client.flow import Flow
 from quorate.engine.shutdown import is_over
-from quorate.errors import InvalidArgument, QuorateError, RequestTimeout
+from quorate.errors import InvalidArgument, NodeFailed, QuorateError, RequestTimeout
 from quorate.recipes.acquisition import Acquisition, PermitHolders
 from quorate.recipes.calls import Caller, Outcome, mistake_in
 from quorate.recipes.context import Notifier
@@ -156,6 +156,9 @@ class Candidacy(Generic[T]):
             return self._has_ended() or (self._state is State.LEADING and term is not None)
 
         limit = wait_seconds(timeout, self._options.timeout)
+        if isinstance(self._refusal, NodeFailed) and limit and self._may_wait():
+            self._refusal = None  # the node may run again, so end the pause and let the next campaign decide
+            self.wake()
         yield from self._until(is_decided, limit if self._may_wait() else 0.0)
         return term
 
@@ -269,7 +272,7 @@ class Candidacy(Generic[T]):
                         _log.error("cannot campaign in %s, and will keep trying: %s", self._options.label, error)
                     self._refusal = error
                     self.wake()
-                    yield from self._pause()
+                    yield from self._pause(lambda: self._refusal is None)
                     self._refusal = None
         finally:
             self._caller.close()
@@ -366,10 +369,10 @@ class Candidacy(Generic[T]):
             yield self._alarm(lease_ends)
         return elected.wait() is Outcome.RETURNED
 
-    def _pause(self) -> Flow[None]:
+    def _pause(self, is_cut_short: Callable[[], bool] = lambda: False) -> Flow[None]:
         passed = self._alarm(time.monotonic() + PAUSE_SECONDS)
         passed.then(lambda _: self.wake())
-        yield from self._until(lambda: passed.done or self._is_closing or self._is_retiring)
+        yield from self._until(lambda: passed.done or self._is_closing or self._is_retiring or is_cut_short())
 
     def _alarm(self, moment: float) -> Reply[None]:
         passed: Reply[None] = Reply()
