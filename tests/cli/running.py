@@ -31,6 +31,13 @@ PATIENCE = 60.0
 """Seconds to wait for an event on a busy machine."""
 
 
+def _is_installed(name: str) -> bool:
+    """Return whether a module belongs to Quorate or a library. A second import would duplicate its classes."""
+    package = name.partition(".")[0]
+    file = getattr(sys.modules.get(name), "__file__", None) or getattr(sys.modules.get(package), "__file__", None)
+    return package == "quorate" or package in sys.stdlib_module_names or "site-packages" in Path(file or "").parts
+
+
 def invoke(*arguments: str, cwd: Path, **environment: str) -> Result:
     """Run a command in this process as a shell does in ``cwd``, without the settings of this process."""
     own = {name: None for name in os.environ if name.startswith("QUORATE_")}
@@ -44,9 +51,8 @@ def invoke(*arguments: str, cwd: Path, **environment: str) -> Result:
     finally:
         os.chdir(before)
         sys.path[:] = path
-        for name in set(sys.modules) - modules:
-            if not name.startswith("quorate"):  # a module of this test; a later test may use the same name
-                del sys.modules[name]
+        for name in [name for name in set(sys.modules) - modules if not _is_installed(name)]:
+            del sys.modules[name]  # a module of this test; a later test may use the same name
         log.handlers[:], log.propagate, log.level = state
         for number, handler in handlers.items():  # uvloop leaves its own handlers
             signal.signal(number, handler)
