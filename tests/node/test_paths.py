@@ -1,13 +1,16 @@
 """Directories, secrets and sockets stay the same after a change of the working directory, and after a deployment."""
 
+import multiprocessing
 import os
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
 import quorate
+from backends.servers import Tls
 from node.test_lost_files import COMPACTING, PATIENCE, assert_no_alarm, sole, write
 from polling import until
 from quorate._paths import PinnedFile
@@ -158,6 +161,24 @@ def test_pinned_file_follows_a_renewed_link(root):
 def test_certificate_of_a_database_gets_an_absolute_path(root):
     Path("ca.pem").touch()
     assert parse_url("postgresql://db/shop?sslrootcert=ca.pem").files == {"sslrootcert": str(root / "old/ca.pem")}
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+@pytest.mark.parametrize("scheme", ["etcd", "consul"])
+def test_forked_child_finds_the_certificate_of_a_service(root, scheme):
+    def read():
+        with pytest.raises((quorate.NotHappened, quorate.RequestTimeout)):  # a missing file raises ConfigError
+            client.get("key", timeout=0.1)
+
+    shutil.copy(Tls(root / "shared").authority, "ca.pem")
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        with quorate.connect(f"{scheme}://127.0.0.1:{closed_port.getsockname()[1]}?ca=ca.pem") as client:
+            leave(root)
+            child = multiprocessing.get_context("fork").Process(target=read)
+            child.start()
+            child.join()
+            assert child.exitcode == 0
 
 
 def test_process_cluster_restarts_a_node_in_its_directory(root):

@@ -3,6 +3,7 @@
 import asyncio
 import importlib
 import types
+from unittest import mock
 
 import pytest
 
@@ -119,3 +120,26 @@ async def test_enqueue_that_times_out_in_an_outage_uses_up_no_attempt(task, begi
             await until((tmp_path / "tried").exists)
             getattr(cluster, end)("a")
             assert await run.result(timeout=PATIENCE)
+
+
+@pytest.mark.parametrize("service", ["database", "workers"])
+@in_event_loop
+async def test_request_of_django_waits_in_a_thread_but_not_on_the_loop(app, service):
+    db = pytest.importorskip("django.db")
+    outages = importlib.import_module("quorate.app.django.outages")
+    connection = mock.Mock(vendor="postgresql", in_atomic_block=False, autocommit=True)
+
+    def ask():
+        try:
+            if service == "database":
+                return outages.wait_for_database(connection, mock.Mock(side_effect=[db.OperationalError, "waited"]))
+            return outages.wait_for_workers(mock.Mock(side_effect=[NoQuorum("no leader"), "waited"]), lambda: False)
+        except (db.OperationalError, NoQuorum):
+            return "raised"
+
+    @app.task
+    async def ask_twice() -> list[str]:
+        return [ask(), await asyncio.to_thread(ask)]
+
+    async with run_app(app):
+        assert await (await ask_twice.start()).result(timeout=PATIENCE) == ["raised", "waited"]
