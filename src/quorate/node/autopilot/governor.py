@@ -66,7 +66,9 @@ class Governor:
         self._note_holdouts(policy.holdouts(situation), now)
         refusals = [(card.id, policy.refusal(situation, card)) for card in situation.applicants]
         self.refused = tuple(sorted((id, why) for id, why in refusals if why))[: 4 * MEMBERS_MAX]
-        if not view.is_settled:
+        # Without their cards, two leaders that both stop would pass the leadership back and forth.
+        unread = [member.address for member in situation.members if member.answers and member.card is None]
+        if not view.is_settled or not self._has_tried(unread):
             return EAGER_SECONDS
         learners = [learner for learner in situation.learners if learner.answers]
         is_vote_due = not self.is_paused and policy.is_vote_due(situation)
@@ -83,6 +85,11 @@ class Governor:
         self._last_decision = decision, now
         self._host.carry_out(decision, view)
         return 0.0
+
+    def _has_tried(self, addresses: list[str]) -> bool:
+        """Return whether an attempt to read a card has ended in this term at each of these addresses."""
+        others = set(addresses) - {"", self._survey.own_address}
+        return all(self._survey.age(address, self._elected_at) <= 0 for address in others)
 
     def _note_holdouts(self, names: list[str], now: float) -> None:
         self.is_paused = bool(names)
