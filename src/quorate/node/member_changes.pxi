@@ -48,6 +48,12 @@ cdef bint is_responsive(Core *core, uint64_t id) noexcept nogil:
     return core.now_us - min(core.now_us, heard_us) <= core.settings.election_timeout_max_us
 
 
+cdef bint is_running(Loop *loop, uint64_t id) noexcept nogil:
+    """Return whether a member can be counted on. A new leader takes all for responsive, even those that have stopped."""
+    cdef Peer *peer = find_peer(&loop.peers, id)
+    return id == loop.core.id or (peer != NULL and peer.incoming >= 0 and is_responsive(loop.core, id))
+
+
 # Checks
 
 
@@ -131,7 +137,7 @@ cdef int find_objection(Loop *loop, const vector[Change] *changes, uint8_t flags
     cdef string name, other_name
     cdef vector[uint64_t] voters
     cdef size_t i, j, answering = 0
-    cdef bint removes = False
+    cdef bint changes_votes = False
     cdef uint64_t most = configuration.incoming.size() + configuration.learners.size()
     cdef vector[uint64_t] ids
     member_ids(configuration, &ids)
@@ -160,8 +166,9 @@ cdef int find_objection(Loop *loop, const vector[Change] *changes, uint8_t flags
                     or dereference(progress).second.match_index + CATCH_UP_ENTRIES < core.log.last_index):
                 why.assign(b"the learner has not caught up with the log; promote it when it has")
                 return 0
+            changes_votes = True
         elif change.type == REMOVE_MEMBER or change.type == ADD_LEARNER:
-            removes = removes or is_voter(configuration, change.id)
+            changes_votes = changes_votes or is_voter(configuration, change.id)
     if most > MEMBERS_MAX:
         why.assign(b"the cluster has the maximum number of members")
         return 0
@@ -178,8 +185,8 @@ cdef int find_objection(Loop *loop, const vector[Change] *changes, uint8_t flags
         why.assign(b"cannot remove or demote the last voter")
         return 0
     for i in range(voters.size()):
-        answering += is_responsive(core, voters[i])
-    if removes and not flags & CHANGE_FORCED and answering * 2 <= voters.size():
+        answering += is_running(loop, voters[i])
+    if changes_votes and not flags & CHANGE_FORCED and answering * 2 <= voters.size():
         why.assign(b"too few of the remaining voters answer, so the cluster would lose its quorum; bring them back "
                    b"or remove them first")
     return 0

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import ipaddress
 import struct
 import time
 from collections.abc import Callable, Mapping
@@ -50,6 +51,12 @@ POLL_SECONDS: Final = 0.05
 ASK_SECONDS: Final = 5.0
 """Timeout of one request. A longer wait repeats it, so that a leader that has failed does not delay it."""
 
+NO_MAJORITY: Final = (
+    "The cluster has no leader, so start all members that have their data. If they are no majority, stop the one with "
+    "the most entries, and run `quorate recover DIRECTORY --force-new-cluster` there"
+)
+"""Advice for a cluster in which members have lost their data, and whose members cannot be changed."""
+
 Ask = Callable[[int, bytes, float], tuple[int, bytes | None]]
 """(kind, body, timeout in seconds) → (index, result). Raises an error if the request fails."""
 
@@ -72,6 +79,41 @@ def _id_at(address: str, name: str, secret: Secret | None) -> int:
         if (welcome.node, name) in ((id, known) for id, known, _, _ in welcome.members):
             return welcome.node
     return member_id(name)
+
+
+def _is_for_one_host(address: str) -> bool:
+    """Return whether an address leads each host to itself.
+
+    >>> [_is_for_one_host(address) for address in ("0.0.0.0:1", "[::]:1", "127.0.1.1:1", "unix:/s", "10.0.0.1:1")]
+    [True, True, True, True, False]
+    """
+    try:
+        parsed = parse_address(address)
+        if parsed.path is not None or parsed.host == "localhost":
+            return True
+        number = ipaddress.ip_address(parsed.host)
+    except (ConfigError, ValueError):
+        return False
+    return number.is_loopback or number.is_unspecified
+
+
+def _why_behind(learner: MemberStatus, membership: Membership) -> str:
+    """Explain why a learner receives nothing, or return no text if it is only slow."""
+    leader = membership.find(membership.leader or 0)
+    if learner.trouble:
+        return learner.trouble
+    if not learner.connected:
+        return (
+            f"the leader has no connection to it at {learner.address}; check that it listens there, and that it was "
+            "started with --join and an empty data directory"
+        )
+    if learner.match or leader is None:
+        return ""
+    problem = "which other hosts cannot use" if _is_for_one_host(leader.address) else "and may be unable to reach it"
+    return (
+        f"it has to answer {leader.name} at the address {leader.address}, {problem}; correct that with "
+        f"`quorate members address {leader.name} HOST:PORT`"
+    )
 
 
 def first_members(
@@ -188,10 +230,11 @@ class Membership:
             known = bool(flags & KNOWN)
             trouble = None
             if flags & REFUSED:
-                trouble = (
-                    "came back with other data than the cluster knows, as after the loss of its disk. If its data "
-                    f"directory was empty, run: quorate members remove {name}; quorate members add {name} "
+                trouble = "came back with other data than the cluster knows, as after the loss of its disk. " + (
+                    f"If its data directory was empty, run: quorate members remove {name}; quorate members add {name} "
                     f"{address} --promote"
+                    if leader
+                    else NO_MAJORITY
                 )
             members.append(
                 MemberStatus(
@@ -252,6 +295,11 @@ class Manager:
             chosen = known.id
         else:
             chosen = _id_at(address, name, self._secret)
+            if known is None and before.find(chosen) is not None:
+                raise Rejected(
+                    f"cannot add {name!r}: the node at {address} belongs to another cluster; start it with --join and "
+                    "a new, empty data directory"
+                )
 
         def is_added(now: Membership) -> bool:
             member = now.find(chosen)
@@ -296,13 +344,20 @@ class Manager:
     ) -> MemberStatus:
         """Replace a member, running or not, by a new one in one step, so the number of votes never changes.
 
-        The new member first catches up as a learner. It joins with an empty directory and a new name.
+        The new member first catches up as a learner. It joins with an empty directory and a new name. If ``old`` is
+        not a member, the call succeeds only if the new member already votes at that address.
         """
         deadline = time.monotonic() + timeout
-        leaving = self._members(deadline).find(old)
-        added = self.add(name, address, id=id, promote=False, timeout=timeout)
+        before = self._members(deadline)
+        leaving, known = before.find(old), before.find(name)
         if leaving is None:
-            return self.promote(added.id, timeout=max(deadline - time.monotonic(), 0.0))
+            if known is not None and (known.role, known.address) == ("voter", address):
+                return known  # the call is repeated
+            names = ", ".join(sorted(member.name for member in before.members))
+            raise Rejected(f"no such member: {old!r}; the members are {names}")
+        if leaving is known:
+            raise Rejected(f"cannot replace {name!r} by a member of the same name; remove it, and add it again")
+        added = self.add(name, address, id=id, promote=False, timeout=timeout)
         added = self._caught_up(added.id, deadline)
         self._change(
             encode_change((PROMOTE, added.id, "", ""), (REMOVE, leaving.id, "", "")),
@@ -383,7 +438,7 @@ class Manager:
             if current.role == "voter" or (goal is not None and current.match is not None and current.match >= goal):
                 return current
             if time.monotonic() >= deadline:
-                why = current.trouble or ("" if current.connected else "the leader has no connection to it")
+                why = _why_behind(current, now)
                 raise RequestTimeout(
                     f"member {current.name!r} has not caught up within the timeout{': ' if why else ''}{why}; it "
                     "stays a learner, and the call can be repeated"
