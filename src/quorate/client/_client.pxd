@@ -33,6 +33,7 @@ cdef enum:
     ERROR_REFUSED          # detail: the node's reason; text: the same in words
     ERROR_LOST             # the connection ended; detail: errno
     ERROR_UNRESPONSIVE     # connected, but the node stopped answering
+    ERROR_FOUNDING         # the peer belongs to another cluster with the same id
 
 cdef cppclass EndpointError:
     uint8_t kind
@@ -56,6 +57,8 @@ cdef cppclass Endpoint:
     uint64_t retry_at
     uint64_t backoff_us
     uint64_t handshake_us         # how long the last connection took to open; 0: none did
+    uint64_t foreign              # the last fingerprint of another founding that a node there has reported
+    uint64_t rival                # that of a cluster to which the client does not move through this endpoint; 0: none
     EndpointError last_error
 
 # Adds the endpoint if it is not known yet. Returns its number, or -1 if there are too many.
@@ -97,6 +100,7 @@ cdef cppclass NodeConnection(Stream):
     uint64_t received_at     # the last byte from the node
     uint64_t waiting_since   # nothing was received since then, although a request is in flight
     uint64_t used_at
+    cbool is_founded         # the node has shown the fingerprint of the client's cluster
     cbool has_answered       # at least one request
     cbool probed             # a probe was sent, and nothing was received since
     uint64_t lagging_until   # the node did not answer a local read in time: until then, others get local reads
@@ -240,6 +244,12 @@ cdef cppclass ClientLoop:
 
     uint8_t[16] cluster                # zeros: any cluster, until the first welcome
     cbool cluster_known
+    uint64_t fingerprint               # of the cluster's founding (foundings.pxi); 0: not known yet
+    uint64_t left_fingerprint          # of the cluster that this one has replaced
+    cbool hides_rollback               # this one had passed the client's revision, and the sessions are not given up yet
+    int has_met_rival                  # atomic: a second cluster has answered
+    string rival_address               # where; constant from then on
+    cbool has_logged_rival             # under the lock
     vector[Endpoint] endpoints         # reserved for ENDPOINTS_MAX: pointers into it stay valid
     vector[NodeConnection] connections # CONNECTIONS_MAX slots
     vector[uint32_t] unflushed         # slots with output

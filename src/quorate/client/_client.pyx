@@ -21,11 +21,12 @@ from libcpp.string cimport string
 from libcpp.vector cimport vector
 from quorate._forks cimport own_pid
 from quorate._csrc cimport ENTRY_BYTES_MAX, buffer_from, buffer_new
+from quorate.engine._fingerprints cimport foundings_differ, is_far_younger, origin_part
 from quorate.store._csrc cimport command, command_admit
 
 from quorate import limits
 from quorate._forks import after_fork
-from quorate.client.rollback import log_rollback
+from quorate.client.rollback import log_rival, log_rollback
 from quorate.engine._engine import PLAIN, REFUSED
 from quorate.engine.addresses import parse_address
 from quorate.engine.shutdown import at_end
@@ -54,6 +55,7 @@ cdef extern from "<poll.h>" nogil:
 
 include "endpoints.pxi"       # addresses where nodes may be found, and attempts to connect to them
 include "connections.pxi"     # connections to nodes, from hello to close
+include "foundings.pxi"       # which cluster to use, if two answer
 include "inflight.pxi"        # requests from the queue to their answers
 include "revision.pxi"        # does the cluster still have the history that the client has seen?
 include "refusals.pxi"        # requests that no node will take

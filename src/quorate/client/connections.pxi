@@ -241,6 +241,8 @@ cdef int process_topology(ClientLoop *loop, uint32_t slot, const frame *message,
     leader = load_le64(at + 25)
     term = load_le64(at + 33)
     applied = load_le64(at + 41)
+    if not accept_founding(loop, connection, message.group, applied, now):
+        return ERROR_FOUNDING
     if term < loop.term and message.kind == KIND_WELCOME:
         # The leader itself denies the newer term, or no node is left that could report a leader of it.
         if load_le64(at + 17) == loop.leader or (loop.leader == 0 and count_open(loop) == 0):
@@ -288,6 +290,7 @@ cdef int process_welcome(ClientLoop *loop, uint32_t slot, const frame *message, 
     connection.verify_round = loop.verify_round + 1 if loop.revision else 0
     connection.deadline = 0
     connection.received_at = connection.used_at = now
+    note_rivals(loop)  # another address of the same name may have led to one
     endpoint.last_error.kind = ERROR_NONE
     endpoint.next_address = endpoint.addresses.size()
     if connection.node == loop.leader:
@@ -537,6 +540,7 @@ cdef int connection_close(ClientLoop *loop, uint32_t slot, uint8_t error, int32_
             endpoint.addresses.clear()
         return 0
     endpoint_fail(loop, connection.endpoint, error, detail, now)
+    note_rivals(loop)
     if was_stable:
         endpoint.backoff_us = 0
         endpoint.retry_at = now

@@ -42,6 +42,8 @@ cdef str describe_endpoint_error(const EndpointError *error):
         return "sent damaged data"
     if error.kind == ERROR_CLUSTER:
         return "belongs to another cluster"
+    if error.kind == ERROR_FOUNDING:
+        return "belongs to a second cluster with the same id; see `quorate status`"
     if error.kind == ERROR_REFUSED:
         return f"refused the client: {error.text.decode(errors='replace')}"
     if error.kind == ERROR_LOST and error.detail == TLS_REFUSED:
@@ -161,9 +163,21 @@ cdef class NativeClient:
                 outcome=NotHappened("nothing was sent"))
         return 0
 
+    cdef int report_rival(self) except -1:
+        """Log once that a second cluster has answered."""
+        pthread_mutex_lock(&self.loop.lock)
+        cdef bint is_new = not self.loop.has_logged_rival
+        self.loop.has_logged_rival = True
+        pthread_mutex_unlock(&self.loop.lock)
+        if is_new:
+            log_rival((<bytes> self.loop.rival_address).decode(errors="replace"))
+        return 0
+
     cdef int report_rollback(self) except -1:
         """Log a rollback once, in the first Python thread that comes by. The native thread must not run Python code."""
         cdef Rollback rollback
+        if flag_get(&self.loop.has_met_rival):
+            self.report_rival()
         if not atomic_load64(&self.loop.unlogged.seen):
             return 0
         pthread_mutex_lock(&self.loop.lock)

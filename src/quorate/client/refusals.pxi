@@ -29,10 +29,7 @@ cdef bint has_replaced_member(const vector[Endpoint] *endpoints) noexcept nogil:
     cdef size_t i
     for i in range(endpoints.size()):
         endpoint = endpoints.const_data() + i
-        if endpoint.node and (
-            endpoint.last_error.kind == ERROR_CLUSTER
-            or (endpoint.last_error.kind == ERROR_REFUSED and endpoint.last_error.detail == TURNED_CLUSTER)
-        ):
+        if endpoint.node and has_other_id(&endpoint.last_error):
             return True
     return False
 

@@ -90,7 +90,8 @@ cdef bint revision_verified(ClientLoop *loop, uint32_t round, uint64_t expected,
     cdef size_t i
     cdef InflightRequest *inflight
     cdef const buffer *body
-    cdef bint restored = last < expected
+    cdef bint restored = last < expected or loop.hides_rollback
+    loop.hides_rollback = False
     loop.verified_round = max(loop.verified_round, round)
     if restored:
         give_up_history(loop, expected, last)

@@ -8,13 +8,28 @@ from __future__ import annotations
 import logging
 from typing import final
 
-__all__ = ["HistoryMark", "log_rollback"]
+__all__ = ["HistoryMark", "log_rival", "log_rollback"]
 
 _log = logging.getLogger("quorate.client")
 
 
+def log_rival(address: str) -> None:
+    """Log that two clusters answer at the addresses of one client."""
+    _log.error(
+        "there are two clusters, so a lock can have two holders: the node at %r does not belong to the cluster that "
+        "this client uses. The client stays with its cluster; run `quorate status` with its URL",
+        address,
+    )
+
+
 def log_rollback(seen: int, found: int) -> None:
-    """Log that a linearizable read has found a lower revision than the client had seen before."""
+    """Log that the cluster, which is at the revision ``found``, lacks the one that the client had ``seen``."""
+    if found >= seen:
+        _log.error(
+            "the cluster was replaced by a new one with the same members. It lacks the earlier writes, and this client "
+            "has given up its sessions and locks. Check whether nodes were started without their data"
+        )
+        return
     _log.error(
         "the cluster went back in time: this client has seen revision %d, but the cluster was then at %d. Acknowledged "
         "writes are lost, tokens will repeat, and this client has given up its sessions and locks. Check whether nodes "
