@@ -49,6 +49,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports that a member's disk went back in time. See `quorate status`."
 
+      - alert: QuorateTwoClusters
+        expr: quorate_other_cluster_nodes > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found a second cluster, so a lock can have two holders. See `quorate status`."
+
       - alert: QuorateFrequentElections
         expr: increase(quorate_elections_total[1h]) > 5
         labels: {severity: warning}

@@ -27,6 +27,7 @@ from quorate.app.health import monitor
 from quorate.app.health import status as health_status
 from quorate.app.runtime import mailbox
 from quorate.app.sync import SyncRunning
+from quorate.node.lookout import Lookout
 from quorate.node.metrics import metrics_text
 from quorate.store import commands
 
@@ -127,6 +128,16 @@ def test_restored_disk_raises_an_alert(tmp_path):
         follower.start()
         until(lambda: follower.status()["history"]["rollbacks"] and nodes.leader())
         check_alerts("quorate", before, scrape(nodes), "QuorateDiskWentBack")
+
+
+@needs_promtool
+def test_second_cluster_raises_an_alert():
+    lookout = Lookout()
+    with Cluster(1, lookout=lookout) as nodes, Cluster(1) as others:
+        node, before = nodes.leader(), scrape(nodes)
+        lookout.watch([others.leader().address])
+        until(lambda: node.status()["other_cluster"]["nodes"])
+        check_alerts("quorate", before, scrape(nodes), "QuorateTwoClusters")
 
 
 # Workers

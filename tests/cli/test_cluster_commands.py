@@ -59,7 +59,9 @@ def test_status_shows_every_member(cluster: ProcessCluster) -> None:
     assert all(member["uptime"] > 0 and member["memory"]["resident"] > 1 << 20 for member in members)
     # One address is enough to show all members.
     shown = run(f"quorate://{members[0]['address']}", "status").stdout
-    assert sorted(line.split()[0] for line in shown.splitlines()[1:]) == ["a", "b", "c"]
+    _, *rows, verdict = shown.splitlines()
+    assert sorted(row.split()[0] for row in rows) == ["a", "b", "c"]
+    assert verdict == "the cluster survives 1 further failure"
 
 
 def test_status_shows_a_member_at_a_mapped_port_once() -> None:

@@ -11,6 +11,7 @@ import resource
 import signal
 import socket
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -369,6 +370,9 @@ class Node:
             "role": "follower", "term": 1, "leader": None, "disk": {"full": False},
             "connections": {"members": 1, "wrong_cluster": 0, "slow": 0},
         }  # fmt: skip
+
+    def members(self, *, local: bool) -> list[SimpleNamespace]:
+        return [SimpleNamespace(id=id, role="voter", trouble=None) for id in self.first_members]
 
 
 def test_monitor_logs_only_changes() -> None:

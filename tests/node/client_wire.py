@@ -16,10 +16,12 @@ DONE, NO_LEADER, OVERLOADED, STOPPED_BEFORE, EXPIRED, MALFORMED = 1, 2, 4, 10, 1
 FRAME_HEADER = 24
 
 
-def frame(kind: int, payload: bytes, *, length: int | None = None, version: int = 1, crc: int | None = None) -> bytes:
+def frame(
+    kind: int, payload: bytes, *, length: int | None = None, version: int = 1, crc: int | None = None, group: int = 0
+) -> bytes:
     """Return a frame as csrc/frame.h describes it; the arguments replace single fields by wrong values."""
     front = b"QRT" + bytes([version, kind, 0, 0, 0]) + struct.pack("<I", len(payload) if length is None else length)
-    back = struct.pack("<Q", 0) + payload
+    back = struct.pack("<Q", group) + payload
     return front + struct.pack("<I", checksum(front + back) if crc is None else crc) + back
 
 
@@ -124,7 +126,8 @@ class WireClient:
                 if len(self._data) >= FRAME_HEADER + length:
                     whole, self._data = self._data[: FRAME_HEADER + length], self._data[FRAME_HEADER + length :]
                     body = whole[FRAME_HEADER:]
-                    assert frame(kind, body) == whole
+                    fingerprint = int.from_bytes(whole[16:24], "little") if kind in (KIND_WELCOME, KIND_NEWS) else 0
+                    assert frame(kind, body, group=fingerprint) == whole
                     return self._decoded(kind, body)
             try:
                 more = self.socket.recv(1 << 20)

@@ -23,8 +23,10 @@ from quorate.client.remote import RemoteBackend
 from quorate.config import RaftConfig
 from quorate.engine.secret import secret_of
 from quorate.errors import ConfigError
+from quorate.node.lookout import Lookout
 from quorate.node.membership import first_members
 from quorate.node.node import NativeNode
+from quorate.node.unused_directory import binding_identity
 from quorate.recipes.candidates import step_down_before
 from quorate.recipes.endless import wait_limit
 from quorate.recipes.release_queue import ReleaseQueue
@@ -87,8 +89,9 @@ class Node:
             data_dir = os.path.abspath(data_dir)  # the working directory may change before this process takes over
         kept: dict[str, Any] = {
             "data_dir": data_dir, "durability": durability, "insecure": insecure, "secret": secret,
+            "lookout": Lookout(),
         }  # fmt: skip
-        identity = Identity.of(data_dir)
+        identity = binding_identity(data_dir)
         self._secret = secret
         self._release_queues: WeakValues[int, ReleaseQueue] = WeakValues()  # of the clients of this node
         self._socket = socket_path(data_dir) if shared else None
@@ -116,7 +119,10 @@ class Node:
         if name not in members and identity is not None and isinstance(listen, str):
             members = {**members, name: listen}  # the list serves the first start
         if name not in members:
-            raise ConfigError(f"members must name this node, {name!r}, with its address; they are {sorted(members)}")
+            raise ConfigError(
+                f"members must name this node, {name!r}, with its address; they are {sorted(members)}. To add it to a "
+                "cluster that has already run, use join= instead"
+            )
         where: str | socket.socket | None = "" if listen is None else listen
         if alone:
             where = listen

@@ -15,6 +15,7 @@ from quorate.app.admin.state import Document
 from quorate.console.display import HISTORY_SECONDS, chart, duration
 from quorate.errors import AccessDenied, QuorateError
 from quorate.node.history import history_alarms
+from quorate.node.lookout import second_cluster_reports
 from quorate.node.lost_files import describe_loss
 from quorate.store.views import Limit
 
@@ -159,6 +160,8 @@ class Monitor:
                 yield f"Member {name} is {member['lag']:,} entries behind. Check its disk and network."
             if not member["leader"] and member["uptime"] > SILENT_SECONDS:
                 yield f"Member {name} runs, but hears from no leader."
+        for report in second_cluster_reports(self._members.values()):
+            yield f"{report[0].upper()}{report[1:]}."
         for alarm in history_alarms(list(self._members.values())):
             yield f"Member {alarm}."
         for usage in self._usage():

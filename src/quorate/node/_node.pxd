@@ -13,6 +13,7 @@ from libcpp.map cimport multimap
 from libcpp.set cimport set as ordered_set
 from libcpp.string cimport string
 from libcpp.unordered_map cimport unordered_map
+from libcpp.utility cimport pair
 from libcpp.vector cimport vector
 
 from quorate.engine._engine cimport *
@@ -53,6 +54,8 @@ cdef cppclass Connection(Stream):
     uint8_t state         # ConnectionState
     cbool incoming
     cbool checks_headers  # the member has said in its hello that it reads the check of a header
+    cbool owes_origin     # the member's next frame must have the origin of this cluster
+    uint64_t fingerprint  # of the member's founding, as in its hello
     uint32_t generation   # of the slot, so that an event for its previous connection is not confused with one of this
     uint64_t peer         # id of the member; 0: an incoming connection that is not identified
     uint64_t deadline     # the current handshake, frame or output must be complete by then; 0: nothing is in progress
@@ -75,6 +78,7 @@ cdef cppclass Peer:
     uint64_t bound_incarnation    # the only one that its id may have; 0: not bound yet
     uint8_t refusal_sent          # why this node refused its last hello: a Refusal, or 0
     uint64_t foreign_incarnation  # of a node of another cluster with the same name; 0: none was met
+    uint64_t proven_incarnation   # the last one that has sent the origin of this cluster
     uint8_t refusal_received      # why it refused ours
     uint64_t refusal_index        # index of the configuration by which it refused
     string endpoint               # name and address, as in its last hello
@@ -155,11 +159,19 @@ cdef cppclass Peers:
     uint64_t committed_configuration # and of the newest committed one
     string endpoint               # name and address of this node, as in its hello
     uint8_t[16] origin            # of the cluster, as in the store; zeros: not known yet
+    uint64_t fingerprint          # of its founding (engine/_fingerprints.pxd); atomic
+    pair[uint64_t, string] foreign_caller  # the id that a node of another cluster asked for in this turn, and its address
 
     # The last frame of next_message() that was not a Raft message; borrowed until the next call.
     uint8_t frame_kind
     const uint8_t *frame_payload
     uint32_t frame_length
+
+# foundings.pxi: two clusters stay apart
+
+cdef cppclass Foundings:
+    uint8_t is_held                        # atomic: an empty node may not help to found a cluster
+    ordered_map[string, uint64_t] callers  # of other clusters: by address, the id that they asked for; under the loop's lock
 
 # clients.pxi: connections of clients
 
@@ -248,6 +260,7 @@ cdef cppclass Clients:
     uint64_t partial_bytes       # of frames that have begun, of all clients
     uint64_t digest_index        # no client waits for a digest at a lower index; 0: none waits
     uint64_t announced_leader    # the topology that was sent last
+    uint64_t fingerprint  # of the founding, as it was announced
     uint64_t announced_term
     uint64_t announced_configuration
     vector[uint8_t] topology     # encoded; used again
@@ -800,6 +813,7 @@ cdef cppclass Loop:
     KeyExpiry key_expiry          # key_expiry.pxi
     FirstUse first_use            # first_use.pxi
     Processes processes           # processes.pxi
+    Foundings foundings           # foundings.pxi
     Members members               # member*.pxi, store_version.pxi
     Snapshots *snapshots          # snapshot*.pxi, rollbacks.pxi
     Peers peers                   # peer*.pxi

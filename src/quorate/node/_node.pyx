@@ -24,6 +24,7 @@ from libcpp.utility cimport move, pair
 from posix.fcntl cimport O_CREAT, O_TRUNC, O_WRONLY
 
 from quorate._csrc cimport *
+from quorate.engine._fingerprints cimport fingerprint_of, foundings_differ, is_far_younger, origin_part
 from quorate.node._csrc cimport *
 from quorate.raft._raft cimport (
     Raft,
@@ -280,6 +281,7 @@ include "processes.pxi"         # sessions end when their process exits
 include "resolver.pxi"          # finding the address of a member
 include "peer_connections.pxi"  # slots for the connections of members
 include "peers.pxi"             # members: connecting, sending
+include "foundings.pxi"         # two clusters with the same id stay apart
 include "peer_hello.pxi"        # the first frames of a connection, and proofs of a new secret
 include "peer_input.pxi"        # receiving
 

@@ -193,17 +193,18 @@ cdef int queue_topology(Client *client, uint8_t kind) except -1 nogil:
     target = reserve_output(client, FRAME_HEADER + part.length)
     if target == NULL:
         return close_stuck_client(client)
-    frame_encode(target, kind, 0, &part, 1)
+    frame_encode(target, kind, client.clients.fingerprint, &part, 1)
     memcpy(target + FRAME_HEADER, part.bytes, part.length)
     client.clients.counters[CLIENT_TOPOLOGY] += 1
     return 0
 
 
 cdef bint topology_changed(Loop *loop) noexcept nogil:
-    """Return whether the leader, the term or the members changed since the last announcement."""
+    """Return whether the leader, the term, the members or the fingerprint changed since the last announcement."""
     return (
         loop.clients.announced_leader != loop.raft.leader or loop.clients.announced_term != loop.raft.term
         or loop.clients.announced_configuration != loop.core.configuration_index
+        or loop.clients.fingerprint != loop.peers.fingerprint
     )
 
 
@@ -214,6 +215,7 @@ cdef int announce_topology(Loop *loop) except -1 nogil:
     clients.announced_leader = loop.raft.leader
     clients.announced_term = loop.raft.term
     clients.announced_configuration = loop.core.configuration_index
+    clients.fingerprint = loop.peers.fingerprint
     if clients.count == 0:
         return 0
     encode_topology(loop)

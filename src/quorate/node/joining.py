@@ -22,7 +22,7 @@ from quorate.storage._storage import checksum
 if TYPE_CHECKING:
     from quorate.engine._engine import Channel, Secret
 
-__all__ = ["Welcome", "exchange", "learn", "send_request"]
+__all__ = ["TurnedAway", "Welcome", "exchange", "learn", "send_request"]
 
 KIND_CLIENT: Final = 3
 KIND_WELCOME: Final = 4
@@ -34,12 +34,19 @@ OUTCOME_DENIED: Final = 20
 LABEL: Final = "joining"
 ANSWER_HEAD: Final = struct.Struct("<QBQQQ")
 """The header of an answer: request id, outcome, index, term and leader."""
+REFUSED_FOR_NOW: Final = 3
 REFUSED_SECRET: Final = 7
 VERSION: Final = 1
 HEADER: Final = 24
 ANSWER_MAX: Final = 1 << 20
 ASK_SECONDS: Final = 2.0
 """Timeout for one member; then the next one is asked."""
+
+
+class TurnedAway(ConfigError):
+    """A node takes no clients now, because it waits for a cluster or has too many."""
+
+    reason = ""
 
 
 @dataclass(frozen=True)
@@ -50,12 +57,14 @@ class Welcome:
     node: int
     leader: int
     members: tuple[tuple[int, str, str, bool], ...]
+    applied: int = 0
+    fingerprint: int = 0
 
     @classmethod
-    def decode(cls, data: bytes) -> Welcome:
+    def decode(cls, data: bytes, fingerprint: int = 0) -> Welcome:
         """Decode the payload of a welcome. Raises ConfigError if it is malformed."""
         try:
-            version, cluster, node, leader, _, _, count = struct.unpack_from("<B16sQQQQH", data)
+            version, cluster, node, leader, _, applied, count = struct.unpack_from("<B16sQQQQH", data)
             at = struct.calcsize("<B16sQQQQH")
             members = []
             for _ in range(count):
@@ -75,7 +84,7 @@ class Welcome:
                 f"the node speaks version {version} of the protocol, but this one speaks version "
                 f"{VERSION}; upgrade the older one"
             )
-        return cls(cluster, node, leader, tuple(members))
+        return cls(cluster, node, leader, tuple(members), applied, fingerprint)
 
 
 def _frame(kind: int, payload: bytes) -> bytes:
@@ -117,7 +126,8 @@ def _receive(connection: Channel | _Plain, count: int, deadline: float) -> bytes
     return data
 
 
-def _read(connection: Channel | _Plain, deadline: float) -> tuple[int, bytes]:
+def _read(connection: Channel | _Plain, deadline: float) -> tuple[int, int, bytes]:
+    """Return the kind, the group and the payload of the next frame."""
     head = _receive(connection, HEADER, deadline)
     if head[:3] != b"QRT":
         raise ConfigError("peer is not a Quorate node")
@@ -128,7 +138,7 @@ def _read(connection: Channel | _Plain, deadline: float) -> tuple[int, bytes]:
     payload = _receive(connection, length, deadline)
     if checksum(head[:12] + head[16:] + payload) != crc:
         raise ConfigError("damaged answer")
-    return kind, payload
+    return kind, int.from_bytes(head[16:], "little"), payload
 
 
 def ask_one(address: Address, secret: Secret | None = None, seconds: float = ASK_SECONDS) -> Welcome:
@@ -154,9 +164,9 @@ def exchange(
     deadline = time.monotonic() + seconds
     with _connect(address, secret, seconds, label) as (channel, welcome):
         channel.send(_frame(KIND_ASK, struct.pack("<QIB", 1, int(seconds * 1000), request) + body), deadline)
-        kind, payload = _read(channel, deadline)
+        kind, _, payload = _read(channel, deadline)
         while kind != KIND_ANSWER:
-            kind, payload = _read(channel, deadline)
+            kind, _, payload = _read(channel, deadline)
     outcome = ANSWER_HEAD.unpack_from(payload)[1] if len(payload) >= ANSWER_HEAD.size else None
     if outcome == OUTCOME_DENIED:
         raise AccessDenied("the grant does not allow this request; use the cluster's secret, or a grant for operators")
@@ -183,14 +193,18 @@ def _connect(
         )
         channel = _channel(connection, secret)
         channel.send(_frame(KIND_CLIENT, hello), deadline)
-        kind, payload = _read(channel, deadline)
+        kind, fingerprint, payload = _read(channel, deadline)
         if kind == KIND_REFUSAL and len(payload) >= 2:
             reason = payload[2 : 2 + payload[1]].decode(errors="replace")
+            if payload[0] == REFUSED_FOR_NOW:
+                refusal = TurnedAway(f"the node refused the connection: {reason}")
+                refusal.reason = reason
+                raise refusal
             kind_of_error = AccessDenied if payload[0] == REFUSED_SECRET else ConfigError
             raise kind_of_error(f"the node refused the connection: {reason}")
         if kind != KIND_WELCOME:
             raise ConfigError("peer is not a Quorate node")
-        yield channel, Welcome.decode(payload)
+        yield channel, Welcome.decode(payload, fingerprint)
 
 
 def learn(addresses: Sequence[Address], timeout: float = 10.0, *, secret: Secret | None = None) -> Welcome:

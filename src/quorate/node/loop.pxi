@@ -146,6 +146,8 @@ cdef int receive_messages(Loop *loop, uint32_t slot) except -1 nogil:
             if receive_frame(loop, slot) < 1:
                 return refuse_damaged(&loop.peers, slot, clock_microseconds())
             continue
+        if is_held_vote(loop, &message):
+            continue
         event.message = &message
         event.mode = 0
         if message.type == FORWARD_PROPOSAL:
@@ -298,6 +300,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     key_ages_tick(loop)
     key_expiry_tick(loop)
     members_tick(loop, clock_microseconds())
+    foundings_tick(loop)
     peers_tick(&loop.peers, clock_microseconds())
     report_connections(loop)
     if loop.peers.urgent:

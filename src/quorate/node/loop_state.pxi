@@ -13,7 +13,7 @@ cdef inline void note_loop_failure(Loop *loop, uint8_t failure) noexcept nogil:
 
 
 cdef inline void set_removed(Loop *loop, bint removed) noexcept nogil:
-    """Tell the core whether the other members refuse this node. A refused node starts no elections."""
+    """Tell the core to start no elections, because the other members refuse this node, or because it may found no cluster."""
     loop.core.removed = removed
 
 

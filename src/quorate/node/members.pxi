@@ -16,24 +16,6 @@ cdef enum:
 # Endpoints
 
 
-cdef int endpoint_part(const string *endpoint, bint address, string *out) except -1 nogil:
-    """Copy the name or the address of an endpoint (u8 + name, u8 + address); empty if it has none."""
-    cdef size_t name, length
-    out.clear()
-    if endpoint == NULL or endpoint.size() < 2:
-        return 0
-    name = <uint8_t>endpoint[0][0]
-    if endpoint.size() < name + 2:
-        return 0
-    if not address:
-        out.assign(endpoint[0], 1, name)
-        return 0
-    length = <uint8_t>endpoint[0][name + 1]
-    if endpoint.size() >= name + 2 + length:
-        out.assign(endpoint[0], name + 2, length)
-    return 0
-
-
 cdef const string *endpoint_for(Loop *loop, const Configuration *configuration, uint64_t id) noexcept nogil:
     """Return the endpoint of a member: from the configuration, or else from the list at the start."""
     cdef const string *endpoint = endpoint_of(configuration, id)
@@ -170,7 +152,7 @@ cdef int update_standing(Loop *loop) except -1 nogil:
         elif loop.peers.known[i].refusal_received == REFUSAL_NOT_MEMBER and standing < STANDING_JOINING:
             standing = STANDING_REMOVED
             removed = True
-    set_removed(loop, removed)
+    set_removed(loop, removed or founds_nothing(loop))
     if standing != loop.members.standing:
         pthread_mutex_lock(&loop.shared.lock)
         loop.members.standing = standing

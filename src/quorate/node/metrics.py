@@ -55,6 +55,7 @@ NODE_METRICS: Final[tuple[tuple[str, str, str, str], ...]] = (
         "Times that this node, or a follower while this node led, had lost entries that it had acknowledged.",
     ),
     ("history.missing", "history_missing_entries", "gauge", "Acknowledged entries that this node still lacks."),
+    ("other_cluster.nodes", "other_cluster_nodes", "gauge", "Nodes of a second cluster that this node has found."),
     ("turns", "loop_turns", "counter", "Iterations of the node's native loop."),
 )
 FOLLOWER_METRICS: Final = (

@@ -14,7 +14,7 @@ cdef dict STANDING_WORDS = {
     STANDING_JOINING: "this node is not a member of the cluster yet; add it from a member: quorate members add",
     STANDING_REMOVED: "this node was removed from the cluster; to use it again, add it with an empty data directory",
     STANDING_REFUSED: "the cluster knows this node with other data than it has now (its data directory was wiped "
-                      "or replaced); remove the member, and add it again with an empty data directory",
+                      "or replaced); `quorate status` says what to do",
 }
 cdef tuple STANDINGS = ("voter", "learner", "joining", "removed", "refused")
 cdef tuple ROLES = ("follower", "pre_candidate", "candidate", "leader")
@@ -210,6 +210,7 @@ cdef class NodeRun:
         new_origin = secrets.token_bytes(16)
         memcpy(loop.members.new_origin, <const char *>(<bytes>new_origin), 16)
         load_origin(loop, storage.restart.hard_state[2])
+        loop.peers.fingerprint = loop.clients.fingerprint = own_fingerprint(loop)
         follow_configuration(loop)
         check_not_outvoted(loop, storage)
         load_ages(loop, storage)
@@ -490,6 +491,19 @@ cdef class NodeRun:
         """
         self.check_process()
         return event_queue_wait(self.loop.event_queue, timeout, self.name_of)
+
+    def hold_founding(self, bint holds):
+        """Say whether this node, while its log is empty, must neither campaign nor vote for another empty node."""
+        atomic_store8(&self.loop.foundings.is_held, holds)
+        poller_wake(self.loop.poll)
+
+    def founding(self):
+        """Return the id of the cluster, and the fingerprint of its founding."""
+        return self.storage.identity.cluster, atomic_load64(&self.loop.peers.fingerprint)
+
+    def take_foreign_callers(self):
+        """Return the addresses of other clusters' nodes that have called since the last time, with the ids they asked for."""
+        return take_foreign_callers(self.loop)
 
     def member_list(self):
         """Return the members as this node knows them, in the form of an answer to REQUEST_MEMBERS."""

@@ -31,8 +31,10 @@ from quorate.node import _node
 from quorate.node.bulletin import Bulletin
 from quorate.node.copies import check_copy
 from quorate.node.joining import learn
+from quorate.node.lookout import Lookout, Placement
 from quorate.node.lost_files import LossReporter
 from quorate.node.membership import REQUEST_TRANSFER, Manager, Membership, MemberStatus, encode_endpoint, member_id
+from quorate.node.unused_directory import is_unused, reset_unused
 from quorate.node.warnings import WarningLog
 from quorate.storage import Faults, Storage
 from quorate.storage.descriptors import open_notifier, socket_above_standard
@@ -77,6 +79,7 @@ class NativeNode:
     * ``secret``: the file with the secret of the cluster (None: that of QUORATE_SECRET). Every connection must prove
       it, and is encrypted. ``insecure`` allows connections without it, and, if there is no secret, an address that
       other hosts can reach.
+    * ``lookout``: asks the other members before this node founds a cluster, and reports a second one.
     * ``faults``: makes the disk fail, for tests.
 
     Raises ConfigError for settings that cannot work. A context manager: :meth:`start` and :meth:`stop`.
@@ -106,6 +109,7 @@ class NativeNode:
         secret: str | os.PathLike[str] | None = None,
         max_clients: int = 4096,
         segment_bytes: int | None = None,
+        lookout: Lookout | None = None,
         faults: Faults | None = None,
     ) -> None:
         if id is None:
@@ -162,6 +166,7 @@ class NativeNode:
         self._max_clients = max_clients
         self._segment_bytes = segment_bytes
         self._faults = faults
+        self.lookout: Final = lookout
         self._listen = listen
         self._listen_address = ""  # the address of the listening socket, once the node has started
         self._beside = beside
@@ -213,12 +218,19 @@ class NativeNode:
             is_copy = self._listen_address and check_copy(
                 stored, self.id, self.address, self._listen_address, self._secret
             )
+            if self.lookout is not None and self._listen_address:
+                self.lookout.begin(run, self._placement(), self.bulletin)
             run.start(self.name)
             if is_copy:  # clients would otherwise be redirected to the original
                 self.change_address(self.id, self.address, timeout=60.0)
         except BaseException:
             run.stop()
             raise
+
+    def _placement(self) -> Placement:
+        listed = {str(address): name for name, address in self.first_members.values() if name != self.name}
+        join = [str(address) for address in self.join]
+        return Placement(self.id, self.name, self.address, self._listen_address, listed, join, self.data_dir)
 
     def pin_paths(self) -> None:
         """Make later starts use the directory and the secret to which their paths lead now."""
@@ -245,8 +257,9 @@ class NativeNode:
             if self._beside is not None:
                 listeners.append(undo.enter_context(listen_on(Address("", 0, self._beside))))
             stored = self._cluster
-            if stored is None and not self._is_old():
+            if stored is None and (not self._is_old() or is_unused(self.data_dir)):
                 stored = learn(self.join, secret=self._secret).cluster if self.join else cluster_of(self.first_members)
+                reset_unused(self.data_dir, stored, self.id)
             storage = undo.enter_context(
                 Storage(
                     self.data_dir,
@@ -337,6 +350,8 @@ class NativeNode:
         """
         self._stops += 1
         with self._turn.taken():
+            if self.lookout is not None:
+                self.lookout.end()
             if self._warnings is not None:
                 self._warnings.end()
             if self._run is not None:

@@ -43,3 +43,21 @@ cdef inline int append_text(string *out, const string *text) except -1 nogil:
     append_u8(out, <uint8_t>text.size())
     out.append(text[0])
     return 0
+
+
+cdef int endpoint_part(const string *endpoint, bint address, string *out) except -1 nogil:
+    """Copy the name or the address of an endpoint (u8 + name, u8 + address); empty if it has none."""
+    cdef size_t name, length
+    out.clear()
+    if endpoint == NULL or endpoint.size() < 2:
+        return 0
+    name = <uint8_t>endpoint[0][0]
+    if endpoint.size() < name + 2:
+        return 0
+    if not address:
+        out.assign(endpoint[0], 1, name)
+        return 0
+    length = <uint8_t>endpoint[0][name + 1]
+    if endpoint.size() >= name + 2 + length:
+        out.assign(endpoint[0], name + 2, length)
+    return 0

@@ -23,19 +23,26 @@ cdef int queue_hello(Peers *peers, uint32_t slot, uint64_t to) except -1 nogil:
     part.bytes = payload
     part.length = length
     connection.out.resize(start + FRAME_HEADER + length)
-    frame_encode(connection.out.data() + start, KIND_HELLO, HELLO_CHECKS_HEADERS, &part, 1)
+    frame_encode(connection.out.data() + start, KIND_HELLO, peers.fingerprint | HELLO_CHECKS_HEADERS, &part, 1)
     memcpy(connection.out.data() + start + FRAME_HEADER, payload, length)
     return queue_connection(peers, slot)
 
 
-cdef bint is_authenticated(Peers *peers, const Connection *connection, const frame *hello) noexcept nogil:
-    """Return whether the caller's key is that of the member that it names, for connections to this node."""
+cdef bint is_authenticated(const Connection *connection, const frame *hello) noexcept nogil:
+    """Return whether the caller's key is that of the member that it names."""
     cdef const Identity *identity = tls_peer(connection.encryption)
     cdef const uint8_t *name = hello.payload + HELLO_BYTES + 2
     return (
         identity.kind == IDENTITY_MEMBER and hello.length > HELLO_BYTES + 2 and hello.length - HELLO_BYTES - 3 >= name[0]
         and identity.name.length == name[0] and memcmp(identity.name.bytes, name + 1, name[0]) == 0
-        and peers.endpoint.size() and identity.to.length == <uint8_t>peers.endpoint[0]
+    )
+
+
+cdef bint is_key_for_this_node(Peers *peers, const Connection *connection) noexcept nogil:
+    """Return whether the caller's key is one for connections to this node."""
+    cdef const Identity *identity = tls_peer(connection.encryption)
+    return (
+        peers.endpoint.size() and identity.to.length == <uint8_t>peers.endpoint[0]
         and memcmp(identity.to.bytes, peers.endpoint.data() + 1, identity.to.length) == 0
     )
 
@@ -49,6 +56,7 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
     cdef string endpoint
     cdef PeerProcess process = zeroed[PeerProcess]()
     cdef bint has_process
+    cdef bint has_key = connection.encryption != NULL and connection.incoming
     cdef size_t length
     cdef int old
     if peers.withdrawn:
@@ -62,9 +70,7 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
         return refuse_with_reason(
             peers, slot, COUNT_NEWER, REFUSAL_VERSION, b"this node supports only version 1 of the protocol", now
         )
-    if memcmp(at + 1, peers.cluster, 16) != 0:
-        return refuse_foreign(peers, slot, now)
-    if connection.encryption != NULL and connection.incoming and not is_authenticated(peers, connection, received):
+    if has_key and not is_authenticated(connection, received):
         return refuse_connection(peers, slot, COUNT_WRONG_SECRET, now)
     id = load_le64(at + 17)
     index = load_le64(at + 41)
@@ -76,20 +82,24 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
             if has_process:
                 process.process = load_le32(at + HELLO_BYTES + 2 + length)
                 process.started = load_le64(at + HELLO_BYTES + 2 + length + 4)
-    if load_le64(at + 33) != peers.id or id == peers.id or (connection.peer and connection.peer != id):
+    peer = find_peer(peers, id)
+    if is_foreign(peers, peer, received):  # before it can replace the connection of the real member
+        peers.foreign_caller.first = load_le64(at + 33)
+        endpoint_part(&endpoint, True, &peers.foreign_caller.second)
+        if peer != NULL and peer.incarnation == load_le64(at + 25):
+            peer.refusal_sent = 0  # it is no longer a member that has merely lost its data
+        return refuse_foreign(peers, slot, now)
+    if (
+        load_le64(at + 33) != peers.id or id == peers.id or (connection.peer and connection.peer != id)
+        or (has_key and not is_key_for_this_node(peers, connection))
+    ):
         return refuse_with_reason(
             peers, slot, COUNT_NOT_MEMBER, REFUSAL_RECEIVER, b"the caller expects another node at this address", now
         )
-    peer = find_peer(peers, id)
-    if peer != NULL and peer.foreign_incarnation and peer.foreign_incarnation == load_le64(at + 25):
-        return refuse_foreign(peers, slot, now)  # before it can replace the connection of the real member
     # A caller with a newer configuration may have become a member by it, or may have a new incarnation.
     if (peer == NULL or not peer.is_member) and index <= peers.committed_configuration:
         return refuse_with_reason(peers, slot, COUNT_NOT_MEMBER, REFUSAL_NOT_MEMBER, b"the caller is not a member", now)
-    if (
-        peer != NULL and peer.bound_incarnation and peer.bound_incarnation != load_le64(at + 25)
-        and index <= peers.committed_configuration
-    ):
+    if has_other_data(peer, load_le64(at + 25)) and index <= peers.committed_configuration:
         peer.refusal_sent = REFUSAL_INCARNATION
         peer.incarnation = load_le64(at + 25)
         return refuse_with_reason(
@@ -97,6 +107,9 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
             b"the cluster knows this member with other data: remove it, and add it again with an empty data "
             b"directory", now,
         )
+    connection.owes_origin = must_show_origin(peers, peer, received)
+    if connection.owes_origin and not connection.incoming:
+        return close_connection(peers, slot, now)  # the origin comes on the connection in the other direction
     if peer == NULL:
         if not connection.incoming or not put_possible_member(peers, id, &endpoint, now):
             return refuse_connection(peers, slot, COUNT_NOT_MEMBER, now)
@@ -106,6 +119,7 @@ cdef int receive_hello(Peers *peers, uint32_t slot, const frame *received, uint6
     peer.endpoint = endpoint
     connection.state = OPEN
     connection.checks_headers = received.group & HELLO_CHECKS_HEADERS
+    connection.fingerprint = received.group
     connection.deadline = 0
     if process.process:
         process.slot = slot
@@ -169,7 +183,11 @@ cdef inline bint is_origin_frame(const frame *received) noexcept nogil:
 cdef int check_origin(Peers *peers, uint32_t slot, const uint8_t *origin, uint64_t now) except -1 nogil:
     """Close the connection of a node whose cluster has members with the same names but is another one."""
     cdef Peer *peer = find_peer(peers, peers.connections[slot].peer)
-    if peer == NULL or not has_origin(peers.origin) or memcmp(peers.origin, origin, 16) == 0:
+    if peer == NULL or not has_origin(peers.origin):
+        return 0
+    if memcmp(peers.origin, origin, 16) == 0:
+        peers.connections[slot].owes_origin = False
+        peer.proven_incarnation = peer.incarnation
         return 0
     peer.foreign_incarnation = peer.incarnation
     peer.endpoint.clear()  # this is not an address of the member
@@ -177,11 +195,6 @@ cdef int check_origin(Peers *peers, uint32_t slot, const uint8_t *origin, uint64
     if peers.connections[slot].state == SLOT_FREE:
         return 0
     return refuse_foreign(peers, slot, now)
-
-
-cdef int refuse_foreign(Peers *peers, uint32_t slot, uint64_t now) except -1 nogil:
-    """Refuse a node of another cluster."""
-    return refuse_with_reason(peers, slot, COUNT_WRONG_CLUSTER, REFUSAL_CLUSTER, b"this node belongs to another cluster", now)
 
 
 cdef int receive_refusal(Peers *peers, uint64_t id, const uint8_t *at, size_t length) except -1 nogil:

@@ -218,6 +218,8 @@ cdef int next_message(Peers *peers, uint32_t slot, uint64_t now, Message *messag
             received.kind == KIND_RENEW or received.kind == KIND_RENEWED or received.kind == KIND_ASK
             or received.kind == KIND_ANSWER or received.kind == KIND_REFUSAL or received.kind == KIND_GOODBYE
         ):
+            if connection.owes_origin:
+                return refuse_foreign(peers, slot, now)
             peers.frame_kind = received.kind
             peers.frame_payload = received.payload
             peers.frame_length = received.length
@@ -225,6 +227,8 @@ cdef int next_message(Peers *peers, uint32_t slot, uint64_t now, Message *messag
         if decode_message(peers, slot, &received, message) != 1:
             refuse_connection(peers, slot, COUNT_DAMAGED, now)
             return 0
+        if connection.owes_origin:
+            return refuse_foreign(peers, slot, now)
         peers.counters[COUNT_RECEIVED] += 1
         return 1
     return 0

@@ -28,7 +28,7 @@ CHECK_SECONDS: Final = 1.0
 WARNINGS: Final = {
     # counter in status(): what happened, and what to check
     "connections.wrong_cluster": "refused connections: the caller belongs to another cluster or has another "
-    "member list; compare --members on all nodes",
+    "member list; run `quorate status`, and compare --members on all nodes",
     "connections.not_member": "refused connections: the caller is not a member, or expects another node here; "
     "compare --members on all nodes",
     "connections.newer_version": "refused connections: the caller speaks a newer version of the protocol; upgrade "
@@ -60,7 +60,7 @@ WARNINGS: Final = {
 
 REFUSED: Final = (
     "the cluster knows this node with other data than it has now, as after the loss of its disk; `quorate status` "
-    "on another member shows the commands that add it again"
+    "on another member says what to do"
 )
 
 

@@ -26,10 +26,11 @@ from quorate.cli.processes.parent import ParentWatch
 from quorate.cli.processes.signals import Signals
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, NoQuorum
+from quorate.node.lookout import Lookout
 from quorate.node.membership import first_members
 from quorate.node.metrics import metrics_available
 from quorate.node.node import NativeNode
-from quorate.storage.directory import Identity
+from quorate.node.unused_directory import binding_identity
 
 if TYPE_CHECKING:
     from quorate.node.health import Health
@@ -186,7 +187,7 @@ def make_node(
     config: RaftConfig,
 ) -> NativeNode:
     """Return the node for these settings, or raise ConfigError that says which setting to change."""
-    identity = Identity.of(data_dir)
+    identity = binding_identity(data_dir)
     if identity is not None and members is not None:
         join = None  # both matter only at the first start
     if join and members is not None:
@@ -215,6 +216,7 @@ def make_node(
         secret=secret,
         insecure=insecure,
         max_clients=max_clients,
+        lookout=Lookout(),
     )
 
 
@@ -232,8 +234,8 @@ def _members_with_self(
         return members
     if is_new or listen is None:
         raise ConfigError(
-            f"node {name!r} is not one of the members {', '.join(sorted(members))}; set --name to one of them, or "
-            f"add {name}=HOST:PORT to --members on every node; to join a running cluster, use --join"
+            f"node {name!r} is not one of the members {', '.join(sorted(members))}; set --name to one of them. To add "
+            "it to a cluster that has already run, use --join in place of --members, because a longer list adds nobody"
         )
     return {**members, name: listen}
 

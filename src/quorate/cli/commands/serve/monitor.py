@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from quorate.cli.commands.serve.systemd import SystemdNotifier
 from quorate.cli.processes.signals import Signals
-from quorate.errors import ConfigError, QuorateError
+from quorate.errors import ConfigError, Overloaded, QuorateError, RequestTimeout
+from quorate.node.lookout import WAITING, second_cluster_reports
 from quorate.node.node import NativeNode
 from quorate.version import __version__
 
@@ -137,19 +138,26 @@ class NodeMonitor:
             self.leaderless_since = now
         if not self.has_warned and now - self.leaderless_since >= LEADERLESS_SECONDS:
             self.has_warned = True
-            if self.node.join:
+            try:
+                members = self.node.members(local=True)
+            except (Overloaded, RequestTimeout):
+                self.has_warned = False  # try again at the next check
+                return
+            if WAITING in status or second_cluster_reports([status]) or any(member.trouble for member in members):
+                return  # the node has logged the cause, and advice about addresses would mislead
+            if self.node.join and not any(member.id == self.node.id for member in members):
                 self._log_event(
                     logging.WARNING,
                     f"no leader for {LEADERLESS_SECONDS:.0f} s; if this node was not added yet, run on another "
                     f"machine: quorate members add {self.node.name} ADDRESS",
                 )
                 return
-            members = len(self.node.first_members)
+            voters = sum(member.role == "voter" for member in members)
             self._log_event(
                 logging.WARNING,
                 f"no leader for {LEADERLESS_SECONDS:.0f} s: a majority of the members must run and reach each "
                 "other; start the others, or compare --members and addresses",
                 reached=status["connections"]["members"] + 1,
-                members=members,
-                needed=members // 2 + 1,
+                members=voters,
+                needed=voters // 2 + 1,
             )
