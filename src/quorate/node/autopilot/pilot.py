@@ -170,13 +170,16 @@ class Pilot:
         if self.phase is Phase.READY and not _is_member(view):
             self.phase = Phase.JOINING
         if self.record.is_removed:
+            survey.resolve(now, CALM_SECONDS)  # which also forgets old answers
             return REFUSALS["removed"]
         cards = [card for _, card in survey.cards() if card.cluster == self.record.cluster]
         leaders = [card for card in cards if card.leader == card.id != self.record.id]
         age_max = CALM_SECONDS if leaders else survey.pace(now)
         survey.resolve(now, age_max)
         survey.ask(self._all_addresses(view), now, age_max)
-        survey.ask([card.leader_address for card in cards], now, survey.pace(now))
+        # The recorded address of a leader that has just moved is still the old one.
+        leader_addresses = [card.address for card in leaders] + [card.leader_address for card in cards]
+        survey.ask(leader_addresses, now, survey.pace(now))
         if leaders:
             return self._apply_to(leaders[-1])
         silent = recovery.missing_majority(self.card, cards, view.membership)
