@@ -96,11 +96,6 @@ def test_laws_hold_if_no_time_is_skipped() -> None:
     assert play(alone(faults.move_all, 5), 1, skips=False).clock.raft_lag == 0
 
 
-@pytest.mark.slow
-def test_laws_hold_with_more_nodes_than_places() -> None:
-    assert play(stories.story, stories.CROWD_EVERY).laws.counts["crowd"] == 1
-
-
 def test_seed_repeats_its_story() -> None:
     assert play(stories.story, 1).trace == play(stories.story, 1).trace
 

@@ -6,6 +6,7 @@ import itertools
 
 from autopilot.simulator.clock import Script
 from autopilot.simulator.machines import Machine
+from autopilot.simulator.replica import UNANSWERED_SECONDS
 from autopilot.simulator.world import World
 from quorate.node.membership import REMOVE
 
@@ -98,7 +99,7 @@ def cut_off(world: World, machines: list[Machine], seconds: float, bridges: int 
     world.network.cuts.append(cut)
     yield seconds
     world.disturb(f"{machines} are no longer cut off")
-    if seconds > 2:  # the connections have timed out
+    if seconds > UNANSWERED_SECONDS:
         for one, other in itertools.permutations(world.replicas, 2):
             if world.network.is_cut(one.machine, other.machine):
                 one.disconnect(other)

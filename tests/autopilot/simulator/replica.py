@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from autopilot.simulator.world import World
 
 CONFIG = raft.RaftConfig(heartbeat_ms=125, election_timeout_min_ms=250, election_timeout_max_ms=500)
+UNANSWERED_SECONDS = 2.0
+"""A node closes a connection on which its messages get no answer."""
 IN_TOUCH_SECONDS = 0.3
 """A node that was heard this recently when Raft's clock stopped would have been heard all the time."""
 
@@ -147,6 +149,8 @@ class Replica:
     # Connections
 
     def hint(self, places: Mapping[int, tuple[str, str]]) -> None:
+        if self.id in places and places[self.id][1] != (self._hint_for(self.id) or self._place(self.id)[1]):
+            self.clock.after(UNANSWERED_SECONDS, self._close_unanswered)
         self._hints, self._network_version = places, -1
         self._membership = None
         self.connect()
@@ -168,6 +172,12 @@ class Replica:
             self._callers.pop(other.id, None)
             if other.id not in self._peers:
                 self._forget(other.id)
+
+    def _close_unanswered(self) -> None:
+        """A node that does not know this one calls back at the address in the hello, which may have been an old one."""
+        for other in list(self.links.values()):
+            if self.is_running and self.id not in other.links:
+                self.disconnect(other)
 
     def _call(self, id: int) -> None:
         if id == self.id or id in self.links:

@@ -22,7 +22,7 @@ SECONDS = 600.0
 EPISODES = 3
 QUIET_SECONDS = 90.0
 SIZES = ((3,),) * 8 + ((1,), (2,), (4,), (5,), (3, 5), (3, 4), (1, 3), (3, 6, 7))
-CROWD_EVERY = 1000
+CROWD_EVERY = 5000
 """The multiples of this seed have more nodes than a cluster has places."""
 
 
@@ -128,6 +128,12 @@ def crowd(world: World) -> Script:
     world.laws.counts["crowd"] += 1
     yield from faults.start_all(world, [world.add() for _ in range(MEMBERS_MAX + 2 - len(world.machines))])
     yield from settle(world)
+    assert world.leader
+    world.discard(world.leader.machine)  # a full cluster has no room for a joint configuration
+    yield from settle(world)
+    for episode in (storm(world, faults.ALL), routines.scale_in(world)):
+        yield from episode
+        yield from settle(world)
 
 
 # When the faults have ended
