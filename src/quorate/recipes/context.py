@@ -14,15 +14,15 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, ParamSpec, Protocol, TypeVar, final
 
-from quorate.client.backend import Backend, ClientSession
+from quorate.client.backend import Backend
 from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinished
 from quorate.client.flow import Flow, Future, Pause, Step, run, wait_for
 from quorate.client.outcomes import check_repeatable, checked, revision_of
 from quorate.client.runner import AsyncRunner, in_thread
 from quorate.engine.shutdown import rest_if_over
-from quorate.engine.slot import Slot
 from quorate.errors import QuorateError, RequestTimeout, SessionLost
 from quorate.recipes.release_queue import ReleaseQueue
+from quorate.recipes.spare_sessions import SpareSessions
 
 __all__ = [
     "Notifier",
@@ -65,16 +65,12 @@ class RecipeContext(Protocol):
         """The releases that the client has sent without waiting for their answers."""
 
     @property
-    def spare_sessions(self) -> dict[tuple[float, bool], Slot[ClientSession]]:
-        """Idle sessions of locks with ``max_hold``, by ``lease`` and ``full_lease``: as many as were used at once."""
+    def spare_sessions(self) -> dict[tuple[float, bool], SpareSessions]:
+        """Idle sessions of locks with ``max_hold``, by ``lease`` and ``full_lease``."""
 
     @property
     def departures(self) -> dict[bytes, tuple[list[bytes], list[bytes]]]:
         """The transactions with which parties are still leaving barriers in the background, by their arrival's key."""
-
-    @property
-    def closers(self) -> set[Callable[[], Flow[None]]]:
-        """The flows that closing the client runs while its sessions are still open."""
 
     def seconds(self, timeout: float | None) -> float:
         """Return the time limit of a call: the given one, or the client's own."""
