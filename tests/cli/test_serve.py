@@ -235,7 +235,7 @@ def test_environment_variables_are_sufficient(started_nodes: list[Any]) -> None:
         ("name = 'a'\n[members]\na = 'h:1'\nb = 'h:1'", "a and b have the same address, h:1"),
         ("name = 'a'\ndata_dir = '$NOSUCH/data'", "unknown user or variable"),
         ("name = 'a'\0", "it has NUL bytes"),
-        ("nam = 1", "unknown setting 'nam'; expected one of data_dir"),
+        ("nam = 1", "unknown setting 'nam'; expected one of advertise"),
         ("name = 1", "invalid value 1 for name: expected text"),
         ("insecure = 'yes'", "invalid value 'yes' for insecure: expected true or false"),
         ("members = 'a'", "invalid value 'a' for members: expected a table"),

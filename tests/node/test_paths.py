@@ -93,6 +93,7 @@ def test_shared_node_is_taken_over_with_its_directory_and_secret(root, change):
         change(root)
         first.stop()
         assert client.get("key").value == b"value"
+        assert next_token(second)
     assert not os.listdir(root / "new")
 
 

@@ -32,7 +32,7 @@ class Node:
     1
     """
 
-    def __init__(self, name: str, **arguments: Any) -> None:
+    def __init__(self, name: str | None = None, **arguments: Any) -> None:
         self._node = threaded.Node(name, **arguments)
 
     @property

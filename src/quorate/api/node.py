@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import socket
+import time
 from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal, final
@@ -18,14 +19,16 @@ from quorate.api.core import Core
 from quorate.api.sharing import Sharing, socket_path
 from quorate.client._client import NativeClient
 from quorate.client.embedded import EmbeddedBackend
-from quorate.client.flow import Flow, run
+from quorate.client.flow import Flow, Pause, run
 from quorate.client.remote import RemoteBackend
 from quorate.config import RaftConfig
-from quorate.engine.secret import secret_of
-from quorate.errors import ConfigError
+from quorate.engine.fork_delay import lazy_import
+from quorate.engine.secret import pin_secret, secret_of
+from quorate.errors import ConfigError, NoQuorum
+from quorate.node.autopilot.settings import warn_of_unused
 from quorate.node.lookout import Lookout
 from quorate.node.membership import first_members
-from quorate.node.node import NativeNode
+from quorate.node.node import RETRY_SECONDS, NativeNode
 from quorate.node.unused_directory import binding_identity
 from quorate.recipes.candidates import step_down_before
 from quorate.recipes.endless import wait_limit
@@ -43,12 +46,19 @@ _QUICK: Final = RaftConfig(election_timeout_min_ms=100, election_timeout_max_ms=
 class Node:
     """One member of a cluster, in this process.
 
-    * ``name``: the name of this member.
-    * ``members``: maps the name of each member, this one included, to its address: ``host:port``, ``[IPv6]:port`` or
-      ``unix:/path``. The list serves the first start only. Without it the node is a cluster of its own.
+    * ``name``: the name of this member. With ``peers``, the default is the stored name, or else that of the host.
+    * ``peers``: addresses of the nodes, or a name that resolves to all of them: ``host:port``, ``[IPv6]:port`` or
+      ``unix:/path``. The nodes then found, join, repair and scale their cluster by themselves.
+    * ``size``: with ``peers``, how many nodes found the cluster, and the fewest voters that it keeps (None: 3).
+    * ``advertise``: with ``peers``, where the others reach this node (None: the address from which it reaches them).
+    * ``cluster``: with ``peers``, the id of the only cluster that this node joins. It then never founds one.
+    * ``replace_after``: with ``peers``, the seconds of silence after which a voter loses its vote (None: 60).
+    * ``members``: a fixed list instead, which maps the name of each member, this one included, to its address. It
+      serves the first start only. Without it and ``peers``, the node is a cluster of its own.
     * ``join``: addresses of a running cluster instead, for a node that is added with ``client.add_member(name,
       address)``.
-    * ``listen``: where to listen, if that is not the address in ``members``. A listening socket works too.
+    * ``listen``: where to listen, if that is not the address in ``members``, or port 7400 with ``peers``. A
+      listening socket works too.
     * ``data_dir``: the directory of the data. ``durability="memory"`` stores nothing on disk.
     * ``secret``: the file with the secret of the cluster, the same on each node (None: that of QUORATE_SECRET).
       Connections are then encrypted, and refused without it.
@@ -69,8 +79,13 @@ class Node:
 
     def __init__(
         self,
-        name: str,
+        name: str | None = None,
         *,
+        peers: str | Sequence[str] | None = None,
+        size: int | None = None,
+        advertise: str | None = None,
+        cluster: str | None = None,
+        replace_after: float | None = None,
         listen: str | socket.socket | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         members: Mapping[str, str] | None = None,
@@ -92,15 +107,34 @@ class Node:
             "lookout": Lookout(),
         }  # fmt: skip
         identity = binding_identity(data_dir)
-        self._secret = secret
+        self._secret = pin_secret(secret)
         self._release_queues: WeakValues[int, ReleaseQueue] = WeakValues()  # of the clients of this node
         self._socket = socket_path(data_dir) if shared else None
         self._sharing: Sharing | None = None
         if self._socket is not None:
-            if members is None and join is None and listen is None:
+            if peers is None and members is None and join is None and listen is None:
                 listen = f"unix:{self._socket}"
             else:
                 kept["beside"] = self._socket
+        self._native: NativeNode
+        policy: dict[str, Any] = {
+            "size": size,
+            "advertise": advertise,
+            "cluster": cluster,
+            "replace_after": replace_after,
+        }
+        if peers is not None:
+            with lazy_import():
+                from quorate.node.autopilot.node import PeerNode
+
+            self._native = PeerNode(
+                name, peers, members=members, join=join, listen=listen, config=config, **policy, **kept
+            )
+            self._share(data_dir)
+            return
+        if name is None:
+            raise ConfigError("a node needs a name, as in Node('a', …), unless it has peers=")
+        warn_of_unused(policy)
         if join is not None:
             if members is not None:
                 raise ConfigError(
@@ -169,6 +203,8 @@ class Node:
     def stop(self) -> None:
         """Stop the node and close its data. Waiting calls raise NodeFailed. A second call does nothing.
 
+        With ``peers``, the node first hands its vote on, which takes at most ten seconds.
+
         A shared node goes on in another process that has started it. Otherwise the candidates of its clients step
         down first; called from one of their callbacks, this returns at once, and the node stops afterwards.
         """
@@ -205,14 +241,20 @@ class Node:
     def wait_ready(self, timeout: float = 10.0) -> None:
         """Wait until this node knows a leader and has applied everything that was acknowledged before.
 
-        Raises NoQuorum after ``timeout`` seconds, and NodeFailed if the node stops.
+        With ``peers``, it also waits for a vote that is due to the node. Raises NoQuorum after ``timeout`` seconds,
+        and NodeFailed if the node stops.
         """
         run(self._ready(wait_limit(timeout)))
 
     def _ready(self, timeout: float) -> Flow[None]:
+        deadline = time.monotonic() + timeout
+        while waits_for := self._native.waits_for():
+            if time.monotonic() >= deadline:
+                raise NoQuorum(f"{self.name} waits for {waits_for}")
+            yield Pause(RETRY_SECONDS)
         core = self._core()
         try:
-            yield from core.ready(timeout)
+            yield from core.ready(max(deadline - time.monotonic(), 0.0))
         finally:
             if self._sharing is not None:
                 core.backend.close()

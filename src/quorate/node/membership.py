@@ -46,6 +46,9 @@ ADD, PROMOTE, REMOVE, MOVE, DEMOTE = 1, 2, 3, 4, 5
 FORCE: Final = 1
 VOTER, LEAVING, CONNECTED, SELF, KNOWN, REFUSED = 1, 2, 4, 8, 16, 32
 
+RANDOM_IDS: Final = range((1 << 52) + (1 << 32), 1 << 53)
+"""The ids of nodes that began with ``peers``. They are above those of `member_id`, and exact in every JSON parser."""
+
 POLL_SECONDS: Final = 0.05
 """Time between two checks whether a learner has caught up."""
 ASK_SECONDS: Final = 5.0

@@ -12,9 +12,10 @@ import os
 import secrets
 import socket
 import time
+import weakref
 from collections.abc import Mapping, Sequence
 from types import TracebackType
-from typing import Any, Final, Literal, final
+from typing import Any, Final, Literal
 
 from quorate._forks import after_fork
 from quorate._paths import pin_address, real_directory
@@ -33,7 +34,15 @@ from quorate.node.copies import check_copy
 from quorate.node.joining import learn
 from quorate.node.lookout import Lookout, Placement
 from quorate.node.lost_files import LossReporter
-from quorate.node.membership import REQUEST_TRANSFER, Manager, Membership, MemberStatus, encode_endpoint, member_id
+from quorate.node.membership import (
+    RANDOM_IDS,
+    REQUEST_TRANSFER,
+    Manager,
+    Membership,
+    MemberStatus,
+    encode_endpoint,
+    member_id,
+)
 from quorate.node.unused_directory import is_unused, reset_unused
 from quorate.node.warnings import WarningLog
 from quorate.storage import Faults, Storage
@@ -43,7 +52,7 @@ from quorate.store import Reader
 from quorate.store.views import Result
 from quorate.version import __version__
 
-__all__ = ["NativeNode"]
+__all__ = ["NativeNode", "address_of", "stop_in_order_at_end"]
 
 LEADER: Final = 3
 """The role of a leader."""
@@ -59,7 +68,6 @@ def cluster_of(members: Mapping[int, tuple[str, Address]]) -> bytes:
     return hashlib.blake2b(text.encode(), digest_size=16, person=b"quorate cluster").digest()
 
 
-@final
 class NativeNode:
     """One member of a cluster, in this process.
 
@@ -92,6 +100,8 @@ class NativeNode:
     b'hello'
     """
 
+    _expected_refusals: tuple[str, ...] = ()
+
     def __init__(
         self,
         name: str,
@@ -120,7 +130,7 @@ class NativeNode:
                 raise ConfigError(
                     "a joining node needs an address where the other members reach it: listen='host:port'"
                 )
-            own = listen if isinstance(listen, str) else _address_of(listen)
+            own = listen if isinstance(listen, str) else address_of(listen)
             members = {**members, id: (name, own)}
         if id not in members or members[id][0] != name:
             raise ConfigError(
@@ -149,7 +159,7 @@ class NativeNode:
         if not 0 <= max_clients <= 65_536:
             raise InvalidArgument(f"invalid max_clients {max_clients}: expected 0 to 65,536")
         self.name: Final = name
-        self.id: Final = id
+        self.id = id
         self.first_members: Final = {
             member: (member_name, parse_address(address, any_port=len(members) == 1))
             for member, (member_name, address) in members.items()
@@ -206,7 +216,8 @@ class NativeNode:
             self._start_thread()
             addresses = [self._listen_address] if self._listen_address else []
             addresses += [f"unix:{self._beside}"] if self._beside else []
-            self._warnings = WarningLog(self._run, self.name, LossReporter(self.name, self.data_dir, addresses))
+            losses = LossReporter(self.name, self.data_dir, addresses)
+            self._warnings = WarningLog(self._run, self.name, losses, self._expected_refusals)
             self._started_at = time.monotonic()
             if self._stops != stops:  # a signal handler called stop() before there was a node to stop
                 self.stop()
@@ -253,32 +264,16 @@ class NativeNode:
             for descriptor in set(notify):
                 undo.callback(os.close, descriptor)
             listeners = [] if self._listen is None else [undo.enter_context(self._listener())]
-            self._listen_address = _address_of(listeners[0]) if listeners else ""
+            self._listen_address = address_of(listeners[0]) if listeners else ""
             if self._beside is not None:
                 listeners.append(undo.enter_context(listen_on(Address("", 0, self._beside))))
-            stored = self._cluster
-            if stored is None and (not self._is_old() or is_unused(self.data_dir)):
-                stored = learn(self.join, secret=self._secret).cluster if self.join else cluster_of(self.first_members)
-                reset_unused(self.data_dir, stored, self.id)
-            storage = undo.enter_context(
-                Storage(
-                    self.data_dir,
-                    node=self.id,
-                    name=self.name,
-                    cluster=stored,
-                    durability=self.durability,
-                    segment_bytes=self._segment_bytes,
-                    notify_fd=notify[1],
-                    faults=self._faults,
-                )
-            )
+            storage = undo.enter_context(self._open_storage(notify[1]))
+            voters, endpoints = self._first_configuration()
             run = _node.NodeRun(
                 id=self.id,
                 storage=storage,
-                voters=() if self.join or self.id == member_id(self.name) else sorted(self.first_members),
-                endpoints={
-                    id: encode_endpoint(called, str(address)) for id, (called, address) in self.first_members.items()
-                },
+                voters=voters,
+                endpoints=endpoints,
                 listeners=tuple(listener.fileno() for listener in listeners),
                 config=self.config,
                 seed=secrets.randbits(63),
@@ -300,6 +295,31 @@ class NativeNode:
                 listener.detach()
             return run
 
+    def _open_storage(self, notify_fd: int) -> Storage:
+        cluster = self._cluster
+        if cluster is None and (not self._is_old() or is_unused(self.data_dir)):
+            cluster = learn(self.join, secret=self._secret).cluster if self.join else cluster_of(self.first_members)
+            reset_unused(self.data_dir, cluster, self.id)
+        return self._storage_of(cluster, notify_fd)
+
+    def _storage_of(self, cluster: bytes | None, notify_fd: int) -> Storage:
+        return Storage(
+            self.data_dir,
+            node=self.id,
+            name=self.name,
+            cluster=cluster,
+            durability=self.durability,
+            segment_bytes=self._segment_bytes,
+            notify_fd=notify_fd,
+            faults=self._faults,
+        )
+
+    def _first_configuration(self) -> tuple[list[int], dict[int, bytes]]:
+        """Return the voters of an empty log, and the endpoints that are known at the start."""
+        is_founder = not self.join and self.id != member_id(self.name) and self.id not in RANDOM_IDS
+        endpoints = {id: encode_endpoint(name, str(address)) for id, (name, address) in self.first_members.items()}
+        return sorted(self.first_members) if is_founder else [], endpoints
+
     def _is_old(self) -> bool:
         return self.data_dir is not None and os.path.exists(os.path.join(self.data_dir, "IDENTITY"))
 
@@ -307,7 +327,7 @@ class NativeNode:
         may_listen = self._insecure or self._secret is not None
         if isinstance(self._listen, socket.socket):
             # The socket is used once. Later starts listen at its address.
-            listener, self._listen = self._listen, pin_address(_address_of(self._listen))
+            listener, self._listen = self._listen, pin_address(address_of(self._listen))
             if not may_listen and not parse_address(self._listen).is_local():
                 raise ConfigError(unprotected(self._listen))
             listener.setblocking(False)
@@ -382,6 +402,15 @@ class NativeNode:
     def running(self) -> bool:
         """Whether the thread runs."""
         return self._run is not None and bool(self._run.alive) and self._run.failed is None
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the thread runs, or is about to run again without a new start."""
+        return self.running
+
+    def waits_for(self) -> str:
+        """Return what this node needs besides a leader to be ready, or nothing."""
+        return ""
 
     def _running(self) -> Any:
         run = self._run
@@ -562,12 +591,27 @@ def _seconds(timeout: float) -> float:
     return float(timeout)
 
 
-def _address_of(listener: socket.socket) -> str:
+def address_of(listener: socket.socket) -> str:
+    """Return the address to which a socket is bound."""
     name = listener.getsockname()
     if isinstance(name, (str, bytes)):
         return f"unix:{os.fsdecode(name)}"
     return str(Address(name[0], name[1]))
 
 
-at_end(_node.stop_all)
+def stop_in_order_at_end(node: NativeNode) -> None:
+    """Call ``node.stop()`` at the end of the interpreter, where a node's thread otherwise just ends."""
+    _orderly.add(node)
+
+
+def _stop_all() -> None:
+    try:
+        for node in list(_orderly):
+            node.stop()
+    finally:
+        _node.stop_all()
+
+
+_orderly: Final[weakref.WeakSet[NativeNode]] = weakref.WeakSet()
+at_end(_stop_all)
 after_fork(_node.abandon_all)

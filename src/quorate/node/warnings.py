@@ -11,7 +11,7 @@ import queue
 import threading
 import time
 import weakref
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 from quorate.errors import QuorateError
@@ -97,7 +97,8 @@ class CounterChanges:
 class WarningLog:
     """The thread that writes warnings about a running node. It does not keep the node alive, and ends with it."""
 
-    def __init__(self, run: Any, name: str, losses: LossReporter) -> None:
+    def __init__(self, run: Any, name: str, losses: LossReporter, expected: Collection[str] = ()) -> None:
+        self._expected = expected  # counters that are no cause for a warning
         self._losses = losses
         self._run = weakref.ref(run)
         self._name = name
@@ -138,6 +139,8 @@ class WarningLog:
                     if refused:
                         self._warn(REFUSED)
                 for counter, increase in changes.report(status, time.monotonic()):
+                    if counter in self._expected:
+                        continue
                     if counter != "connections.not_member" or not self._warn_of_lost_data(run):
                         self._warn(WARNINGS[counter], kind=counter.split(".")[1], count=increase)
             except QuorateError:

@@ -4,6 +4,7 @@ LOCK         locked with flock by the process that has the directory open
 IDENTITY     format, cluster, node, incarnation; the last file of a new directory
 log/         segments (16-digit sequence number), and `reserve`, the next one
 snapshots/   finished snapshots, and `.part` files of unfinished ones
+PEERS        what a node with the setting `peers` has promised or learned
 SHARE        locked with flock by the process that runs a shared node
 socket       through which the other processes use that node
 
@@ -217,7 +218,7 @@ class DataDirectory:
         """Refuse a directory with files of other programs, because the path is probably wrong."""
         names = {path.name for path in self.path.iterdir()}
         # After a power failure during the first start, IDENTITY and LOCK may be missing beside these.
-        ours = {"lost+found", "log", "snapshots", "IDENTITY.new", "SHARE", "socket"}
+        ours = {"lost+found", "log", "snapshots", "IDENTITY.new", "PEERS", "SHARE", "socket"}
         if "IDENTITY" in names or "LOCK" in names or not names - ours:
             return
         raise ConfigError(

@@ -31,8 +31,10 @@ __all__ = [
     "Check",
     "Fold",
     "NewCluster",
+    "abandon_recovery",
     "check_directory",
     "clock_index",
+    "is_recovering",
     "recover",
     "restore_snapshot",
     "save_snapshot",
@@ -48,6 +50,9 @@ parser is exact.
 
 LOST_AND_FOUND: Final = "lost+found"
 """The directory that mkfs creates at the root of a volume."""
+
+_RECOVERING: Final = ".recovering"
+"""The folder in which a recovery in place builds the new files."""
 
 _CONFIGURATION: Final = 2
 """Kind of an entry with a configuration: ENTRY_CONFIGURATION in csrc/entry.h."""
@@ -464,6 +469,16 @@ def _finish_in_volume(volume: Path, fresh: Path) -> NewCluster | None:
     return _recovered(volume, kept)
 
 
+def is_recovering(path: Path) -> bool:
+    """Return whether a recovery in place was interrupted."""
+    return (path / _RECOVERING).exists()
+
+
+def abandon_recovery(path: Path) -> None:
+    """Free the space of a recovery in place that failed before it had replaced IDENTITY."""
+    shutil.rmtree(path / _RECOVERING, ignore_errors=True)
+
+
 def _kept_in_volume(volume: Path, identity: Identity) -> Path:
     return volume / f"before-{identity.incarnation:016x}"
 
@@ -484,19 +499,21 @@ def recover(
     fold: Fold,
     base: int = 0,
     gap: int = INDEX_GAP,
+    in_place: bool = False,
 ) -> NewCluster:
     """Create a new cluster with one member from the data directory of an old one, whose majority is lost.
 
     All entries of the log count as committed. Entries that only other members have are lost. The old directory is kept
     under another name; that of a mount point inside of it. Raises ConfigError if a process has the directory open,
-    StorageError if it is damaged. ``base`` and ``gap`` are those of :func:`restore_snapshot`.
+    StorageError if it is damaged. ``base`` and ``gap`` are those of :func:`restore_snapshot`. ``in_place`` treats the
+    directory like a mount point, so that its parent need not be writable, and its other files stay.
 
     If the system can exchange two names in one step, ``path`` is a complete directory at every moment. Otherwise a
     crash may come between two renames. Then call this function again.
     """
     old = Path(os.path.realpath(path))  # keep a symbolic link to the directory
-    is_volume = os.path.ismount(old)
-    fresh = old / ".recovering" if is_volume else old.with_name(f"{old.name}.recovering")
+    is_volume = in_place or os.path.ismount(old) or is_recovering(old)
+    fresh = old / _RECOVERING if is_volume else old.with_name(f"{old.name}.recovering")
     if is_volume and fresh.exists() and (finished := _finish_in_volume(old, fresh)):
         return finished
     if not old.exists() and (fresh / "IDENTITY").exists():

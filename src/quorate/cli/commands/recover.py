@@ -1,4 +1,4 @@
-"""``quorate recover --force-new-cluster DIR``: create a working cluster from one surviving data directory."""
+"""``quorate recover --force-new-cluster``: create a working cluster from one survivor, running or not."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from pathlib import Path
 
 import click
 
-from quorate.cli.inputs.options import PathParam
+from quorate.cli.data.offline import warn_of_fixed_gap
+from quorate.cli.inputs.options import PathParam, Seconds
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console
-from quorate.storage.directory import Identity
 from quorate.storage.offline import clock_index
 from quorate.storage.offline import recover as recover_directory
 
@@ -17,36 +17,47 @@ __all__ = ["recover"]
 
 
 @click.command()
-@click.argument("directory", type=PathParam(exists=True, file_okay=False))
+@click.argument("directory", type=PathParam(exists=True, file_okay=False), required=False)
+@click.option("--url", metavar="URL", help="Recover a running node that has --peers. QUORATE_URL is never used.")
 @click.option("--force-new-cluster", "force", is_flag=True, help="Required, because it abandons the old cluster.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--timeout", type=Seconds(0.0, 86400.0, min_open=True), default=600.0, show_default=True,
+    help="With --url: how many seconds to wait for the new cluster.",
+)  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print JSON for programs; implies --yes.")
-def recover(directory: Path, force: bool, yes: bool, as_json: bool) -> None:
-    """Create a new single-member cluster from the only data DIRECTORY that survived.
+def recover(directory: Path | None, url: str | None, force: bool, yes: bool, timeout: float, as_json: bool) -> None:
+    """Create a new cluster from a survivor: the running node at --url, or the DIRECTORY of a stopped one.
 
-    Use this only if a majority of the members is permanently lost. While a majority is up, replace the lost members
+    Use this only if a majority of the voters is permanently lost. While a majority is up, replace the lost members
     instead, which loses nothing.
 
-    Everything that this member received is kept. Writes that only the lost members received are gone. The cluster gets
-    a new id, and revisions and lock tokens continue far above the old ones. The old directory is kept under another
-    name.
+    Everything that the survivor received is kept. Writes that only the lost members received are gone. The cluster gets
+    a new id, and revisions and lock tokens continue far above the old ones. The old files are kept under another name.
     """
-    from quorate.cli.data.offline import first_configuration, fold, warn_of_fixed_gap
-
+    if (directory is None) == (not url):
+        raise click.UsageError("give either the DIRECTORY of a stopped node, or the --url of a running one")
     if not force:
         raise click.UsageError("this abandons the old cluster; read --help, then add --force-new-cluster")
+    if directory is not None:
+        _recover_directory(directory, yes=yes, as_json=as_json)
+        return
+    from quorate.cli.data.survivor import recover_survivor
+
+    recover_survivor(str(url), yes=yes or as_json, timeout=timeout, as_json=as_json)
+
+
+def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
+    from quorate.node.new_cluster import fold, sole_voter
+
     if not (yes or as_json):
         click.confirm(
             "Acknowledged writes that only the lost members had will be lost. Stop the remaining members of the "
             "old cluster first. Continue?",
             abort=True,
         )
-
-    def single_member(identity: Identity) -> bytes:
-        return first_configuration([identity.node], incarnations=[(identity.node, identity.incarnation)])
-
     base = clock_index()
-    cluster = recover_directory(directory, configuration=single_member, fold=fold, base=base)
+    cluster = recover_directory(directory, configuration=sole_voter, fold=fold, base=base)
     if cluster.old_index >= base:
         warn_of_fixed_gap(cluster, base)
     uncommitted = cluster.old_index - cluster.old_commit

@@ -59,7 +59,7 @@ def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: f
     rights. The backup of a directory has every entry that its node knew to be committed. If a running member has
     lost its files, the backup needs no quorum.
     """
-    from quorate.cli.data.offline import fold
+    from quorate.node.new_cluster import fold
 
     has_url = ctx.get_parameter_source("url") is click.core.ParameterSource.COMMANDLINE
     paths = tuple(map(expand_home, paths))
@@ -139,7 +139,8 @@ def restore(
     Run this for each member with the same FILE, --members and --time. Stop the old cluster first. Revisions and lock
     tokens continue above those of the old cluster, and of every earlier restore.
     """
-    from quorate.cli.data.offline import first_configuration, fold, warn_of_fixed_gap
+    from quorate.cli.data.offline import warn_of_fixed_gap
+    from quorate.node.new_cluster import first_configuration, fold
 
     node, voters = assign_ids(name, node, words(members or ""))
     try:

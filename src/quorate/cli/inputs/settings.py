@@ -29,7 +29,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 SIMILARITY_MIN: Final = 0.85
 """The minimum similarity of a misspelled variable. Kubernetes sets unrelated ones such as QUORATE_PORT."""
-TYPE_NAMES: Final = {str: "text", bool: "true or false", dict: "a table", int: "an integer", float: "a number"}
+TYPE_NAMES: Final = {
+    str: "text",
+    bool: "true or false",
+    dict: "a table",
+    int: "an integer",
+    float: "a number",
+    list: "a list of texts",
+}
 
 if TYPE_CHECKING:
     MembersType = click.ParamType[dict[str, str]]
@@ -128,7 +135,11 @@ def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
         if expected is None:
             names = f"{', '.join(sorted(known))}, and the tables [members] and [raft]"
             raise ConfigError(f"{path}: unknown setting {name!r}; expected one of {names}")
-        if type(value) is not expected:
+        if expected is list and isinstance(value, (str, list)):
+            settings[name] = value if isinstance(value, str) else ",".join(map(str, value))
+        elif expected is float and type(value) in (int, str):  # a duration, which its option checks
+            settings[name] = str(value)
+        elif type(value) is not expected:
             raise ConfigError(f"{path}: invalid value {value!r} for {name}: expected {TYPE_NAMES[expected]}")
     misplaced = {"members", "raft", *known} & set(settings.get("members", ()))
     if misplaced:

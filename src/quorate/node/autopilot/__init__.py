@@ -18,6 +18,7 @@ These files have no clock, socket, disk or thread, and run unchanged in the simu
 These connect them to a real node:
 
     files.py       the record, and the data of a cluster that the node has left
-    network.py     looking up names and reading cards, in threads
+    network.py     looking up names and reading cards
     runner.py      the thread of the pilot
+    node.py        the node's start, its stop, and its entry into a cluster
 """

@@ -11,6 +11,8 @@ import types
 import typing
 from typing import Any, Final, NamedTuple, TypeVar
 
+from quorate.node.membership import RANDOM_IDS
+
 __all__ = [
     "FORMAT",
     "RANDOM_IDS",
@@ -33,8 +35,6 @@ FORMAT: Final = 1
 TOPIC: Final = "peers"
 """The topic of the bulletin that has the card."""
 ROSTER_KEY: Final = b".quorate/peers"
-RANDOM_IDS: Final = range((1 << 52) + (1 << 32), 1 << 53)
-"""The ids of nodes that began with ``peers``. They are above those of `member_id`, and exact in every JSON parser."""
 
 
 class Ballot(NamedTuple):

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,7 +12,7 @@ from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError
 from quorate.limits import MEMBERS_MAX
 
-__all__ = ["PORT", "WILDCARDS", "Settings", "parse_settings"]
+__all__ = ["PORT", "WILDCARDS", "Settings", "parse_settings", "warn_of_unused"]
 
 PORT: Final = 7400
 WILDCARDS: Final = ("0.0.0.0", "::")
@@ -60,6 +61,13 @@ def parse_settings(
         advertise=_reachable_address("advertise", advertise) if advertise else "",
         quiet_seconds=max(Settings.quiet_seconds, 2 * election_seconds),
     )
+
+
+def warn_of_unused(settings: Mapping[str, object]) -> None:
+    """Log a warning for each of these settings that a node without ``peers`` was given."""
+    for name, value in settings.items():
+        if value is not None:
+            logging.getLogger("quorate.node").warning(f"the setting {name} is ignored: it applies only with `peers`")
 
 
 def _reachable_address(setting: str, text: str) -> str:

@@ -18,7 +18,7 @@ import click
 from quorate._system import die_with_parent, raise_descriptor_limit
 from quorate.cli.commands.serve.monitor import NodeMonitor
 from quorate.cli.commands.serve.systemd import SystemdNotifier
-from quorate.cli.inputs.options import PathParam
+from quorate.cli.inputs.options import PathParam, Seconds
 from quorate.cli.inputs.settings import MembersParam, RaftParam, misspelled_variables, read_file, setting
 from quorate.cli.inputs.text import words
 from quorate.cli.output.logs import configure_logging
@@ -26,6 +26,7 @@ from quorate.cli.processes.parent import ParentWatch
 from quorate.cli.processes.signals import Signals
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, NoQuorum
+from quorate.node.autopilot.settings import warn_of_unused
 from quorate.node.lookout import Lookout
 from quorate.node.membership import first_members
 from quorate.node.metrics import metrics_available
@@ -42,6 +43,11 @@ SPARE_DESCRIPTORS: Final = 1024
 
 FILE_SETTINGS: Final = {
     "name": str,
+    "peers": list,
+    "size": int,
+    "advertise": str,
+    "cluster": str,
+    "replace_after": float,
     "join": str,
     "listen": str,
     "max_clients": int,
@@ -65,7 +71,24 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
     "--config", type=PathParam(exists=True, dir_okay=False, has_variables=True), is_eager=True,
     expose_value=False, callback=_load_config, metavar="FILE", help="TOML file with these settings.",
 )  # fmt: skip
-@setting("--name", required=True, help="Name of this node.")
+@setting(
+    "--peers", metavar="ADDRESS,…",
+    help="Addresses of the nodes, or a name that resolves to all of them. They then run their cluster by themselves.",
+)  # fmt: skip
+@setting("--name", help="Name of this node.  [default with --peers: the stored name, or the host's]")
+@setting(
+    "--size", type=int,
+    help="With --peers: how many nodes found the cluster, and the fewest voters that it keeps.  [default: 3]",
+)  # fmt: skip
+@setting(
+    "--advertise", metavar="ADDRESS",
+    help="With --peers: where others reach this node.  [default: the address from which it reaches its peers]",
+)  # fmt: skip
+@setting("--cluster", metavar="ID", help="With --peers: join only this cluster, and never found one.")
+@setting(
+    "--replace-after", type=Seconds(0.0, min_open=True),
+    help="With --peers: seconds of silence after which a voter loses its vote.  [default: 60]",
+)  # fmt: skip
 @setting(
     "--members", type=MembersParam(), metavar="A=HOST:PORT,…",
     help="All members at the first start, including this node; the same on each node.  [default: this node alone]",
@@ -76,7 +99,7 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
 )  # fmt: skip
 @setting(
     "--listen", metavar="ADDRESS",
-    help="host:port, [IPv6]:port or unix:/path.  [default: this node's address in --members]",
+    help="host:port, [IPv6]:port or unix:/path.  [default: its address in --members, or port 7400 with --peers]",
 )  # fmt: skip
 @setting("--data-dir", type=PathParam(has_variables=True), help="Directory for the data.")
 @setting(
@@ -107,7 +130,8 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
 )  # fmt: skip
 @click.option("--attend", type=(int, int), hidden=True, help="Descriptor and process of `quorate up`.")
 def serve(
-    name: str,
+    peers: str | None,
+    name: str | None,
     members: dict[str, str] | None,
     join: str | None,
     listen: str | None,
@@ -121,10 +145,14 @@ def serve(
     log_level: str,
     log_format: str,
     attend: tuple[int, int] | None,
+    **policy: Any,
 ) -> None:
     """Run one node until SIGTERM or SIGINT.
 
-    Each setting comes from its flag, then from its environment variable (QUORATE_NAME, QUORATE_MEMBERS,
+    \b
+      quorate serve --peers quorate.internal:7400 --data-dir /data --secret cluster.key
+
+    Each setting comes from its flag, then from its environment variable (QUORATE_PEERS, QUORATE_NAME,
     QUORATE_DATA_DIR, …), then from the TOML file of --config.
 
     Exit codes: 0 after a signal; 1 the node failed, and the last line says why; 2 a setting is invalid.
@@ -134,10 +162,21 @@ def serve(
     log = configure_logging(sys.stderr, level=log_level, log_format=log_format)
     for variable, known in misspelled_variables(click.get_current_context().command):
         log.warning(f"unknown environment variable {variable} is ignored; did you mean {known}?")
-    node = make_node(
-        name, members, join, listen=listen, data_dir=data_dir, durability=durability, secret=secret,
-        insecure=insecure, max_clients=max_clients, config=RaftConfig(**dict(raft)),
-    )  # fmt: skip
+    options: dict[str, Any] = {
+        "listen": listen, "data_dir": data_dir, "durability": durability, "secret": secret, "insecure": insecure,
+        "max_clients": max_clients, "config": RaftConfig(**dict(raft)),
+    }  # fmt: skip
+    node: NativeNode
+    if peers is not None:
+        from quorate.node.autopilot.node import PeerNode
+
+        _check_storage(data_dir, durability)
+        node = PeerNode(name, words(peers), members=members, join=words(join or ""), **policy, **options)
+    elif name is None:
+        raise click.UsageError("Missing option '--name'. Only a node with --peers needs none.")
+    else:
+        warn_of_unused(policy)
+        node = make_node(name, members, join, **options)
     raise_descriptor_limit(2 * max_clients + SPARE_DESCRIPTORS)  # a client may use two
     with Signals() as signals, contextlib.ExitStack() as stack:
         started = threading.Event()
@@ -167,7 +206,7 @@ def _health_server(address: str, node: NativeNode, started: threading.Event) -> 
 
     return Health(
         address,
-        live=lambda: node.running or not started.is_set(),
+        live=lambda: node.is_live or not started.is_set(),
         ready=ready,
         status=node.status,
     )
@@ -200,10 +239,7 @@ def make_node(
         node_id, numbered = first_members(
             name, _members_with_self(name, members, listen, is_new=identity is None), identity
         )
-    if durability == "fsync" and data_dir is None:
-        raise ConfigError("no data directory; set --data-dir DIR, or --durability memory to store nothing")
-    if durability == "memory" and data_dir is not None:
-        raise ConfigError("--data-dir has no effect with --durability memory, which stores nothing; omit one of them")
+    _check_storage(data_dir, durability)
     return NativeNode(
         name,
         node_id,
@@ -218,6 +254,13 @@ def make_node(
         max_clients=max_clients,
         lookout=Lookout(),
     )
+
+
+def _check_storage(data_dir: Path | None, durability: str) -> None:
+    if durability == "fsync" and data_dir is None:
+        raise ConfigError("no data directory; set --data-dir DIR, or --durability memory to store nothing")
+    if durability == "memory" and data_dir is not None:
+        raise ConfigError("--data-dir has no effect with --durability memory, which stores nothing; omit one of them")
 
 
 def _members_with_self(

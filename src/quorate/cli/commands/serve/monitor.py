@@ -94,7 +94,8 @@ class NodeMonitor:
             elif self.leadership and self.leadership[2] is not None and status["leader"] is None:
                 self._log_event(logging.INFO, "no leader", term=status["term"], role=status["role"])
             self.leadership = leadership
-        self._check_quorum(status, now)
+        if "peers" not in status:  # such a node says itself what it waits for
+            self._check_quorum(status, now)
         if status["disk"]["full"] != self.is_disk_full:
             self.is_disk_full = status["disk"]["full"]
             if self.is_disk_full:

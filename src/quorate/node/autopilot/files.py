@@ -1,0 +1,118 @@
+"""The file PEERS in a data directory, and what has to happen to the other files before a node opens them.
+
+A node first stores what it is about to do, and then restarts. So the next start finishes what a crash has interrupted.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from random import Random
+from typing import Final
+
+from quorate.errors import StorageError
+from quorate.node.autopilot.documents import FORMAT, Record, from_json, to_json
+from quorate.node.autopilot.pilot import new_record
+from quorate.node.new_cluster import fold, sole_voter
+from quorate.storage._storage import checksum, replay, sync_directory, write_file
+from quorate.storage.directory import DataDirectory, Identity
+from quorate.storage.offline import abandon_recovery, clock_index, is_recovering, recover
+
+__all__ = ["finish_recovery", "load_record", "prepare", "save_record"]
+
+NAME: Final = "PEERS"
+PREDECESSORS_MAX: Final = 64
+CLUSTER_FILES: Final = ("log", "snapshots", "HISTORY", "ACKNOWLEDGED", "OUTVOTED", "AGES", "WAITING", "IDENTITY")
+"""What belongs to one cluster, in the order in which it is moved aside. The node moves them while IDENTITY is there."""
+
+
+def save_record(directory: Path, record: Record) -> None:
+    """Replace the record durably: one line of JSON, and one with its checksum."""
+    line = json.dumps(to_json(record)).encode()
+    write_file(str(directory / NAME), b"%s\ncrc32c %08x\n" % (line, checksum(line)))
+
+
+def load_record(directory: Path) -> Record | None:
+    """Return the record of a directory, or None if it has none. Raises StorageError if the file cannot be used."""
+    file = directory / NAME
+    try:
+        line, _, last_line = file.read_bytes().partition(b"\n")
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    if last_line != b"crc32c %08x\n" % checksum(line):
+        advice = "The file is damaged or was edited. Delete it: the node then forgets only whether it was removed, "
+        advice += "the predecessors of its cluster, and a founding that is not finished"
+        raise StorageError("the checksum is wrong", file=str(file), advice=advice)
+    fields = json.loads(line)
+    if fields["format"] > FORMAT:
+        reason = f"cannot read format {fields['format']}: this version of Quorate reads up to {FORMAT}"
+        raise StorageError(reason, file=str(file), advice="Start the newer version")
+    return from_json(Record, fields)
+
+
+def finish_recovery(directory: Path) -> str:
+    """Make the files those of a new cluster if the record says so. Return why that was given up, or nothing."""
+    record = load_record(directory)
+    if record is None or not record.recovers or not _cluster_of(directory):
+        return ""
+    failure = ""
+    if _cluster_of(directory) == record.cluster or is_recovering(directory):
+        try:
+            recover(directory, configuration=sole_voter, fold=fold, base=clock_index(), in_place=True)
+        except (OSError, StorageError) as error:
+            if _cluster_of(directory) != record.cluster:
+                raise  # the files are half exchanged, so there is no way back
+            abandon_recovery(directory)
+            failure = f"the node keeps its old data, because it could not write the new: {error}"
+    if not failure:
+        predecessors = (*record.predecessors, record.cluster)[-PREDECESSORS_MAX:]
+        record = Record(record.id, record.name, cluster=_cluster_of(directory), predecessors=predecessors, has_log=True)
+    save_record(directory, record._replace(recovers=False))
+    return failure
+
+
+def prepare(directory: DataDirectory, name: str, random: Random) -> Record:
+    """Return the stored record that fits the files of a locked directory, after moving aside those that it abandons."""
+    path, identity = directory.path, directory.identity if directory.committed else None
+    record = stored = load_record(path)
+    if identity is not None and not _fits(record, identity):  # it ran without `peers`, or was restored or recovered
+        cluster = identity.cluster.hex()
+        if replay(directory.log_path).last[1]:
+            record = Record(identity.node, name, cluster=cluster, has_log=True)
+        else:  # it has the id of a list of members, which may never have founded a cluster
+            record = new_record(name, random)._replace(abandons=cluster)
+            save_record(path, record)
+    if record is None:
+        record = new_record(name, random)
+    elif identity is None and record.has_log:  # with its old id, it could vote twice in one term
+        record = new_record(name, random)._replace(cluster=record.cluster, predecessors=record.predecessors)
+    if record.abandons and identity is not None:
+        _move_aside(path, identity)
+    record = record._replace(name=name, abandons="")
+    if record != stored:
+        save_record(path, record)
+    return record
+
+
+def _cluster_of(directory: Path) -> str:
+    identity = Identity.of(directory)
+    return "" if identity is None else identity.cluster.hex()
+
+
+def _fits(record: Record | None, identity: Identity) -> bool:
+    cluster = identity.cluster.hex()
+    return record is not None and (
+        record.abandons == cluster or (record.cluster, record.id) == (cluster, identity.node)
+    )
+
+
+def _move_aside(path: Path, identity: Identity) -> None:
+    """Move the files of a cluster into a folder that is a data directory of its own. Only a person deletes it."""
+    kept = path / f"left-{identity.incarnation:016x}"
+    kept.mkdir(exist_ok=True)
+    for name in CLUSTER_FILES:
+        if (path / name).exists():
+            os.rename(path / name, kept / name)
+            sync_directory(str(kept))
+            sync_directory(str(path))

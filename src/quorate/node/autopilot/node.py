@@ -1,0 +1,263 @@
+"""A node with the setting ``peers``.
+
+An empty one runs its loop at once, on a log in memory and without a cluster. So it answers its peers, and its
+program's calls wait as they do during an election. When the pilot has a cluster, the same run gets the real log.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from random import SystemRandom
+from typing import Any, Final, final
+
+from quorate.config import RaftConfig
+from quorate.engine.secret import read_secret
+from quorate.errors import ConfigError, NodeFailed, NoQuorum, QuorateError
+from quorate.node.autopilot import files
+from quorate.node.autopilot.documents import RANDOM_IDS, TOPIC, Record
+from quorate.node.autopilot.founding import first_voters
+from quorate.node.autopilot.network import read_card
+from quorate.node.autopilot.pilot import Phase, new_record
+from quorate.node.autopilot.runner import Runner
+from quorate.node.autopilot.settings import PORT, parse_settings
+from quorate.node.lookout import Lookout
+from quorate.node.membership import encode_endpoint
+from quorate.node.node import RETRY_SECONDS, NativeNode, address_of, stop_in_order_at_end
+from quorate.storage import Storage
+from quorate.storage.directory import DataDirectory, Identity
+
+__all__ = ["PeerNode"]
+
+NO_CLUSTER: Final = bytes(16)
+
+
+@final
+class PeerNode(NativeNode):
+    """A node that founds or joins its cluster by itself. `quorate.Node` and `NativeNode` describe the arguments."""
+
+    # Addresses pass from node to node, so members often call an empty node or a new one in place of a former member.
+    _expected_refusals = ("connections.wrong_cluster", "connections.not_member")
+
+    def __init__(
+        self,
+        name: str | None,
+        peers: str | Sequence[str],
+        *,
+        members: Mapping[str, str] | None = None,
+        join: str | Sequence[str] | None = None,
+        size: int | None = None,
+        cluster: str | None = None,
+        replace_after: float | None = None,
+        advertise: str | None = None,
+        listen: str | socket.socket | None = None,
+        data_dir: str | os.PathLike[str] | None = None,
+        config: RaftConfig | None = None,
+        **options: Any,
+    ) -> None:
+        if not _split("peers", peers):
+            raise ConfigError("peers is empty; give the addresses of the nodes, or a name that resolves to all of them")
+        name = name or _stored_name(data_dir) or socket.gethostname()
+        listed_address = (members or {}).get(name)
+        self.settings: Final = parse_settings(
+            [*_split("peers", peers), *(members or {}).values(), *_split("join", join or ())],
+            size=size,
+            cluster=cluster,
+            replace_after=replace_after,
+            advertise=advertise or (listed_address if listen else None),
+            election_seconds=(config or RaftConfig()).election_timeout_max_ms / 1000,
+        )
+        has_ipv6 = any(address.startswith("[") for address in (*self.settings.peers, self.settings.advertise))
+        listen = listen or listed_address or (f"[::]:{PORT}" if has_ipv6 else f"0.0.0.0:{PORT}")
+        own = {RANDOM_IDS.start: (name, listen if isinstance(listen, str) else address_of(listen))}
+        self._lookout: Final = Lookout(guards_founding=False)
+        options |= {"listen": listen, "data_dir": data_dir, "config": config, "lookout": self._lookout}
+        super().__init__(name, RANDOM_IDS.start, own, **options)
+        self._record = Record(self.id, name)
+        self._runner: Runner | None = None
+        self._reserved: DataDirectory | None = None  # locked while the node has no log there
+        self._is_restarting = False
+        self._failure: NodeFailed | None = None
+        self._recovery_failure = ""
+
+    # Start and stop
+
+    def _open_storage(self, notify_fd: int) -> Storage:
+        self._failure = None
+        try:
+            record = self._record = self._prepare()
+            expected = self.settings.cluster
+            if record.cluster and expected not in ("", record.cluster, *record.predecessors):
+                raise ConfigError(
+                    f"the data directory belongs to the cluster {record.cluster}, but the setting `cluster` is "
+                    f"{expected}; correct the setting, or choose an empty directory"
+                )
+            self.first_members[record.id] = self.first_members.pop(self.id)
+            self.id = record.id
+            if record.cluster:
+                return self._open_log(record, notify_fd)
+            return Storage(None, node=self.id, name=self.name, cluster=NO_CLUSTER, durability="memory")
+        except BaseException:
+            self._release_directory()
+            raise
+
+    def _prepare(self) -> Record:
+        self._release_directory()
+        if self.data_dir is None:
+            return self._record._replace(abandons="") if self._is_restarting else new_record(self.name, SystemRandom())
+        self._recovery_failure = files.finish_recovery(Path(self.data_dir))
+        self._reserved = DataDirectory(self.data_dir, node=None if self._is_old() else self.id, name=self.name)
+        return files.prepare(self._reserved, self.name, SystemRandom())
+
+    def _open_log(self, record: Record, notify_fd: int) -> Storage:
+        self._release_directory()
+        storage = self._storage_of(bytes.fromhex(record.cluster), notify_fd)
+        try:
+            if not record.has_log:
+                self.save(record._replace(has_log=True))
+        except BaseException:
+            storage.close()
+            raise
+        return storage
+
+    def _release_directory(self) -> None:
+        if self._reserved is not None:
+            self._reserved.close()
+
+    def _first_configuration(self) -> tuple[list[int], dict[int, bytes]]:
+        founders = first_voters(self._record)
+        endpoints = {founder.id: encode_endpoint(founder.name, founder.address) for founder in founders}
+        return [founder.id for founder in founders], {self.id: encode_endpoint(self.name, self.address), **endpoints}
+
+    def _start_thread(self) -> None:
+        ticket = 0 if self._runner is None else self._runner.pilot.card.recovery
+        listening = self.first_members[self.id][1]
+        runner = Runner(self, self._run, self.settings, self._record, listening=listening, insecure=self._insecure)
+        if self._recovery_failure:
+            runner.pilot.refuse_recovery(ticket, self._recovery_failure)
+        self._runner = runner
+        super()._start_thread()
+        runner.start()
+        stop_in_order_at_end(self)
+
+    def stop(self, *, hand_over: float = 1.0) -> None:
+        """Hand this node's vote on, which takes at most ten seconds, and stop. ``hand_over=0`` stops at once."""
+        try:
+            if hand_over > 0 and self._runner is not None and self.running:
+                self._runner.leave()
+                self._runner.join()
+        finally:
+            with self._turn.taken():
+                super().stop(hand_over=hand_over)
+                self._release_directory()
+
+    # What the pilot asks for
+
+    def save(self, record: Record) -> None:
+        """See `Host`."""
+        if self.data_dir is not None:
+            files.save_record(Path(self.data_dir), record)
+        self._record = record
+
+    def enter(self, record: Record) -> None:
+        """See `Host`."""
+        with self._turn.taken():
+            if not self._run.alive:
+                return
+            self.save(record)
+            storage = None
+            try:
+                storage = self._open_log(record, self._run.notify_fd)
+                self._run.enter_cluster(storage, *self._first_configuration())
+                self._identity = storage.identity
+            except Exception as error:
+                self._fail(error)
+                if storage is not None:
+                    storage.close()
+
+    def restart(self, record: Record) -> None:
+        """See `Host`."""
+        with self._turn.taken():
+            if not self._run.alive or self._runner is None:
+                return
+            pilot = self._runner.pilot
+            try:
+                if record.recovers and self.data_dir is None:
+                    raise ConfigError("a node with durability=memory has no files to recover; restart all nodes")
+                self.save(record)
+            except (QuorateError, OSError) as error:
+                pilot.phase = Phase.JOINING
+                pilot.refuse_recovery(pilot.card.recovery, str(error))
+                raise
+            self._is_restarting = True
+            try:
+                self.stop(hand_over=0)
+                self.start_without_logging()
+            except Exception as error:
+                self._fail(error)
+            finally:
+                self._is_restarting = False
+
+    def report_rivals(self, addresses: Sequence[str]) -> None:
+        """See `Host`."""
+        self._lookout.watch(addresses)
+
+    def _fail(self, error: Exception) -> None:
+        self._failure = error if isinstance(error, NodeFailed) else NodeFailed(f"the node stopped: {error}")
+        self.stop(hand_over=0)
+        if self._runner is not None:
+            self._runner.failure = self._failure
+
+    # State
+
+    @property
+    def address(self) -> str:
+        """The address that this node announces, or, until it knows that, the one on which it listens."""
+        return (self._runner and self._runner.pilot.survey.own_address) or self.settings.advertise or super().address
+
+    @property
+    def is_live(self) -> bool:
+        """See `NativeNode`."""
+        return self._is_restarting or self.running
+
+    def _running(self) -> Any:
+        if self._failure is not None:
+            raise self._failure
+        return super()._running()
+
+    def waits_for(self) -> str:
+        """See `NativeNode`."""
+        if self.is_live:
+            return str(self.bulletin.topics[TOPIC]["waits_for"]) if TOPIC in self.bulletin.topics else "its start"
+        if self._beside is None:
+            return ""  # a request raises why it does not run
+        try:  # another process runs the shared node
+            return read_card(f"unix:{self._beside}", read_secret(self._secret_path)).waits_for
+        except (QuorateError, OSError):
+            return "a process to run it"
+
+    def wait_ready(self, timeout: float = 10.0) -> None:
+        """Wait until this node has caught up, and no vote is due to it. Raises NoQuorum with what it waits for."""
+        deadline = time.monotonic() + timeout
+        while waits_for := self.waits_for():
+            if time.monotonic() >= deadline:
+                raise NoQuorum(f"{self.name} waits for {waits_for}")
+            time.sleep(RETRY_SECONDS)
+        super().wait_ready(max(deadline - time.monotonic(), 0.0))
+
+
+def _split(setting: str, addresses: str | Sequence[str]) -> list[str]:
+    """Return the addresses in a text or a list of texts."""
+    texts = [addresses] if isinstance(addresses, str) else addresses
+    if not isinstance(texts, (Sequence, set, frozenset)) or not all(isinstance(text, str) for text in texts):
+        raise ConfigError(f"invalid {setting} {addresses!r}: expected 'host:port', or a list of such addresses")
+    return [part.strip() for text in texts for part in re.split("[,;\n]", text) if part.strip()]
+
+
+def _stored_name(data_dir: str | os.PathLike[str] | None) -> str:
+    stored = None if data_dir is None else Identity.of(data_dir) or files.load_record(Path(data_dir))
+    return "" if stored is None else stored.name

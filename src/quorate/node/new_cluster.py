@@ -1,0 +1,44 @@
+"""The store and the configuration with which a restored or recovered cluster begins."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator
+
+from quorate.raft import COMMAND
+from quorate.raft._raft import encode_configuration
+from quorate.raft.types import Configuration
+from quorate.storage.directory import Identity
+from quorate.store import Store
+
+__all__ = ["first_configuration", "fold", "sole_voter"]
+
+
+def fold(content: Iterator[bytes], entries: Iterable[tuple[int, int, int, bytes]], index: int) -> Iterator[bytes]:
+    """Apply the entries to a snapshot's content, and yield the resulting content at the new index."""
+    first = next(content, None)
+    store = Store() if first is None else Store.restore(itertools.chain([first], content))
+    for entry_index, term, kind, data in entries:
+        if kind == COMMAND:
+            store.apply(entry_index, term, data)
+        else:  # the new cluster does not use the configurations of the old one
+            store.skip(entry_index, term)
+    if index > store.applied_index:
+        store.rebase(index)
+    snapshot = store.snapshot()
+    while chunk := snapshot.read():
+        yield chunk
+
+
+def first_configuration(
+    members: Iterable[int], *, index: int = 0, incarnations: Iterable[tuple[int, int]] = ()
+) -> bytes:
+    """Return the encoded configuration with these voters."""
+    return encode_configuration(
+        Configuration(index=index, incoming=tuple(sorted(members)), incarnations=tuple(sorted(incarnations)))
+    )
+
+
+def sole_voter(identity: Identity) -> bytes:
+    """Return the encoded configuration of a recovered cluster."""
+    return first_configuration([identity.node], incarnations=[(identity.node, identity.incarnation)])

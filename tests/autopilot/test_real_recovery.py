@@ -1,0 +1,153 @@
+"""``quorate recover --url`` after the loss of a majority, and clusters that begin with one restored node."""
+
+import errno
+import itertools
+import json
+import os
+import shutil
+
+import pytest
+
+import quorate
+from cli.running import invoke
+from polling import until
+from quorate.node.autopilot import files
+from quorate.storage.offline import check_directory
+
+
+def recover(fleet, names, *options):
+    return invoke("recover", "--url", fleet.url(names), "--force-new-cluster", *options, cwd=fleet.folder)
+
+
+def lose_majority(fleet):
+    fleet.run("abc")
+    revision = fleet.put("a", b"kept")
+    fleet.lose("bc")
+    fleet.waits("a", "quorate recover")
+    return revision
+
+
+def test_one_command_recovers_and_empty_nodes_follow(fleet):
+    revision = lose_majority(fleet)
+    old = fleet.card("a")["cluster"]
+    fleet.start("bc", cluster=old)
+    fleet.waits("b", "a leader")
+    unconfirmed = recover(fleet, "bca")
+    assert unconfirmed.exit_code != 0
+    assert "the data of b, c" in unconfirmed.output
+    assert fleet.card("a")["cluster"] == old
+    assert json.loads(recover(fleet, "bca", "--yes", "--json").stdout)["predecessor"] == old
+    fleet.wait_ready("abc")
+    fleet.settle("abc")
+    assert fleet.get("b") == b"kept"
+    assert fleet.put("b", b"new") > revision + 10**9
+
+
+def test_survivor_with_an_older_log_is_refused_and_later_keeps_its_files_aside(fleet):
+    fleet.run("abcde")
+    fleet.settle("abcde")
+    assert "knows a leader" in recover(fleet, "a", "--yes").output
+    fleet.kill("b")
+    fleet.put("a", b"newer")
+    fleet.lose("cde")
+    fleet.start("b")
+    fleet.waits("a", "quorate recover")
+    assert f"a has a newer log; recover that node, at {fleet.address('a')}" in recover(fleet, "b", "--yes").output
+    assert recover(fleet, "a", "--yes").exit_code == 0
+    fleet.wait_ready("b")
+    assert fleet.get("b") == b"newer"
+    [kept] = (fleet.folder / "b").glob("left-*")
+    check = check_directory(kept)
+    assert check.whole
+    assert check.identity.cluster.hex() == fleet.card("b")["predecessors"][0]
+
+
+def test_variable_alone_never_means_a_recovery(tmp_path):
+    result = invoke("recover", "--force-new-cluster", "--yes", cwd=tmp_path, QUORATE_URL=f"unix:{tmp_path}/node")
+    assert result.exit_code == 2
+    assert "DIRECTORY" in result.output
+
+
+def test_recovery_on_a_full_disk_keeps_the_old_data_and_can_be_repeated(fleet, monkeypatch):
+    def fill_disk(*arguments):
+        raise OSError(errno.ENOSPC, "No space left on device")
+        yield
+
+    lose_majority(fleet)
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "fold", fill_disk)
+        assert "No space left" in recover(fleet, "a", "--yes").output
+    assert recover(fleet, "a", "--yes").exit_code == 0
+    assert fleet.get("a") == b"kept"
+
+
+class Crash(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("plan", ["recovers", "abandons"])
+def test_next_start_finishes_what_a_crash_has_interrupted(fleet, monkeypatch, plan):
+    fleet.settings["size"] = 1
+    fleet.run("a")
+    fleet.put("a", b"kept")
+    fleet.kill("a")
+    directory, rename = fleet.folder / "a", os.rename
+    old = files.load_record(directory)
+    successor = old._replace(id=old.id - 1, cluster="0a" * 16, has_log=False, abandons=old.cluster)
+    files.save_record(directory, old._replace(recovers=True) if plan == "recovers" else successor)
+    for attempt in itertools.count():
+        renames = itertools.count()
+
+        def crash_after_one_rename(source, target, renames=renames, attempt=attempt):
+            if next(renames) == min(attempt, 1):
+                raise Crash
+            rename(source, target)
+
+        monkeypatch.setattr(os, "rename", crash_after_one_rename)
+        try:
+            fleet.start("a")
+            break
+        except Crash:
+            assert attempt < 20
+    assert attempt >= 3
+    [kept] = directory.glob("*-*")
+    assert check_directory(kept).whole
+    if plan == "recovers":
+        assert fleet.get("a") == b"kept"
+        assert fleet.card("a")["predecessors"] == [old.cluster]
+    else:
+        assert fleet.card("a")["cluster"] == successor.cluster
+
+
+def test_damaged_record_is_reported(fleet):
+    fleet.start("a")
+    fleet.kill("a")
+    record = fleet.folder / "a" / "PEERS"
+    record.write_bytes(record.read_bytes().replace(b'"a"', b'"b"'))
+    with pytest.raises(quorate.StorageError, match="checksum"):
+        fleet.start("a")
+
+
+def test_restored_cluster_grows_from_one_voter(fleet):
+    lose_majority(fleet)
+    fleet.start("b")  # it joins the old cluster, and gets no data from it
+    fleet.waits("b", "a leader")
+    fleet.kill("a")
+    assert invoke("snapshot", "save", "a", "backup", cwd=fleet.folder).exit_code == 0
+    shutil.rmtree(fleet.folder / "a")
+    assert invoke("snapshot", "restore", "backup", "a", "--name", "a", cwd=fleet.folder).exit_code == 0
+    fleet.run("ac")
+    fleet.settle("abc")
+    assert fleet.get("c") == b"kept"
+
+
+def test_two_clusters_report_each_other_and_an_empty_node_joins_neither(fleet):
+    fleet.settings["size"] = 1
+    fleet.run("a")
+    hidden = fleet.hosts.pop("a")
+    fleet.run("b")
+    fleet.hosts["a"] = hidden
+    fleet.start("c")
+    fleet.waits("c", "a person to choose between the clusters")
+    until(lambda: all(fleet.nodes[name].status()["other_cluster"]["nodes"] for name in "ab"))
+    assert invoke("status", "--url", fleet.url("a"), cwd=fleet.folder).exit_code == 1
