@@ -205,8 +205,10 @@ class Page:
             if service[1] in ("stop", "restart"):
                 self.end(step.machine, "systemd", signal.SIGTERM)
             if service[1] != "stop":
-                config = "/etc/quorate/quorate.toml"
-                self.serve(step, "systemd", f"quorate serve --config {config}", "/etc/quorate/cluster.key")
+                # The machines share one host, so each needs the name and the address that would be its defaults.
+                own = f"--name {step.machine} --listen 10.0.0.{EACH.index(step.machine) + 1}:7400"
+                command = f"quorate serve --config /etc/quorate/quorate.toml {own}"
+                self.serve(step, "systemd", command, "/etc/quorate/cluster.key")
             return
         if SERVER.match(command) or "^C" in step.output:
             self.serve(step, command, command)
