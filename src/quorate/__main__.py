@@ -5,13 +5,17 @@ It repairs the process state that a caller may have left, and exits quietly on C
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 
 from quorate._inherited import reset_process
+from quorate._process_one import leave_process_one
 
 __all__ = ["main"]
 
+if __name__ == "__main__" or os.path.basename(sys.argv[0]) == "quorate":  # not in a program that only imports this
+    leave_process_one()
 reset_process()
 
 try:

@@ -17,10 +17,11 @@ import socket
 import struct
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Literal, Protocol, TypeVar, final
 
 from quorate._forks import after_fork
@@ -43,8 +44,10 @@ __all__ = [
     "lock_directory",
     "may_have_children",
     "poll_child",
+    "private_file",
     "raise_descriptor_limit",
     "sync_file",
+    "temporary_parent",
     "thread_clock",
     "wait_readable",
 ]
@@ -201,6 +204,29 @@ def keep_port(host: str, port: int = 0) -> socket.socket:
 def count_cores() -> int:
     """Return how many cores this process may use."""
     return len(os.sched_getaffinity(0)) if USES_LINUX else os.cpu_count() or 1
+
+
+def temporary_parent() -> str:
+    """Return the directory for temporary files. A container with a read-only root has only /dev/shm."""
+    try:
+        return tempfile.gettempdir()
+    except FileNotFoundError:
+        return "/dev/shm"
+
+
+@contextlib.contextmanager
+def private_file(content: bytes) -> Iterator[str]:
+    """Yield a path at which this process can read ``content``. On Linux it is in memory, and needs no directory."""
+    if USES_LINUX and hasattr(os, "memfd_create") and os.access("/proc/self/fd", os.X_OK):
+        with open(os.memfd_create("quorate"), "wb") as memory:
+            memory.write(content)
+            memory.flush()
+            yield f"/proc/self/fd/{memory.fileno()}"
+    else:
+        with tempfile.NamedTemporaryFile(dir=temporary_parent()) as file:
+            file.write(content)
+            file.flush()
+            yield file.name
 
 
 def die_with_parent(parent: int) -> None:

@@ -13,6 +13,7 @@ import shutil
 import tempfile
 from typing import Final, final
 
+from quorate._system import temporary_parent
 from quorate.engine.addresses import Address, listen_on
 from quorate.errors import ConfigError
 from quorate.node._node import NodeRun
@@ -82,7 +83,8 @@ class LossReporter:
         self._has_reported = True
 
     def _open_rescue_socket(self, run: NodeRun) -> str:
-        self._rescue_folder = self._rescue_folder or tempfile.mkdtemp(prefix="quorate-")  # for this user only
+        if self._rescue_folder is None:
+            self._rescue_folder = tempfile.mkdtemp(prefix="quorate-", dir=temporary_parent())  # for this user only
         address = f"unix:{self._rescue_folder}/socket"
         self._listen(run, address)
         return address

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import ssl
-import tempfile
 from collections.abc import Mapping
 from typing import Final, final
 
+from quorate._system import private_file
 from quorate.engine.fork_delay import delay_forks
 from quorate.engine.handshakes import ForkSafeTls
 
@@ -45,8 +45,6 @@ class Encryption:
         oldest = certificates[min(certificates)] if certificates else self._presented
         if oldest != self._presented:
             self._presented = oldest
-            with delay_forks(), tempfile.NamedTemporaryFile() as file:  # ssl reads private keys only from files
-                file.write(oldest)
-                file.flush()
+            with delay_forks(), private_file(oldest) as path:  # ssl reads private keys only from files
                 for context in (self.accepting, self.connecting):
-                    context.load_cert_chain(file.name)
+                    context.load_cert_chain(path)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-import tempfile
 from pathlib import Path
 
+from quorate._system import temporary_parent
 from quorate.cli.data.cluster_directory import running_url
 from quorate.errors import ConfigError
 
@@ -29,7 +29,7 @@ def local_url() -> str | None:
         return url
     urls: list[str] = []
     with contextlib.suppress(OSError):  # there is no temporary directory
-        for path in Path(tempfile.gettempdir()).glob(f"{temporary_prefix()}*"):
+        for path in Path(temporary_parent()).glob(f"{temporary_prefix()}*"):
             with contextlib.suppress(OSError):  # it has just been removed
                 if path.lstat().st_uid == os.geteuid():  # other users can create directories there too
                     urls += filter(None, [running_url(path)])

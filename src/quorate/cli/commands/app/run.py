@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, ClusterDirectory
+from quorate.cli.inputs.connection import wait_option
 from quorate.cli.inputs.local_cluster import local_url
 from quorate.cli.inputs.options import Seconds, console_option
 from quorate.cli.output.logs import configure_logging
@@ -69,6 +70,11 @@ __all__ = ["run"]
 @click.option(
     "--store", metavar="URL",
     help="Where to store state: postgresql://user@host/database.  [default: QUORATE_APP_STORE, or the cluster]",
+)  # fmt: skip
+@wait_option
+@click.option(
+    "--ttl", type=Seconds(), metavar="SECONDS",
+    help="How long a worker may be silent before others take its keys.  [default: 5, or the service's shortest lease]",
 )  # fmt: skip
 @click.option(
     "--stop-seconds", type=Seconds(), default=30, show_default=True, metavar="SECONDS",

@@ -17,18 +17,20 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from quorate._inherited import is_main_thread, restoring_signals
-from quorate._system import die_with_parent
+from quorate._system import die_with_parent, temporary_parent
 from quorate.app import App, Running
 from quorate.app.core.durations import to_seconds
 from quorate.app.core.exiting import force_exit_soon
 from quorate.app.core.records.processes import FROZEN_SECONDS
 from quorate.app.core.signals import STOP_SIGNALS
+from quorate.app.stores.binding import CLUSTER, VARIABLE
 from quorate.app.transport.addresses import split_advertised
 from quorate.cli.commands.app.health import supervisor_server, worker_server
 from quorate.cli.commands.app.loading import load
 from quorate.cli.commands.app.reload import watch_files
 from quorate.cli.processes.children import Child, signal_name, stop_all
 from quorate.cli.processes.signals import Signals, handling
+from quorate.cli.processes.waiting import wait_for_store
 from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.client.urls import redact
 from quorate.engine.python import python_module
@@ -80,6 +82,8 @@ class WorkerSettings:
     child_tasks: int | None = None
     queues: tuple[str, ...] = ()
     frozen_seconds: float = FROZEN_SECONDS
+    ttl: float | None = None
+    wait: float | None = None
     program: tuple[str, ...] = ()
     """The command that takes these options and runs a worker, if that is not ``quorate app run``."""
 
@@ -99,7 +103,7 @@ class WorkerSettings:
         return app.run(
             self.url, name=self.name, listen=self.listen, advertise=self.advertise, zone=self.zone, labels=self.labels,
             dedicated=self.dedicated, stop_seconds=self.stop_seconds, threads=self.threads, processes=self.processes,
-            child_tasks=self.child_tasks, queues=self.queues or None, frozen_seconds=self.frozen_seconds,
+            child_tasks=self.child_tasks, queues=self.queues or None, frozen_seconds=self.frozen_seconds, ttl=self.ttl,
         )  # fmt: skip
 
 
@@ -108,12 +112,14 @@ def apply_options(*, parent: int | None, store: str | None, **options: Any) -> W
     if parent is not None:
         die_with_parent(parent)
     if store is not None:  # children inherit it, which keeps the password off their command lines
-        os.environ["QUORATE_APP_STORE"] = store
+        os.environ[VARIABLE] = store
     count, advertise = options.pop("workers"), options["advertise"]
     if advertise and split_advertised(advertise)[1] and count > 1:
         raise ConfigError(f"invalid --advertise {advertise!r} for {count} workers: omit the port")
     options["stop_seconds"] = to_seconds(options["stop_seconds"], "--stop-seconds")
     options["frozen_seconds"] = to_seconds(options["frozen_seconds"], "--frozen-seconds", may_be_infinite=True)
+    if options["ttl"] is not None and not to_seconds(options["ttl"], "--ttl"):
+        raise ConfigError("invalid --ttl 0: expected a number of seconds above 0")
     return WorkerSettings(**options)
 
 
@@ -169,6 +175,9 @@ async def _work(apps: Mapping[App, WorkerSettings], http: str | None, forces_exi
         workers = [settings.create_worker(app) for app, settings in apps.items()]
         if http is not None:
             _log_address(stack.enter_context(worker_server(http, workers)))
+        for app, settings in apps.items():
+            if settings.wait:
+                await wait_for_store(settings.url, os.environ.get(VARIABLE) or CLUSTER, app.name, settings.wait)
         has_started = asyncio.Event()
         try:
             await _serve_together(workers, has_started)
@@ -251,6 +260,8 @@ def worker_command(settings: WorkerSettings, *extra: str) -> list[str]:
         "--log-format": settings.log_format,
         "--stop-seconds": settings.stop_seconds,
         "--frozen-seconds": settings.frozen_seconds,
+        "--ttl": settings.ttl,
+        "--wait": settings.wait,
         "--threads": settings.threads,
         "--processes": settings.processes,
         "--child-tasks": settings.child_tasks,
@@ -296,7 +307,7 @@ def supervise(settings: WorkerSettings, count: int, *, reload: bool) -> int:
         numbered = [settings.numbered(number) if count > 1 else settings for number in range(count)]
         workers: list[_Worker] = []
         if settings.http is not None:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-"))
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-", dir=temporary_parent()))
             paths = [f"{folder}/{number}" for number in range(count)]
             numbered = [replace(worker, http=f"unix:{path}") for worker, path in zip(numbered, paths, strict=True)]
             server = supervisor_server(settings.http, paths, lambda: [worker.crashes for worker in workers])

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from quorate._system import ChildGuard
+from quorate._system import ChildGuard, temporary_parent
 from quorate.cli.commands.up.nodes import Nodes
 from quorate.cli.commands.up.views import JsonView, TableView, TextView, View
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, NODE_NAMES, ClusterDirectory
@@ -69,7 +69,8 @@ def up(
     with contextlib.ExitStack() as stack:
         is_temporary = bool(command) and path is None
         if is_temporary:
-            path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=temporary_prefix())))
+            folder = tempfile.TemporaryDirectory(prefix=temporary_prefix(), dir=temporary_parent())
+            path = Path(stack.enter_context(folder))
             port = port or 0
         directory = ClusterDirectory(path or Path(DEFAULT_DIRECTORY), nodes=nodes, port=port)
         code = run_cluster(

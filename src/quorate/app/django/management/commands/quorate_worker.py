@@ -18,6 +18,7 @@ import click
 from django.core.management.base import CommandError
 
 from quorate._inherited import reset_process
+from quorate._process_one import leave_process_one
 from quorate.app import App
 from quorate.app.core.django_tests import inherited_url, is_django_test, refuse_real_url
 from quorate.app.django.base_command import ProcessAwareCommand
@@ -75,6 +76,7 @@ class Command(ProcessAwareCommand):
     def handle(self, *arguments: Any, **given: Any) -> None:
         """Run the worker, or a supervisor of several."""
         if self.owns_process:
+            leave_process_one()
             reset_process()
         try:
             with contextlib.ExitStack() as stack:
