@@ -10,6 +10,7 @@ import os
 import signal
 import sys
 import threading
+import time
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -18,6 +19,7 @@ __all__ = [
     "is_main_thread",
     "occupy_standard_descriptors",
     "reset_process",
+    "rest_if_forked",
     "restoring_signals",
     "suppress_sigpipe",
 ]
@@ -47,6 +49,15 @@ def occupy_standard_descriptors() -> None:
         while (descriptor := os.open(os.devnull, os.O_RDWR)) <= 2:  # takes the lowest free number
             pass
         os.close(descriptor)
+
+
+def rest_if_forked(process: int) -> None:
+    """Never return in a child of ``process``. Threads end at a fork, but the greenlets of gevent survive it.
+
+    Such a greenlet must not repeat its parent's work. It cannot end either, because `threading` has forgotten it.
+    """
+    while os.getpid() != process and not is_main_thread():  # the thread that has forked is the child's main one
+        time.sleep(3600)
 
 
 def is_main_thread() -> bool:

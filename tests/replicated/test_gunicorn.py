@@ -20,7 +20,9 @@ import os, time, quorate
 from replicated.objects import Stock
 
 replica = quorate.connect(timeout=60).replicated(f"web-{os.getpid()}", Stock, log_bytes=2000)
-replica.call(Stock.add, "master")
+future = replica.submit(Stock.add, "master")
+future.add_done_callback(repr)
+future.result()
 time.sleep(0.01)  # lets the follower begin its next wait
 
 
@@ -57,5 +59,28 @@ def test_preloaded_replica_applies_each_command_once(one_node: Any, tmp_path: Pa
                         connection.request("GET", "/")
                         assert connection.getresponse().read() == b"%d %d" % (total, total), Path(log.name).read_text()
                 assert "the replica" not in Path(log.name).read_text()
+                assert "Traceback" not in Path(log.name).read_text()
             finally:
                 server.terminate()
+
+
+PENDING_CALLBACK = """
+from gevent import monkey; monkey.patch_all()
+import os, threading, gevent
+from quorate.client.callbacks import CallbackThread
+
+callbacks, forked = CallbackThread(), threading.Event()
+callbacks.call(forked.wait)
+callbacks.call(os.write, 1, b"called")
+child = os.fork()
+forked.set()
+gevent.idle()
+if child:
+    os.waitpid(child, 0)
+"""
+
+
+def test_callback_that_is_pending_at_a_fork_runs_only_in_the_parent() -> None:
+    pytest.importorskip("gevent")
+    result = subprocess.run([sys.executable, "-c", PENDING_CALLBACK], capture_output=True, timeout=60, check=True)
+    assert result.stdout == b"called"

@@ -20,6 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, final
 
+from quorate._inherited import rest_if_forked
 from quorate.client import flow
 from quorate.client.flow import Flow
 from quorate.client.runner import AsyncRunner
@@ -339,7 +340,9 @@ class EventDispatcher:
         self._listeners.pop(weakref.WeakMethod(listener), None)
 
     def _deliver(self) -> None:
+        process = os.getpid()
         while True:
+            rest_if_forked(process)
             self._tidy()
             engine = self._engine()
             if engine is None or not self._listeners:

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, final
 
+from quorate._inherited import rest_if_forked
 from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.engine.shutdown import is_over
 from quorate.engine.slot import Slot
@@ -79,15 +80,18 @@ class CallbackThread:
             self._work(0.0)
 
     def _work(self, linger: float) -> None:
+        process, calls = self._process, self._calls
         while True:
             try:
-                callback, arguments = self._calls.get(timeout=linger)
+                callback, arguments = calls.get(timeout=linger)
             except queue.Empty:  # noqa: PERF203
+                rest_if_forked(process)
                 self._idle.put(True)
                 # A call may have been added before this thread announced its end.
-                if self._calls.empty() or not self._idle.take():
+                if calls.empty() or not self._idle.take():
                     return
             else:
+                rest_if_forked(process)
                 self._call(callback, arguments)
                 del callback, arguments  # so that they can be collected while the thread waits
 
