@@ -83,7 +83,7 @@ def test_code_that_may_have_copied_a_value_leaves_the_snapshot_to_other_code(
         compact(threads, new)
         replica.call(old.put, "b", Order(9))
         until(lambda: not threads.count(prefix=f"{HOME}live/log/"))
-    assert stored(threads, new).orders["a"] == NotedOrder(0, "fragile")
+    assert stored(threads, new).orders == {"a": NotedOrder(0, "fragile"), "b": NotedOrder(9)}
 
 
 def test_snapshot_that_lacks_a_field_is_replaced(threads: quorate.Client, caplog: pytest.LogCaptureFixture) -> None:

@@ -199,6 +199,7 @@ class TypedMachine(Machine):
             for path, value, data in zip(known.paths, astuple(array), split(command)[1:], strict=False):
                 survey.visit(path, value, data)
             self._unknown.add(survey)
+        self._unknown.commands.add(known.name)
         try:
             if known.keywords:
                 return known.call_with_keywords(self.state, astuple(array))

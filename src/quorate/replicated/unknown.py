@@ -15,12 +15,12 @@ import functools
 import logging
 from collections import deque
 from collections.abc import Iterable, Sequence
-from itertools import chain
+from itertools import chain, product
 from typing import Any, Final, NamedTuple, final
 
+from quorate.replicated.bytecode import may_copy
 from quorate.replicated.codec import CODEC_ERRORS, SCALARS, decoder_of, encode, fields_of, is_record
 from quorate.replicated.machine import NEEDS_MSGSPEC
-from quorate.replicated.mistakes import may_copy
 
 try:
     import msgspec
@@ -31,6 +31,9 @@ __all__ = ["Survey", "UnknownValues", "split"]
 
 _EMPTY: Final = frozenset(map(encode, (None, "", b"", [], {})))
 """A new field usually has such a value until it is used, which is not worth a warning."""
+_HOW_TO_DROP: Final = (
+    "drop the values of a removed field: open all replicas with a higher version=, and pass that to replica.upgrade()"
+)
 _decode_array: Final = decoder_of(list[msgspec.Raw])
 _decode_any: Final = decoder_of(Any)
 
@@ -192,6 +195,7 @@ class UnknownValues:
 
     def __init__(self, classes: list[type]) -> None:
         self.obstacle = ""  # why a snapshot of this state would destroy values
+        self.commands: Final[set[str]] = set()  # applied since the last snapshot, and since the first carrier came
         self._classes = classes
         self._carriers: dict[int, _Carrier] = {}
         self._reported: set[str] = set()
@@ -201,13 +205,16 @@ class UnknownValues:
 
     def add(self, survey: Survey) -> None:
         """Keep the values that a survey has found, and report each field once."""
+        if not self._carriers:
+            self.commands.clear()
         self._carriers.update(survey.carriers)
         for path in sorted(survey.unknown - self._reported):
             self._reported.add(path)
             _log.warning(
                 "this code does not know the stored field %s, and keeps its values for code that does; deploy that "
-                "code, or drop the values with replica.upgrade() if the field was removed on purpose",
+                "code, or %s",
                 path,
+                _HOW_TO_DROP,
             )
         for path in survey.stranded:
             self._obstruct(f"this code cannot keep the unknown fields in {path}")
@@ -222,16 +229,17 @@ class UnknownValues:
             return encode(state)
         encoder = _Encoder(self._carriers, is_deep=self._carriers.keys() != {id(state)})
         data = encoder.encode(state)
-        gone = {type(carrier.value) for key, carrier in self._carriers.items() if key not in encoder.carriers}
-        for cls in gone & encoder.bare_classes:
-            if may_copy(self._classes, cls):
-                self._obstruct(f"a command may have copied a value of type {cls.__name__} without its unknown fields")
+        suspects = {type(carrier.value) for carrier in self._carriers.values()} & encoder.bare_classes
+        for name, cls in product(sorted(self.commands), suspects):
+            if may_copy(name, self._classes, cls):
+                self._obstruct(f"the command {name} may have copied {cls.__name__} values without their unknown fields")
+        self.commands.clear()
         self._carriers = encoder.carriers
         return data
 
     def _obstruct(self, reason: str) -> None:
         if not self.obstacle:
-            self.obstacle = f"{reason}; deploy code that knows them, or drop them with replica.upgrade()"
+            self.obstacle = f"{reason}; deploy code that knows them, or {_HOW_TO_DROP}"
             _log.error("this replica cannot trim its log: %s", self.obstacle)
 
 
