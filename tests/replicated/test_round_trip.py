@@ -7,6 +7,7 @@ import itertools
 import math
 import random
 import threading
+import types
 import uuid
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
@@ -236,3 +237,68 @@ def test_changed_argument_is_one_warning_for_each_parameter(threads: quorate.Cli
             results = [replica.call(Workshop.double, value, other=value) for _ in range(3)]
     assert [warning.filename for warning in caught] == 2 * [__file__]
     assert results == 3 * [msgspec.msgpack.decode(msgspec.msgpack.encode(value)) * 2]
+
+
+@dataclass
+class Branch:
+    sales: list[int]
+
+    @functools.cached_property
+    def total(self) -> int:
+        return sum(self.sales)
+
+
+class Array:
+    """Like an array of NumPy, it cannot say whether it equals another one."""
+
+    __hash__ = None
+
+    def __init__(self, items: list[int]) -> None:
+        self.items = list(items)
+
+    def __eq__(self, other: object) -> bool:
+        raise ValueError("the truth value is ambiguous")
+
+
+@dataclass
+class Forecast:
+    sales: list[int]
+
+    def __post_init__(self) -> None:
+        self.model = Helper()
+        self.model.total = Array(self.sales)
+
+
+@dataclass
+class Mall(Shop):
+    branches: list[Branch] = field(default_factory=list)
+    forecasts: list[Forecast] = field(default_factory=list)
+
+    @quorate.command
+    def expect(self, forecast: Forecast) -> None:
+        self.forecasts.append(forecast)
+
+
+def test_check_of_a_snapshot_fills_no_cached_property_of_the_state() -> None:
+    shop = Mall(branches=[Branch([1]), Branch([2])])
+    assert shop.branches[0].total == 1
+    check(shop)
+    shop.branches[1].sales.append(3)
+    assert shop.branches[1].total == 5
+
+
+def test_class_opens_although_a_constant_cannot_be_hashed() -> None:
+    class WithConstants(Shop):
+        RATES = types.MappingProxyType({"a": 1})  # has a __hash__ that raises, from Python 3.12 on
+        UNSET = Decimal("sNaN")
+
+    check(WithConstants())
+
+
+def test_attribute_whose_equality_raises_is_compared_by_its_content() -> None:
+    shop = Mall(forecasts=[Forecast([1, 2])])
+    assert machine_of(Mall).encode(Mall.expect, (Forecast([1, 2]),), {})
+    check(shop)
+    shop.forecasts[0].model.total.items.append(3)
+    with pytest.raises(quorate.InvalidArgument, match="model would be lost"):
+        check(shop)

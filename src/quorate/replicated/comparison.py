@@ -8,8 +8,10 @@ The walk handles all values that have the same path together, as a *column*. Tha
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import enum
+import functools
 import itertools
 import operator
 import types
@@ -143,8 +145,10 @@ class _Walk:
             yield Difference(Kind.TYPE, f"{change}; use the annotated type, or correct the annotation")
         is_opaque = left.__eq__ is object.__eq__ or callable(column.lefts[0])  # type: ignore[comparison-overlap]
         if not (is_container or is_record(left) or is_opaque or left is bytearray):
-            yield from _compare_values(column)
-            return
+            with contextlib.suppress(TypeError, ValueError):  # an array of NumPy, for example, has no truth value
+                yield from _compare_values(column)
+                return
+            is_opaque = True
         if self._sharing and _is_mutable(left) and not self._is_shared_alike(column):
             yield Difference(
                 Kind.VALUE,
@@ -202,7 +206,10 @@ class _Walk:
         fields = fields_of(cls)
         instances = chain(column.lefts, column.rights if type(column.rights[0]) is cls else ())
         for name in fields if self._fields_only else attributes_of(cls, instances):
-            part = column.part(f".{name}", lambda value: getattr(value, name, dataclasses.MISSING))  # noqa: B023
+            owners = column
+            if isinstance(getattr(cls, name, None), functools.cached_property):  # reading it would change the original
+                owners = column.select([name in vars(value) for value in column.lefts])
+            part = owners.part(f".{name}", lambda value: getattr(value, name, dataclasses.MISSING))  # noqa: B023
             if name not in fields:  # so __post_init__ or a cached_property has to rebuild it
                 part = part._replace(advice=f"the attribute {name} would be lost; make it a field of {cls.__name__}")
             self._pending.append(part)
