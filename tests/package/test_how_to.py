@@ -1,4 +1,4 @@
-"""Each recipe of docs/guide/how-to.md does what the page says."""
+"""The short recipes in the guides do what their pages say."""
 
 from __future__ import annotations
 
@@ -19,8 +19,25 @@ import quorate.app as q
 from package.pages import blocks
 from quorate.testing import run_app
 
-PAGE = (Path(__file__).parents[2] / "docs/guide/how-to.md").read_text(encoding="utf-8")
-RECIPES = {block.mark.removeprefix("file: ").removesuffix(".py"): block.text for block in blocks(PAGE)}
+GUIDE = Path(__file__).parents[2] / "docs/guide"
+RECIPES = {
+    block.mark.removeprefix("file: ").removesuffix(".py"): block.text
+    for page in ("components.md", "overload.md", "erasing.md", "change-a-component.md")
+    for block in blocks((GUIDE / page).read_text(encoding="utf-8"))
+    if block.mark.startswith("file: ")
+}
+START = """
+from dataclasses import dataclass
+from typing import Any
+
+import httpx
+
+import quorate
+import quorate.app as q
+
+app = q.App("shop")
+"""
+"""What the recipes take for granted."""
 
 Load = Callable[..., ModuleType]
 
@@ -30,7 +47,7 @@ def load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Load:
     """Return a function that imports recipes as one module. ``inside`` is added to the body of each component."""
 
     def load_recipes(*names: str, inside: str = "") -> ModuleType:
-        source = "\n".join(RECIPES[name] for name in ("start", *names))
+        source = START + "\n".join(RECIPES[name] for name in names)
         (path := tmp_path / "recipes.py").write_text(
             source.replace("[str]):\n", f"[str]):\n{inside}"), encoding="utf-8"
         )
@@ -58,7 +75,7 @@ STATE = """
 
 def test_every_recipe_has_a_test() -> None:
     source = Path(__file__).read_text(encoding="utf-8")
-    assert [name for name in RECIPES if f'load("{name}"' not in source] == ["start"]
+    assert [name for name in RECIPES if f'load("{name}"' not in source] == []
 
 
 def test_outside_api_is_retried_under_one_key(load: Load) -> None:
@@ -134,10 +151,3 @@ def test_stored_name_is_upgraded(load: Load) -> None:
                 assert await recipe.Profile.at("anna", timeout=60).details() == recipe.Details("Anna", "en")
 
     asyncio.run(main())
-
-
-def test_report_is_written_under_the_lock(load: Load) -> None:
-    with quorate.local() as client:
-        load("lock").write_report(client)
-        assert client.get("reports/last").value == b"done"
-        assert not client.lock("report").holders()
