@@ -12,7 +12,7 @@ from autopilot.simulator import faults, routines, stories
 from autopilot.simulator.clock import Script
 from autopilot.simulator.laws import Violation, require
 from autopilot.simulator.world import World
-from quorate.node.autopilot import founding, policy, recovery
+from quorate.node.autopilot import founding, governor, policy, recovery
 from quorate.node.autopilot.documents import Ballot
 
 Story = Callable[[World, int], Script]
@@ -177,6 +177,7 @@ BUGS = {
     "replaces at once": (policy, "decide", replace_at_once, "brief flapping", "flapping"),
     "shrinks below size": (policy, "_take_vote", shrink_below_size, "rollout", "size"),
     "hands no vote on": (policy, "_take_vote", never, "scale in", "scaling in"),
+    "reads no cards first": (governor.Governor, "_has_tried", lambda *_: True, "scale in", "scaling in"),
     "stays even": (policy, "_make_odd", never, "whole stories", "settling"),
     "is ready before its vote": (policy, "is_vote_due", never, "rollout", "readiness"),
     "forgets a removal": (policy, "_was_removed", never, "removal", "removal"),

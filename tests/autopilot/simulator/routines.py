@@ -46,9 +46,12 @@ def scale_in(world: World) -> Script:
     """Any nodes stop at once. A majority runs all the time, and they take no vote with them."""
     history, members = world.history, _members(world)
     leaving = members[max(world.sizes) + world.random.choice((0, 0, 1, 2)) :]
+    term = max(replica.core.term for replica in world.replicas)
     for seconds in world.stop(*leaving):
         yield seconds
         _require_majority(world, history, "scaling in")
+    # The first leader may not know yet that its heir stops too. The second does.
+    require(history.entries[-1].term <= term + 2, "scaling in", "the leadership has gone back and forth")
     for machine in leaving:
         require(machine.id not in history.configuration.incoming, "scaling in", f"{machine} has stopped as a voter")
         world.discard(machine)

@@ -176,7 +176,7 @@ class World:
                     return f"{machine} is not ready at its recorded address: {process.pilot.card.waits_for}"
             elif process.is_ready or not process.pilot.card.waits_for:
                 return f"{machine} is not a member, but does not say so"
-            elif not (machine.id in self.laws.removed or machine.name in names or len(inside) == MEMBERS_MAX):
+            elif not (machine.id in self.laws.removals or machine.name in names or len(inside) == MEMBERS_MAX):
                 return f"{machine} is not a member: {process.pilot.card.waits_for}"
         if sum(member.name in names for member in members.values()) > len(names):
             return "two members have the same name"
