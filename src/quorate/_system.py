@@ -46,6 +46,7 @@ __all__ = [
     "poll_child",
     "private_file",
     "raise_descriptor_limit",
+    "release_free_memory",
     "sync_file",
     "temporary_parent",
     "thread_clock",
@@ -69,11 +70,12 @@ _RECORD_LOCK: Final = struct.Struct("hhqqi4x")  # struct flock: type, whence, st
 _LOCK_ATTEMPTS: Final = 5
 _POLL_MILLISECONDS_MAX: Final = 2**31 - 1
 
-_prctl = _renameat2 = None
+_prctl = _renameat2 = _malloc_trim = None
 if USES_LINUX:
     with contextlib.suppress(OSError, AttributeError):
         # Looked up now, because loading a library between fork and exec can deadlock.
         _prctl = ctypes.CDLL(None).prctl
+        _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only in glibc
         _renameat2 = ctypes.CDLL(None).renameat2  # older versions of musl lack it
 
 
@@ -204,6 +206,18 @@ def keep_port(host: str, port: int = 0) -> socket.socket:
 def count_cores() -> int:
     """Return how many cores this process may use."""
     return len(os.sched_getaffinity(0)) if USES_LINUX else os.cpu_count() or 1
+
+
+def release_free_memory(*, above: int) -> None:
+    """Return free memory to the system if this process has more than ``above`` bytes of its own.
+
+    glibc keeps a freed block for the thread that allocated it, even if that thread never needs so much again.
+    """
+    if _malloc_trim is not None:
+        with contextlib.suppress(OSError), open("/proc/self/statm", "rb") as file:
+            resident, shared = map(int, file.read().split()[1:3])
+            if (resident - shared) * resource.getpagesize() > above:
+                _malloc_trim(ctypes.c_size_t(0))
 
 
 def temporary_parent() -> str:

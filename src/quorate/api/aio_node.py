@@ -4,6 +4,7 @@ free."""
 from __future__ import annotations
 
 import contextvars
+import threading
 from types import TracebackType
 from typing import Any, final
 
@@ -52,7 +53,11 @@ class Node:
 
     async def start(self) -> Node:
         """Open the data, listen and run. A second call does nothing."""
-        await in_thread(self._node.start)
+        has_left = threading.Event()
+        try:
+            await in_thread(lambda: self._node._start(has_left.is_set))
+        finally:
+            has_left.set()  # after a cancel, the thread must not go on waiting for the node's name
         return self
 
     async def stop(self) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal, final
 
@@ -192,13 +192,17 @@ class Node:
     def start(self) -> Node:
         """Open the data, listen and run. Return at once, even without a leader. A second call does nothing.
 
+        If the node listens on its host's name, it first waits up to two minutes for that to resolve to this host.
         Raises ConfigError if the address or the directory is in use, and StorageError if the data is damaged.
         """
-        if self._sharing is not None:
-            self._sharing.start()
-        else:
-            self._native.start()
+        self._start(lambda: False)
         return self
+
+    def _start(self, is_canceled: Callable[[], bool]) -> None:
+        if self._sharing is None:
+            self._native.start(is_canceled)
+        elif self._sharing.wanted or self._native.wait_for_own_name(is_canceled):
+            self._sharing.start()
 
     def stop(self) -> None:
         """Stop the node and close its data. Waiting calls raise NodeFailed. A second call does nothing.

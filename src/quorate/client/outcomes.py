@@ -47,7 +47,7 @@ _ADVICE: Final = {
     Limit.KEY_BYTES: "use a shorter key",
     Limit.VALUE_BYTES: "store a smaller value, or store the data elsewhere and its location here",
     Limit.KEYS: "delete keys that are no longer needed",
-    Limit.STORE_BYTES: "delete data that is no longer needed",
+    Limit.STORE_BYTES: "delete data that is no longer needed, or give nodes with a memory limit more memory",
     Limit.TRANSACTION_OPERATIONS: "split the transaction",
     Limit.DELETE_RANGE_KEYS: "delete smaller ranges",
     Limit.SESSIONS: "close sessions that are no longer needed, or share one",

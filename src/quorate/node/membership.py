@@ -12,9 +12,10 @@ import struct
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from quorate.engine.addresses import parse_address
+from quorate.engine.messages import Kind, decode_status
 from quorate.errors import (
     ConfigError,
     ConnectionLost,
@@ -26,13 +27,14 @@ from quorate.errors import (
     RequestTimeout,
 )
 from quorate.limits import NODE_NAME_MAX
-from quorate.node.joining import ask_one
+from quorate.node.joining import ask_one, exchange
+from quorate.node.memory import describe_shortage
 from quorate.storage.directory import Identity
 
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret
 
-__all__ = ["Manager", "MemberStatus", "Membership", "encode_endpoint", "first_members", "member_id"]
+__all__ = ["Manager", "MemberStatus", "Membership", "encode_endpoint", "first_members", "member_id", "read_status"]
 
 REQUEST_MEMBERS: Final = 8
 REQUEST_CHANGE: Final = 9
@@ -73,6 +75,13 @@ def member_id(name: str) -> int:
     # Above the small ids of the first members, and within the integers that every JSON parser reads exactly.
     number = int.from_bytes(hashlib.blake2b(name.encode(), digest_size=8, person=b"quorate member").digest(), "big")
     return (1 << 32) + number % (1 << 52)
+
+
+def read_status(address: str, secret: Secret | None) -> dict[str, Any]:
+    """Return the status of the node at an address, or nothing if it does not answer within a second."""
+    with contextlib.suppress(QuorateError, OSError):
+        return decode_status(exchange(parse_address(address), secret, Kind.STATUS, b"", 1.0, "status")[1] or b"")
+    return {}
 
 
 def _id_at(address: str, name: str, secret: Secret | None) -> int:
@@ -309,6 +318,7 @@ class Manager:
             return member is not None and (member.name, member.address) == (name, address)
 
         if not is_added(before):
+            self._check_room(name, address)
             self._change(encode_change((ADD, chosen, name, address)), is_added, deadline)
         if promote:
             return self.promote(chosen, timeout=max(deadline - time.monotonic(), 0.0))
@@ -406,6 +416,12 @@ class Manager:
             if time.monotonic() >= deadline:
                 raise RequestTimeout("the leadership transfer did not finish within the timeout")
             time.sleep(POLL_SECONDS)
+
+    def _check_room(self, name: str, address: str) -> None:
+        if room := int(read_status(address, self._secret).get("store_bytes_max", 0)):
+            used = decode_status(self._ask(Kind.STATUS, b"", ASK_SECONDS)[1] or b"")["store"]["bytes"]
+            if used > room:
+                raise Rejected(f"cannot add {name!r}: {describe_shortage(room, used)}")
 
     def _members(self, deadline: float) -> Membership:
         return self.members(timeout=min(max(deadline - time.monotonic(), 0.1), ASK_SECONDS))

@@ -13,7 +13,7 @@ import secrets
 import socket
 import time
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal
 
@@ -42,7 +42,10 @@ from quorate.node.membership import (
     MemberStatus,
     encode_endpoint,
     member_id,
+    read_status,
 )
+from quorate.node.memory import MemoryBudget, describe_shortage
+from quorate.node.own_name import is_own_name, wait_for_name
 from quorate.node.unused_directory import is_unused, reset_unused
 from quorate.node.warnings import WarningLog
 from quorate.storage import Faults, Storage
@@ -88,6 +91,7 @@ class NativeNode:
       it, and is encrypted. ``insecure`` allows connections without it, and, if there is no secret, an address that
       other hosts can reach.
     * ``lookout``: asks the other members before this node founds a cluster, and reports a second one.
+    * ``memory``: the budget of a node that has a memory limit to itself. It joins no cluster that is too large.
     * ``faults``: makes the disk fail, for tests.
 
     Raises ConfigError for settings that cannot work. A context manager: :meth:`start` and :meth:`stop`.
@@ -120,6 +124,7 @@ class NativeNode:
         max_clients: int = 4096,
         segment_bytes: int | None = None,
         lookout: Lookout | None = None,
+        memory: MemoryBudget | None = None,
         faults: Faults | None = None,
     ) -> None:
         if id is None:
@@ -177,7 +182,9 @@ class NativeNode:
         self._segment_bytes = segment_bytes
         self._faults = faults
         self.lookout: Final = lookout
+        self.memory: Final = memory
         self._listen = listen
+        self._resolved: Address | None = None  # what wait_for_own_name() has found, for the next start
         self._listen_address = ""  # the address of the listening socket, once the node has started
         self._beside = beside
         self._turn = Turn()  # for start() and stop(); a signal handler may stop a node that its thread is starting
@@ -189,14 +196,30 @@ class NativeNode:
 
     # Start and stop
 
-    def start(self) -> NativeNode:
+    def start(self, is_canceled: Callable[[], bool] = lambda: False) -> NativeNode:
         """Open the data, listen, and start the thread. Returns at once, even without a leader. May be called again.
 
         Raises ConfigError (address taken, directory in use or a running member's copy), StorageError (damaged data).
         """
-        self.start_without_logging()
-        self.warn_of_secret()
+        if self.wait_for_own_name(is_canceled):
+            self.start_without_logging()
+            self.warn_of_secret()
         return self
+
+    def wait_for_own_name(self, is_canceled: Callable[[], bool]) -> bool:
+        """Give the name on which this node listens time to resolve. Return False after a cancel or :meth:`stop`."""
+        if self.running or not isinstance(self._listen, str):
+            return True
+        stops, address = self._stops, self._address_to_listen_on(self._listen)
+        if not is_own_name(address.host, self.name, has_run=self._is_old()):
+            return True
+
+        def pause(seconds: float) -> bool:
+            time.sleep(seconds)
+            return self._stops != stops or is_canceled()
+
+        self._resolved = wait_for_name(address, self.name, pause)
+        return self._resolved is not None and self._stops == stops
 
     def warn_of_secret(self) -> None:
         """Warn once if every user can read the secret. Hold no lock, because a log handler may be waiting for it."""
@@ -286,6 +309,7 @@ class NativeNode:
                     "name": self.name,
                     "durability": self.durability,
                     "version": __version__,
+                    **({} if self.memory is None else {"store_bytes_max": str(self.memory.store_bytes_max)}),
                     "poller": _node.poller_kind(),
                 },
             )
@@ -299,8 +323,18 @@ class NativeNode:
         cluster = self._cluster
         if cluster is None and (not self._is_old() or is_unused(self.data_dir)):
             cluster = learn(self.join, secret=self._secret).cluster if self.join else cluster_of(self.first_members)
+            self._check_room()
             reset_unused(self.data_dir, cluster, self.id)
         return self._storage_of(cluster, notify_fd)
+
+    def _check_room(self) -> None:
+        """Refuse to join a store that does not fit. Nobody could ask this node if it was added before its start."""
+        if self.memory is None:
+            return
+        for address in self.join:
+            used = read_status(str(address), self._secret).get("store", {}).get("bytes", 0)
+            if used > self.memory.store_bytes_max:
+                raise ConfigError(f"this node cannot join: {describe_shortage(self.memory.store_bytes_max, used)}")
 
     def _storage_of(self, cluster: bytes | None, notify_fd: int) -> Storage:
         return Storage(
@@ -332,16 +366,20 @@ class NativeNode:
                 raise ConfigError(unprotected(self._listen))
             listener.setblocking(False)
             return socket_above_standard(listener)
-        own_address = self.first_members[self.id][1]
-        address = parse_address(self._listen, any_port=own_address.is_any_port) if self._listen else own_address
+        address = self._address_to_listen_on(self._listen)
         if address.path is not None:
             self._listen = pin_address(str(address))
             address = parse_address(self._listen)
-        listener = listen_on(address, insecure=may_listen)
+        resolved, self._resolved = self._resolved, None
+        listener = listen_on(resolved or address, insecure=may_listen)
         if address.is_any_port:
             self._listen = str(Address(address.host, listener.getsockname()[1]))
             self.first_members[self.id] = (self.name, parse_address(self._listen))
         return listener
+
+    def _address_to_listen_on(self, listen: str | None) -> Address:
+        own_address = self.first_members[self.id][1]
+        return parse_address(listen, any_port=own_address.is_any_port) if listen else own_address
 
     def reload_secret(self) -> bool:
         """Read the file with the secret again. Returns whether it has changed.
@@ -509,6 +547,10 @@ class NativeNode:
         ``local``: as this node knows them, even without a leader. Raises NoQuorum, RequestTimeout.
         """
         return self._manager().members(timeout=_seconds(timeout), local=local).members
+
+    def member_ids(self) -> set[int]:
+        """Return the ids in this node's newest configuration, without a request."""
+        return {member.id for member in Membership.decode(self._running().member_list()).members}
 
     def add_member(
         self, name: str, address: str, *, id: int | None = None, promote: bool = True, timeout: float = 60.0

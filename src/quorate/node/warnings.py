@@ -18,6 +18,7 @@ from quorate.errors import QuorateError
 from quorate.node.history import HistoryLog
 from quorate.node.lost_files import LossReporter
 from quorate.node.membership import ASK_SECONDS, OWN_VIEW, REQUEST_MEMBERS, Membership
+from quorate.node.memory import CAPACITY_MIN, describe_shortage, find_budget
 
 __all__ = ["WARNINGS", "CounterChanges", "WarningLog"]
 
@@ -100,6 +101,7 @@ class WarningLog:
     def __init__(self, run: Any, name: str, losses: LossReporter, expected: Collection[str] = ()) -> None:
         self._expected = expected  # counters that are no cause for a warning
         self._losses = losses
+        self._check_memory_above = CAPACITY_MIN
         self._run = weakref.ref(run)
         self._name = name
         self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()  # an Event must not be set in signal handlers
@@ -133,6 +135,7 @@ class WarningLog:
             try:
                 status = run.status()
                 self._losses.check(run)
+                self._check_memory(status["store"]["bytes"], is_durable=status["disk"]["durable"])
                 history_log.check(status["history"], run.name_of)
                 if (status["standing"] == "refused") != refused:
                     refused = not refused
@@ -146,6 +149,14 @@ class WarningLog:
             except QuorateError:
                 return  # the node has stopped
             del run
+
+    def _check_memory(self, store_bytes: int, *, is_durable: bool) -> None:
+        """Warn if the store has outgrown the memory limit, and again whenever it has grown by a tenth."""
+        if store_bytes > self._check_memory_above:
+            self._check_memory_above = store_bytes + store_bytes // 10
+            budget = find_budget(is_durable=is_durable)
+            if budget is not None and store_bytes > budget.capacity:
+                self._warn(f"this process may run out of memory: {describe_shortage(budget.capacity, store_bytes)}")
 
     def _warn_of_lost_data(self, run: Any) -> bool:
         """Say which members came back with other data, and what to do. Return whether there are any."""

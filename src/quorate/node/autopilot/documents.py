@@ -105,6 +105,8 @@ class Card(NamedTuple):
     last_entry: tuple[int, int] = (0, 0)
     """Term and index. They are shown only without a leader, when they stand still."""
     is_leaving: bool = False
+    store_bytes_max: int = 0
+    """The largest store that fits into the node's memory limit, or 0 without one."""
     waits_for: str = ""
     """Why the node is not ready, for people."""
     recovery: int = 0
@@ -116,7 +118,7 @@ class Card(NamedTuple):
     spares: tuple[int, ...] = ()
     """Of the leader: the learners to which no vote is due."""
     refused: tuple[tuple[int, str], ...] = ()
-    """Of the leader: nodes that it does not admit, each with "removed", "namesake" or "full"."""
+    """Of the leader: nodes that it does not admit, each with "removed", "namesake", "small" or "full"."""
 
 
 class Message(NamedTuple):

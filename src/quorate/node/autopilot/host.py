@@ -28,6 +28,7 @@ class View(NamedTuple):
     """Whether that configuration is applied and not joint. A leader must also have applied an entry of its term."""
     roster: Roster | None
     """The roster in this node's store, unless it belongs to another cluster."""
+    store_bytes: int = 0
 
 
 class Host(Protocol):

@@ -11,6 +11,7 @@ import re
 import socket
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from random import SystemRandom
 from typing import Any, Final, final
@@ -136,7 +137,8 @@ class PeerNode(NativeNode):
     def _start_thread(self) -> None:
         ticket = 0 if self._runner is None else self._runner.pilot.card.recovery
         listening = self.first_members[self.id][1]
-        runner = Runner(self, self._run, self.settings, self._record, listening=listening, insecure=self._insecure)
+        settings = replace(self.settings, store_bytes_max=0 if self.memory is None else self.memory.store_bytes_max)
+        runner = Runner(self, self._run, settings, self._record, listening=listening, insecure=self._insecure)
         if self._recovery_failure:
             runner.pilot.refuse_recovery(ticket, self._recovery_failure)
         self._runner = runner

@@ -36,7 +36,7 @@ from quorate.node.membership import (
     encode_change,
     encode_endpoint,
 )
-from quorate.store import commands
+from quorate.node.own_keys import replace_own_key
 from quorate.store.views import Result, Status
 
 if TYPE_CHECKING:
@@ -172,7 +172,8 @@ class Runner:
         is_settled = is_current and 0 < membership.index <= applied and not membership.joint
         if silence >= self._settings.quiet_seconds:
             leader = 0
-        return View(term, leader, (last_term, last_index), standing, membership, is_settled, roster)
+        store_bytes = run.status()["store"]["bytes"]
+        return View(term, leader, (last_term, last_index), standing, membership, is_settled, roster, store_bytes)
 
     def _read_roster(self) -> Roster | None:
         """Return the roster. If a client has deleted or overwritten its key, the leader writes a new one."""
@@ -256,9 +257,11 @@ class Runner:
                 self.log(logging.INFO, decision.reason)
 
     def _write_roster(self, decision: Decision, view: View) -> None:
-        command = commands.compare_and_set(ROSTER_KEY, json.dumps(to_json(decision.roster)), self._roster_revision)
+        def execute(command: bytes) -> Result:
+            return Result.decode(self._run.propose(command, REQUEST_SECONDS).wait()[1] or b"")
+
         try:
-            status = Result.decode(self._run.propose(command, REQUEST_SECONDS).wait()[1] or b"").status
+            status = replace_own_key(execute, ROSTER_KEY, json.dumps(to_json(decision.roster)), self._roster_revision)
             if status is Status.LIMIT:
                 raise LimitExceeded("the store is full; delete keys, or raise its limits")
         except LimitExceeded:

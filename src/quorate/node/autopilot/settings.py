@@ -30,6 +30,8 @@ class Settings:
     advertise: str = ""
     quiet_seconds: float = 1.0
     """A member that is silent for this long does not answer. It is longer if elections take longer."""
+    store_bytes_max: int = 0
+    """See `Card`."""
 
 
 def parse_settings(

@@ -29,6 +29,8 @@ from quorate.errors import ConfigError, NoQuorum
 from quorate.node.autopilot.settings import warn_of_unused
 from quorate.node.lookout import Lookout
 from quorate.node.membership import first_members
+from quorate.node.memory import MemoryBudget, find_budget
+from quorate.node.memory_guard import guarding_memory
 from quorate.node.metrics import metrics_available
 from quorate.node.node import NativeNode
 from quorate.node.unused_directory import binding_identity
@@ -162,9 +164,11 @@ def serve(
     log = configure_logging(sys.stderr, level=log_level, log_format=log_format)
     for variable, known in misspelled_variables(click.get_current_context().command):
         log.warning(f"unknown environment variable {variable} is ignored; did you mean {known}?")
+    memory = find_budget(is_durable=durability == "fsync")
+    defaults: dict[str, Any] = {} if memory is None else memory.raft_defaults()
     options: dict[str, Any] = {
         "listen": listen, "data_dir": data_dir, "durability": durability, "secret": secret, "insecure": insecure,
-        "max_clients": max_clients, "config": RaftConfig(**dict(raft)),
+        "max_clients": max_clients, "config": RaftConfig(**defaults | dict(raft)), "memory": memory,
     }  # fmt: skip
     node: NativeNode
     if peers is not None:
@@ -186,7 +190,10 @@ def serve(
             if not metrics_available():
                 log.warning("/metrics needs prometheus-client: pip install prometheus-client")
         with explaining_os_errors(data_dir):
-            stack.enter_context(node)
+            stack.push(node.start(lambda: signals.wait(0.0)))
+        if signals.wait(0.0):
+            return
+        stack.enter_context(guarding_memory(node))
         started.set()
         if attend is not None:
             ParentWatch(
@@ -224,6 +231,7 @@ def make_node(
     insecure: bool,
     max_clients: int,
     config: RaftConfig,
+    memory: MemoryBudget | None = None,
 ) -> NativeNode:
     """Return the node for these settings, or raise ConfigError that says which setting to change."""
     identity = binding_identity(data_dir)
@@ -253,6 +261,7 @@ def make_node(
         insecure=insecure,
         max_clients=max_clients,
         lookout=Lookout(),
+        memory=memory,
     )
 
 

@@ -1,0 +1,111 @@
+"""The memory limit of this process, and the size of the store that fits into it. `memory_guard.py` enforces that."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from quorate.config import RaftConfig
+
+__all__ = [
+    "CAPACITY_MIN",
+    "MIB",
+    "RESERVE_BYTES",
+    "MemoryBudget",
+    "describe_shortage",
+    "find_budget",
+    "read_memory_limit",
+]
+
+MIB: Final = 1 << 20
+PROCESS_BYTES: Final = 64 * MIB
+"""The interpreter, and the history for watches."""
+RESERVE_BYTES: Final = 16 * MIB
+"""The smallest reserve of a full store (`store/keys.pxi`)."""
+CAPACITY_MIN: Final = 4 * MIB
+_UNLIMITED: Final = 1 << 60  # cgroups 1 has no word for it
+
+
+class MemoryBudget(NamedTuple):
+    """How a node divides its memory limit.
+
+    >>> MemoryBudget(256 * MIB).capacity // MIB, MemoryBudget(1024 * MIB).capacity // MIB
+    (32, 166)
+    """
+
+    limit: int
+    is_durable: bool = True
+
+    @property
+    def capacity(self) -> int:
+        """The size up to which the store may grow."""
+        # There are two versions of the store while a snapshot is written or installed. The log grows to the size of
+        # the store before a snapshot, and as much again meanwhile. One more share covers the trees and the allocator.
+        # Without a disk, the last two snapshots are in memory too.
+        copies = 5 if self.is_durable else 7
+        buffers = self.limit // 8
+        return max((self.limit - buffers - PROCESS_BYTES) // copies, CAPACITY_MIN)
+
+    @property
+    def store_bytes_max(self) -> int:
+        """The largest store that this node may join: its own full one, with the reserve used up."""
+        return self.capacity + min(max(self.capacity // 16, RESERVE_BYTES) + MIB, self.capacity)
+
+    def raft_defaults(self) -> dict[str, int]:
+        """Return the settings that keep Raft's buffers within their share."""
+        names = "snapshot_log_bytes", "max_uncommitted_bytes", "compaction_tail_bytes", "max_inflight_bytes"
+        return {name: min(getattr(RaftConfig, name), self.limit // 32) for name in names}
+
+
+def describe_shortage(room: int, store_bytes: int) -> str:
+    """Say that a node is too small for the store, and what to do."""
+    return (
+        f"its memory limit has room for a store of {room / MIB:,.1f} MiB, and the store has {store_bytes / MIB:,.1f} "
+        "MiB; give it more memory, or delete data"
+    )
+
+
+def find_budget(*, is_durable: bool) -> MemoryBudget | None:
+    """Return the budget of this process, or None if it has no limit."""
+    limit = read_memory_limit()
+    return None if limit is None else MemoryBudget(limit, is_durable)
+
+
+def read_memory_limit(process: Path = Path("/proc/self")) -> int | None:
+    """Return the smallest memory limit of a process's cgroup and its ancestors, or None."""
+    limits = [_UNLIMITED]
+    for folder in _cgroup_folders(process):
+        # Beyond memory.high, a process is slowed down until it is as good as dead.
+        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+            limits += map(int, re.findall(r"^\d+$", _read(folder / name)))
+        # With cgroups 1, this includes the ancestors that a container cannot see.
+        limits += map(int, re.findall(r"hierarchical_memory_limit (\d+)", _read(folder / "memory.stat")))
+    return None if min(limits) == _UNLIMITED else min(limits)
+
+
+def _cgroup_folders(process: Path) -> Iterator[Path]:
+    groups = {}
+    for controllers, path in re.findall(r"(?m)^\d+:([^:]*):(.*)", _read(process / "cgroup")):
+        if not controllers or "memory" in controllers.split(","):
+            groups["cgroup" if controllers else "cgroup2"] = Path(path)
+    mounts = re.findall(r"(?m)^\S+ \S+ \S+ (\S+) (\S+) .* - (cgroup2?) \S+ (\S+)", _read(process / "mountinfo"))
+    for root, mount_point, kind, options in mounts:
+        if kind in groups and (kind == "cgroup2" or "memory" in options.split(",")):
+            with contextlib.suppress(ValueError):  # the mount shows another part of the hierarchy
+                group = groups[kind].relative_to(_unescape(root))
+                yield from (_unescape(mount_point) / folder for folder in (group, *group.parents))
+
+
+def _unescape(path: str) -> str:
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), path)
+
+
+def _read(path: Path) -> str:
+    try:
+        return os.fsdecode(path.read_bytes())
+    except OSError:
+        return ""

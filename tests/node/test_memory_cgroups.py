@@ -1,0 +1,144 @@
+"""Nodes in real cgroups of 256 MiB survive a full store, its snapshots, and the installation of one."""
+
+import contextlib
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import quorate
+from cli.running import PATIENCE, Command
+from earlier import release
+from node.served import Served
+from polling import until
+from quorate import op
+from quorate.errors import LimitExceeded
+from quorate.node.memory import MIB, MemoryBudget, _cgroup_folders
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+BUDGET = MemoryBudget(256 * MIB)
+SETTINGS = ["election_timeout_min_ms=1000", "election_timeout_max_ms=2000", "disk_stall_ms=10000"]
+WRITERS = 8
+
+
+@pytest.fixture
+def confined(tmp_path):
+    """Return a function that returns a Python which runs in a new child of this process's cgroup."""
+    parent = next(_cgroup_folders(Path("/proc/self")), tmp_path / "missing")
+    is_v1 = (parent / "memory.limit_in_bytes").exists()
+    groups = []
+
+    def confined(name, limit=BUDGET.limit):
+        group, python = parent / f"quorate-test-{os.getpid()}-{name}", tmp_path / f"python-{name}"
+        if group not in groups:
+            try:
+                group.mkdir()
+                groups.append(group)
+                (group / ("memory.limit_in_bytes" if is_v1 else "memory.max")).write_bytes(b"%d" % limit)
+                (group / ("memory.swappiness" if is_v1 else "memory.swap.max")).write_bytes(b"0")
+            except OSError as error:
+                pytest.skip(f"needs the right to limit a cgroup: {error}")
+            script = f'#!/bin/sh -e\necho $$ > "{group}/cgroup.procs"\nexec "{sys.executable}" "$@"\n'
+            python.write_text(script, encoding="utf-8")
+            python.chmod(0o755)
+        return str(python)
+
+    yield confined
+    for group in groups:
+        group.rmdir()
+
+
+def fill(url, size, *, reserve=False):
+    """Write the same keys as in each earlier call, and further ones until the store is full."""
+
+    def write(writer):
+        with quorate.connect(url, timeout=PATIENCE) as client, contextlib.suppress(LimitExceeded):
+            for batch in range(10_000):
+                puts = [op.put(f"k{writer}/{batch}/{part}", bytes(size)) for part in range(min(MIB // size, 128))]
+                client.transaction().then(*puts).commit(reserve=reserve)
+            pytest.fail("the store never became full")
+
+    with ThreadPoolExecutor(WRITERS) as threads:
+        list(threads.map(write, range(WRITERS)))
+
+
+def flood(url):
+    """Send large writes to a full store. They are refused, but they fill the log, and so cause snapshots."""
+
+    def write(writer):
+        with quorate.connect(url, timeout=PATIENCE) as client:
+            for _ in range(20):
+                with pytest.raises(LimitExceeded):
+                    client.put(f"refused/{writer}", bytes(MIB))
+
+    with ThreadPoolExecutor(WRITERS) as threads:
+        list(threads.map(write, range(WRITERS)))
+
+
+def stop(cluster, names):
+    for name in names:
+        lines = Path(f"/proc/{cluster.nodes[name].process.pid}/status").read_text(encoding="utf-8").splitlines()
+        print(name, *(line for line in lines if line.startswith(("VmHWM", "RssFile"))))
+        cluster.stop(name)
+
+
+def log_start(status):
+    return status["last_index"] - status["memory"]["log_entries"]
+
+
+@pytest.mark.parametrize(("size", "setting"), [(MIB, "members"), (4096, "peers"), (1, "members")])
+def test_no_node_is_killed(tmp_path, confined, size, setting):
+    with Served(tmp_path, SETTINGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
+        peers = f"--peers={','.join(cluster.addresses.values())}"
+
+        def start(name):
+            options = [peers, f"--listen={cluster.addresses[name]}"] if setting == "peers" else []
+            cluster.start(name, confined(name), options)
+
+        for name in "abc":
+            start(name)
+        with client.lock("held", lease=60):
+            fill(cluster.url, size)
+            assert abs(client.status()["store"]["bytes"] - BUDGET.capacity) < 2 * MIB
+            fill(cluster.url, size, reserve=True)
+            cluster.settle("abc")
+            stop(cluster, "c")
+            missed = max(status["last_index"] for status in cluster.statuses("ab"))
+            while min(map(log_start, cluster.statuses("ab"))) <= missed:  # until c needs a snapshot
+                flood(cluster.url)
+            start("c")
+            flood(cluster.url)
+            for _ in range(1 if size == 1 else 10):
+                fill(cluster.url, size)
+            cluster.settle("abc")
+        if setting == "peers":
+            options = [peers, "--name=d", "--listen=127.0.0.1:0", "--data-dir=d"]
+            with Command("serve", *options, cwd=tmp_path, python=confined("d", 128 * MIB)) as small:
+                small.line("fits into its memory limit")
+                assert len(client.members()) == 3
+        while client.count(prefix="k"):
+            client.delete_range(prefix="k")
+        client.put("again", bytes(MIB))
+        stop(cluster, "abc")
+
+
+OLD_CLIENT = "import sys, quorate; quorate.connect(sys.argv[1], timeout=60).put('old', bytes(1 << 20))"
+
+
+@pytest.mark.parametrize("old_python", [release("8cc7a125")])
+def test_earlier_release_obeys_the_limit(tmp_path, confined, old_python):
+    with Served(tmp_path, SETTINGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
+        cluster.start("ab", old_python)
+        cluster.settle("ab")
+        cluster.start("c", confined("c"))
+        until(lambda: client.limits()["store_bytes"] < BUDGET.capacity)
+        fill(cluster.url, MIB)
+        stop(cluster, "c")
+        cluster.start("c", old_python)
+        cluster.settle("abc")
+        assert cluster.command("status", "--verify").exit_code == 0
+        old = subprocess.run([old_python, "-c", OLD_CLIENT, cluster.url], capture_output=True, check=False)
+        assert b"LimitExceeded: cluster limit STORE_BYTES" in old.stderr
