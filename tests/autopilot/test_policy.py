@@ -50,6 +50,13 @@ def test_even_number_of_voters_ends_after_a_while_with_the_weakest() -> None:
     assert changes(situation) == ["demote c"]
 
 
+def test_node_that_is_too_small_for_the_store_is_not_admitted() -> None:
+    small = card("d")._replace(store_bytes_max=100)
+    situation = cluster("abc")._replace(applicants=(small, card("e")), store_bytes=101)
+    assert (refusal(situation, small), changes(situation)) == ("small", ["add e"])
+    assert changes(situation._replace(store_bytes=100)) == ["add d"]
+
+
 def test_spare_replaces_a_silent_voter_in_one_change() -> None:
     assert decide(cluster("abc", "d", c=silent(59))) is None
     assert changes(cluster("abc", "d", c=silent(60))) == ["promote d", "demote c"]

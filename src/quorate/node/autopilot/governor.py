@@ -120,6 +120,7 @@ class Governor:
             roster=view.roster,
             replace_after=self._settings.replace_after,
             unchanged_seconds=now - self._voters_since,
+            store_bytes=view.store_bytes,
         )
 
     def _read_cards(self, own: Card, members: dict[int, MemberStatus], now: float) -> dict[int, Card]:

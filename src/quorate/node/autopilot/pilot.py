@@ -35,6 +35,7 @@ WARN_SECONDS: Final = 5.0
 REFUSALS: Final = {
     "removed": "a new data directory, because a person has removed it from the cluster; empty the directory to rejoin",
     "namesake": "the member with the same name to fall silent; if both nodes should run, set `name` on each",
+    "small": "a store that fits into its memory limit; give it as much memory as the members need, or delete data",
     "full": f"one of the {MEMBERS_MAX} places in the cluster; further processes should be clients",
 }
 
@@ -327,6 +328,7 @@ class Pilot:
         leader = view.membership.find(view.leader) if self._leaderless_since is None else None
         card = self.card._replace(
             address=self.survey.own_address,
+            store_bytes_max=self._settings.store_bytes_max,
             may_found=not record.cluster and not self._settings.cluster,
             promised=record.promised,
             # Founders that did not see the proposal need it until the log has a configuration.

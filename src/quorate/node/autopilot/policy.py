@@ -68,6 +68,7 @@ class Situation(NamedTuple):
     replace_after: float
     unchanged_seconds: float
     """The time since the last change of the voters."""
+    store_bytes: int = 0
 
     @property
     def voters(self) -> list[Member]:
@@ -140,6 +141,8 @@ def refusal(situation: Situation, applicant: Card) -> str:
     """Return why a node is not admitted now, in a word of `Card.refused`, or nothing."""
     if _was_removed(situation, applicant.id):
         return "removed"
+    if 0 < applicant.store_bytes_max < situation.store_bytes:
+        return "small"
     if any(member.name == applicant.name and member.silence < NAMESAKE_SECONDS for member in situation.members):
         return "namesake"
     return "full" if len(situation.members) >= MEMBERS_MAX else ""
