@@ -58,7 +58,7 @@ class Replica:
         """The connections that this node has opened. It sends on no others."""
         self._hints: Mapping[int, tuple[str, str]] = {id: (name, at) for id, name, at in self.disk.founders}
         self._peers: set[int] = set()  # the members of the configurations in force
-        self._callers: dict[int, str] = {}  # the addresses in hellos
+        self._callers: dict[int, tuple[Replica, str]] = {}  # each with the address in its hello
         self._refusals: dict[int, int] = {}  # the configuration by which each peer says that this is not a member
         self._heard: dict[int, float] = {}
         self._tracked_since: dict[int, float] = {}
@@ -169,9 +169,8 @@ class Replica:
             self.submit(raft.Unreachable, other.id)
             if self.core.leader == other.id:
                 self.submit(raft.LeaderConnectionClosed)
-            self._callers.pop(other.id, None)
-            if other.id not in self._peers:
-                self._forget(other.id)
+            if self._callers.get(other.id, (None, ""))[0] is other:  # and not its next run, which has called already
+                del self._callers[other.id]
 
     def _close_unanswered(self) -> None:
         """A node that does not know this one calls back at the address in the hello, which may have been an old one."""
@@ -182,7 +181,7 @@ class Replica:
     def _call(self, id: int) -> None:
         if id == self.id or id in self.links:
             return
-        addresses = [self._hint_for(id), self._place(id)[1]] if id in self._peers else [self._callers[id]]
+        addresses = [self._hint_for(id), self._place(id)[1]] if id in self._peers else [self._callers[id][1]]
         for address in addresses:
             process = self.network.reach(self.machine, address)
             other = process.replica if process else None
@@ -194,7 +193,7 @@ class Replica:
                 self.clock.stir()
                 self.links[id] = other
                 self._refusals.pop(id, None)
-                other._callers[self.id] = self._hint_for(self.id) or self._place(self.id)[1]
+                other._callers[self.id] = self, self._hint_for(self.id) or self._place(self.id)[1]
                 other._call(self.id)
             return
 
