@@ -1,7 +1,7 @@
-"""Tasks, workflows, stateful objects and locks that survive the crash of a process or a machine.
+"""Raft, distributed locks and consistent hashing, and a framework for tasks, workflows and stateful objects.
 
-:mod:`quorate.app` has tasks, workflows and components. :func:`connect` returns a client for locks, elections and shared
-settings, :class:`Node` runs a member of the Raft cluster, and :mod:`quorate.ring` is consistent hashing.
+:func:`connect` returns a client for locks, elections, keys and replicated objects. :class:`Node` runs a member of the
+Raft cluster, and :mod:`quorate.ring` is consistent hashing. :mod:`quorate.app` is the framework that is built on them.
 
 This module only exports the public names. Nodes and clients are imported when they are used, because a program that
 needs only the ring, or only the errors, should not wait for them.
