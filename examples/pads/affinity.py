@@ -13,7 +13,7 @@ import asyncio
 import contextvars
 import logging
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, aclosing, suppress
 from typing import Any
 
@@ -46,7 +46,7 @@ class Connections(q.Component[str]):
         self.handlers: set[asyncio.Task[None]] = set()
 
     @q.stream
-    async def serve(self, id: str, scope: dict[str, Any]) -> AsyncIterator[dict[str, Any] | None]:
+    async def serve(self, id: str, scope: dict[str, Any]) -> AsyncGenerator[dict[str, Any] | None, None]:
         """Yield None once `deliver` works, and then the app's messages, with None as a heartbeat."""
         inbox, incoming = anyio.create_memory_object_stream[Message](BUFFERED_MESSAGES)
         outbox, outgoing = anyio.create_memory_object_stream[Message](BUFFERED_MESSAGES)
