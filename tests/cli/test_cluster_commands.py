@@ -59,7 +59,8 @@ def test_status_shows_every_member(cluster: ProcessCluster) -> None:
     assert all(member["uptime"] > 0 and member["memory"]["resident"] > 1 << 20 for member in members)
     # One address is enough to show all members.
     shown = run(f"quorate://{members[0]['address']}", "status").stdout
-    _, *rows, verdict = shown.splitlines()
+    _, *rows, identity, verdict = shown.splitlines()
+    assert identity == f"the id of the cluster is {leader['cluster']}"
     assert sorted(row.split()[0] for row in rows) == ["a", "b", "c"]
     assert verdict == "the cluster survives 1 further failure"
 

@@ -15,8 +15,9 @@ from quorate.app.admin.state import Document
 from quorate.console.display import HISTORY_SECONDS, chart, duration
 from quorate.errors import AccessDenied, QuorateError
 from quorate.node.history import history_alarms
-from quorate.node.lookout import second_cluster_reports
+from quorate.node.lookout import WAITING, second_cluster_reports
 from quorate.node.lost_files import describe_loss
+from quorate.node.standing import describe_role, describe_waits, needed_members
 from quorate.store.views import Limit
 
 __all__ = ["Monitor", "Survey"]
@@ -116,6 +117,7 @@ class Monitor:
         for member in members:
             before = self._members.get(member["address"], {})
             member.setdefault("name", before.get("name", member["address"]))
+            member["label"] = describe_role(member)
             if "term" not in member:
                 continue
             member["lag"] = lags.get(member["name"], max(newest - member["applied"], 0))
@@ -142,10 +144,12 @@ class Monitor:
         ]
 
     def _find_alarms(self) -> Iterator[str]:
-        for member in self._members.values():
+        for member in needed_members(list(self._members.values())):
             name = member["name"]
+            yield from (f"Node {wait}." for wait in describe_waits(member))
             if "term" not in member:
-                yield f"Member {name} does not answer: {member['error']}"
+                if WAITING not in member:
+                    yield f"Member {name} does not answer: {member['error']}"
                 continue
             if member.get("trouble"):
                 yield f"Member {name}: {member['trouble']}"

@@ -94,7 +94,7 @@ def outvoted_error(membership: Membership, id: int, directory: str | None, first
     advice = (
         f"To rejoin, run `quorate members remove {name}`, start the node with a new, empty data directory and with "
         f"`--join {others} --listen {address}` in place of --members, and run "
-        f"`quorate members add {name} {address} --promote`"
+        f"`quorate members add {name} {address} --promote`. A node with --peers needs only the new directory"
     )
     if directory is not None:
         advice = f"Keep this directory: `quorate recover` makes the lost writes readable in a copy of it. {advice}"

@@ -92,5 +92,5 @@ def describe_clusters(first: Sequence[Sighting], second: Sequence[Sighting]) -> 
         f"has {', '.join(map(str, second))}. {age}. Each may have writes that the other lacks, so keep all data "
         "directories. Choose one cluster, and stop the nodes of the other. If the chosen one has lost its majority, "
         "stop its node too, and run `quorate recover DIRECTORY --force-new-cluster` there. Then start the others with "
-        "new directories and --join"
+        "new directories, and with --peers or --join"
     )

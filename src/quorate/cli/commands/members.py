@@ -26,7 +26,11 @@ class MembersGroup(click.Group):
 
 @click.group(cls=MembersGroup)
 def members() -> None:
-    """List and change the members of the cluster. Without a command, list them."""
+    """List and change the members of the cluster. Without a command, list them.
+
+    Nodes with --peers need no such commands: start or stop them. Their leader overrules a vote or an address that
+    you set.
+    """
 
 
 @members.command("list")

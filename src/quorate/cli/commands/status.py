@@ -5,7 +5,6 @@ Each member is queried directly, so members that do not answer are listed too.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any, Final
 
 import click
@@ -25,6 +24,7 @@ from quorate.node.history import history_alarms, past_rollbacks
 from quorate.node.lookout import WAITING, second_cluster_reports
 from quorate.node.lost_files import describe_loss
 from quorate.node.metrics import metrics_text
+from quorate.node.standing import PAUSED, describe_role, describe_waits, is_policy_paused, needed_members
 
 __all__ = ["query_members", "status"]
 
@@ -43,7 +43,7 @@ RESULT_WORDS: Final = {
 VERDICT_WORDS: Final = {
     "same": "all members have the same state at entry {index}",
     "different": "the members differ at entry {index}; keep a copy of each directory, then remove the members that "
-    "differ and add them again with empty directories and --join",
+    "differ and add them again with empty directories, and with --peers or --join",
     "no_majority": "the members differ at entry {index}, and no majority agrees; keep all directories, and start the "
     "missing members, or keep the data of one member with `quorate recover`",
     "incomplete": "not all members could be compared at entry {index}",
@@ -88,7 +88,7 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
         raise SystemExit(DIFFERENT_EXIT_CODE if comparison["verdict"] == "different" else 1)
     if is_split:
         raise SystemExit(DIFFERENT_EXIT_CODE if verify else 1)
-    needed = _needed(members)
+    needed = needed_members(members)
     is_healthy = all(map(_is_healthy, needed)) and not _cut_off(needed) and not any(history_alarms(members))
     raise SystemExit(0 if _leader(members) and is_healthy else 1)
 
@@ -97,13 +97,6 @@ def _leader(members: list[dict[str, Any]]) -> dict[str, Any]:
     """Return the status of the leader of the newest term, or an empty one."""
     leaders = [member for member in members if member.get("role") == "leader"]
     return max(leaders, key=lambda member: member["term"], default={})
-
-
-def _needed(members: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the members that have to be healthy. With ``peers``, the cluster forgets silent learners by itself."""
-    if "peers" not in _leader(members):
-        return members
-    return [member for member in members if "term" in member or not member.get("learner")]
 
 
 def _survives(members: list[dict[str, Any]]) -> int | None:
@@ -165,26 +158,6 @@ def _show_service(url: str | None, timeout: float, *, prometheus: bool, as_json:
         click.echo(visible(f"{service} {service_status['version']} at {', '.join(service_status['servers'])}"))
 
 
-def _role(member: dict[str, Any]) -> str:
-    if WAITING in member:
-        return "waits"
-    if "term" not in member:
-        return "silent learner" if member.get("learner") else "no answer"
-    if member["disk"].get("lost"):
-        return "lost files"
-    return "learner" if member["learner"] else str(member["role"]).replace("_", " ")
-
-
-def _waits(member: dict[str, Any]) -> Iterator[str]:
-    """Yield what a node waits for."""
-    name = member.get("name", member["address"])
-    if WAITING in member:
-        yield f"{name} waits: {member[WAITING]}"
-    awaited = member.get("peers", {}).get("waits_for", "")
-    if awaited not in member.get(WAITING, ""):
-        yield f"{name} waits for {awaited}"
-
-
 def _show(members: list[dict[str, Any]]) -> None:
     out = console()
     columns = [
@@ -205,19 +178,19 @@ def _show(members: list[dict[str, Any]]) -> None:
     for member in members:
         if "term" not in member:
             name = visible(member.get("name", "unknown"))
-            rows.append([name, visible(member["address"]), _role(member), *[""] * (len(columns) - 3)])
+            rows.append([name, visible(member["address"]), describe_role(member), *[""] * (len(columns) - 3)])
             continue
         memory = member.get("memory", {}).get("resident", 0) / (1 << 20)
         lag = max(highest_commit - member["applied"], 0)
         rows.append([
             visible(str(member.get("name", member["id"]))), visible(member["address"]),
-            _role(member), str(member["term"]), str(member["commit"]), str(member["applied"]),
+            describe_role(member), str(member["term"]), str(member["commit"]), str(member["applied"]),
             str(lag), f"{member['disk'].get('sync_p99_us', 0) / 1000:.2f}", str(member["sessions"]), f"{memory:.0f}",
             _age(member["uptime"]),
         ])  # fmt: skip
     out.print(fitted(out, columns, rows, left=3, spare=("commit", "MiB", "sessions", "term")))
     for member in members:
-        for line in _waits(member):
+        for line in describe_waits(member):
             click.echo(visible(line))
         if "error" in member and WAITING not in member:
             out.print(visible(f"{member['address']}: {member['error']}"))
@@ -231,6 +204,12 @@ def _show(members: list[dict[str, Any]]) -> None:
             click.echo(visible(f"{member['name']}: {describe_loss(member['disk']['loss'], member['address'])}"))
     for line in (*history_alarms(members), *past_rollbacks(members), *second_cluster_reports(members)):
         click.echo(visible(line))
+    clusters = {member["cluster"] for member in members if "cluster" in member}
+    for cluster in sorted(clusters):
+        names = ", ".join(member["name"] for member in members if member.get("cluster") == cluster)
+        click.echo(visible(f"the id of the cluster{f' of {names}' if len(clusters) > 1 else ''} is {cluster}"))
+    if is_policy_paused(members):
+        click.echo(PAUSED)
     if not _leader(members):
         out.print("no leader; a majority of the members must run and reach each other")
     for name in _cut_off(members):

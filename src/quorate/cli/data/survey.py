@@ -123,6 +123,9 @@ def _query(address: str, timeout: float, secret: Secret | None) -> _Answer:
         with contextlib.suppress(QuorateError, OSError):  # a node with too many clients refuses this too
             _, topics = read_bulletin(parse_address(address), secret, timeout)
             reason = topics.get(WAITING, refusal.reason)  # a refusal has room for only 255 bytes
+            if card := topics.get("peers"):
+                error = f"{address} waits for {card['waits_for']}"
+                return _Answer({**topics, "name": card["name"], WAITING: reason, "error": error})
             return _Answer({**topics, WAITING: reason, "error": f"{address} waits: {reason}"})
     except (QuorateError, OSError):
         pass  # the client tries again, and explains its failure better
@@ -134,7 +137,7 @@ def _query(address: str, timeout: float, secret: Secret | None) -> _Answer:
         with contextlib.suppress(QuorateError, OSError):  # an earlier release passes this request to its leader
             welcome, topics = read_bulletin(where, secret, timeout)
         sighting = Sighting(address, welcome or ask_one(where, secret, timeout), Membership.decode(members or b""))
-        return _Answer(topics | decode_status(reply or b""), sighting)
+        return _Answer(topics | decode_status(reply or b"") | {"cluster": sighting.welcome.cluster.hex()}, sighting)
     except (QuorateError, OSError) as error:
         return _Answer({"error": str(error)})
 
