@@ -58,6 +58,8 @@ def test_invalid_history_has_exit_code_one(tmp_path: Path) -> None:
     ("arguments", "message"),
     [
         (("--faults", "fire"), "unknown fault 'fire'"),
+        (("--faults", "kill,theseus"), "run it without other faults"),
+        (("--replacements", "3"), "only with --faults theseus"),
         (("--workloads", "mining"), "unknown workload 'mining'"),
         (("--nodes", "2"), "2"),
         (("--minutes", "0"), "0"),
@@ -81,7 +83,7 @@ def test_a_file_without_a_history_is_refused(tmp_path: Path) -> None:
 def test_faults_are_listed() -> None:
     done = torture("--faults", "list")
     assert done.exit_code == 0
-    assert all(name in done.output for name in FAULTS)
+    assert all(name in done.output for name in [*FAULTS, "theseus"])
 
 
 def test_missing_tools_are_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -104,6 +106,14 @@ def run(tmp_path: Path, *arguments: str) -> tuple[int, dict[str, Any]]:
     )  # fmt: skip
     assert list(temporary.iterdir()) == []
     return done.returncode, json.loads(done.stdout)
+
+
+def test_cluster_outlives_all_its_first_nodes(tmp_path: Path) -> None:
+    code, report = run(tmp_path, "--faults=theseus", "--replacements=3", "--seed=17", "--workloads=registers")
+    assert code == 0, report["problems"]
+    assert report["converged"]
+    assert sorted(fault["node"] for fault in report["each"]) == ["a", "b", "c"]
+    assert report["loads"][0]["ok"] > 0
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -30,12 +31,18 @@ def serve_node(
 ) -> None:
     """Start the node that the first line of standard input describes, and answer requests until the input ends.
 
-    The line has the arguments of ``NativeNode``. ``arguments`` are further ones, which do not fit into JSON.
+    The line has the arguments of ``NativeNode`` or ``PeerNode``. ``arguments`` are those that do not fit into JSON.
     """
     settings = json.loads(sys.stdin.readline())
-    settings["members"] = {int(id): (name, address) for id, (name, address) in settings["members"].items()}
     settings["config"] = RaftConfig(**settings["config"])
-    node = NativeNode(**settings, **arguments)
+    if "peers" in settings:
+        from quorate.node.autopilot.node import PeerNode
+
+        logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")  # why the members change
+        node: NativeNode = PeerNode(**settings, **arguments)
+    else:
+        settings["members"] = {int(id): (name, address) for id, (name, address) in settings["members"].items()}
+        node = NativeNode(**settings, **arguments)
     try:
         node.start()
     except (QuorateError, OSError) as error:

@@ -45,6 +45,9 @@ DETAIL_LENGTH_MAX = 1500
          "list to describe them.",
 )  # fmt: skip
 @click.option(
+    "--replacements", type=click.IntRange(1), help="With --faults theseus: replace so many nodes, and ignore --minutes."
+)
+@click.option(
     "--workloads", default="all", show_default=True, metavar="LIST", help="Operations that the clients perform."
 )
 @click.option(
@@ -68,6 +71,7 @@ def torture(
     nodes: int,
     seed: int | None,
     faults: str,
+    replacements: int | None,
     workloads: str,
     store: str,
     history: Path | None,
@@ -83,15 +87,19 @@ def torture(
 
     Exit codes: 0 all checks passed; 1 the history shows an error; 2 an option is invalid.
     """
-    from quorate.testing.torture import alone, checks, record, runner, schedule, timeline
+    from quorate.testing.torture import alone, checks, record, runner, schedule, theseus, timeline
     from quorate.testing.torture.workloads import WORKLOADS
 
     if faults == "list":
-        for name, description in (alone.FAULTS if store == ALONE else schedule.FAULTS).items():
+        kinds = alone.FAULTS if store == ALONE else schedule.FAULTS | {schedule.THESEUS: theseus.DESCRIPTION}
+        for name, description in kinds.items():
             click.echo(f"{name:14}{description}")
         return
-    # This raises an error for an unknown name before anything starts.
-    (alone.parse_faults if store == ALONE else schedule.parse_faults)(faults)
+    if faults != schedule.THESEUS or store == ALONE:
+        # This raises an error for an unknown name before anything starts.
+        (alone.parse_faults if store == ALONE else schedule.parse_faults)(faults)
+        if replacements is not None:
+            raise click.UsageError("--replacements applies only with --faults theseus")
     if stale_reads and store == ALONE:
         raise click.UsageError("--stale-reads needs nodes: PostgreSQL answers every read from the primary")
     names = [name for name in map(str.strip, workloads.split(",")) if name not in ("", "all")]
@@ -110,7 +118,9 @@ def torture(
     else:
         if seed is None:
             seed = secrets.randbelow(1 << 31)
-        options = runner.Options(seed, minutes * 60, nodes, faults, tuple(names), stale_reads, history, store)
+        options = runner.Options(
+            seed, minutes * 60, nodes, faults, tuple(names), stale_reads, history, store, replacements
+        )
         events = _run(options, as_json)
     report = checks.judge(events)
     if picture is not None:
@@ -123,9 +133,9 @@ def torture(
 
 
 def _run(options: Options, as_json: bool) -> list[dict[str, Any]]:
-    from quorate.testing.torture import alone, host, runner
+    from quorate.testing.torture import alone, host, runner, schedule, theseus
 
-    run = alone.run if options.store == ALONE else runner.run
+    run = alone.run if options.store == ALONE else theseus.run if options.faults == schedule.THESEUS else runner.run
     host.private_mounts()
     # Like Ctrl-C, SIGTERM must stop all processes of the run.
     signal.signal(signal.SIGTERM, exit_on_signal)
@@ -143,7 +153,7 @@ def _run(options: Options, as_json: bool) -> list[dict[str, Any]]:
         TextColumn("{task.fields[text]}"),
     )
     with Progress(*columns, console=err, transient=True) as progress:
-        task = progress.add_task("", total=options.seconds, text="starting")
+        task = progress.add_task("", total=None if options.replacements else options.seconds, text="starting")
         activities: list[str] = []
 
         def report(event: str, fields: dict[str, Any]) -> None:

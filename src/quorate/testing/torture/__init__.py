@@ -5,6 +5,8 @@ end. Read the files in this order:
 
 - :mod:`~quorate.testing.torture.runner`: one run, from the start of the cluster to the end of the record
 - :mod:`~quorate.testing.torture.alone`: the same with PostgreSQL in the place of the cluster
+- :mod:`~quorate.testing.torture.theseus` and :mod:`~quorate.testing.torture.peer_cluster`: the same with nodes that
+  change their members by themselves
 - :mod:`~quorate.testing.torture.load`: the threads of the clients
 - :mod:`~quorate.testing.torture.schedule`: draws which faults happen when
 - :mod:`~quorate.testing.torture.faults`: causes them

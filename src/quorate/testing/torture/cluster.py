@@ -14,7 +14,7 @@ import string
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import Any, Final
 
 from quorate.config import RaftConfig
 from quorate.errors import NoQuorum, QuorateError
@@ -39,7 +39,7 @@ class ClusterNode:
     It listens at ``own_address``. The others and the clients know it by ``proxy_address``.
     """
 
-    def __init__(self, name: str, id: int, home: Path, network: Network, *, is_first: bool) -> None:
+    def __init__(self, name: str, id: int, home: Path, network: Network | None, *, is_first: bool) -> None:
         self.name: Final = name
         self.id: Final = id
         self.is_first: Final = is_first
@@ -47,8 +47,8 @@ class ClusterNode:
         self.home: Final = home
         self.data: Final = home / "data"
         self.port: Final = reserve_port()
-        self.own_address: Final = f"127.0.0.1:{self.port.getsockname()[1]}"
-        self.proxy_address: Final = network.open(name, id, self.own_address)
+        self.own_address = f"127.0.0.1:{self.port.getsockname()[1]}"
+        self.proxy_address = self.own_address if network is None else network.open(name, id, self.own_address)
         self.child: Final = Child(f"node {name}", "quorate.testing.torture.node_process")
         self.has_small_disk = False
         self.ballast: Final = home / "ballast"
@@ -87,16 +87,15 @@ class ClusterNode:
 class Cluster:
     """A cluster of ``count`` nodes with their data in ``directory``. A context manager that ends all processes."""
 
-    def __init__(self, count: int, directory: Path, network: Network, *, environment: dict[str, str]) -> None:
+    def __init__(self, count: int, directory: Path, network: Network | None, *, environment: dict[str, str]) -> None:
         self.directory: Final = directory
-        self.network: Final = network
+        self._network: Final = network
         self._environment = environment
         self._names = _names()
         self.nodes: Final[dict[str, ClusterNode]] = {}
         """The current members, by name."""
         self._first: list[ClusterNode] = []
         self._former: list[ClusterNode] = []
-        self._logs: list[IO[bytes]] = []
         for id in range(1, count + 1):
             node = self._make_node(id)
             self._first.append(node)
@@ -107,7 +106,7 @@ class Cluster:
         name = next(self._names)
         home = self.directory / name
         home.mkdir()
-        return ClusterNode(name, member_id(name) if id is None else id, home, self.network, is_first=id is not None)
+        return ClusterNode(name, member_id(name) if id is None else id, home, self._network, is_first=id is not None)
 
     # Start and end
 
@@ -121,25 +120,27 @@ class Cluster:
 
     def start_node(self, node: ClusterNode) -> None:
         """Start the process of a node. Its first reply says whether the node runs."""
+        node.may_fail = node.ballast.exists()
+        settings = {
+            "name": node.name,
+            "listen": node.own_address,
+            "data_dir": str(node.data),
+            "config": dataclasses.asdict(CONFIG),
+            "segment_bytes": SEGMENT_BYTES,
+        }
+        environment = {name: value.format(home=node.home) for name, value in self._environment.items()}
+        with (node.home / "log").open("ab") as log:
+            node.child.start(settings | self._membership(node), environment=environment, errors=log)
+
+    def _membership(self, node: ClusterNode) -> dict[str, Any]:
+        """Return the settings through which a node finds the others."""
         members = self._first if node.is_first else [node]
         others = [member for member in self.nodes.values() if member is not node]
-        log = (node.home / "log").open("ab")
-        self._logs.append(log)
-        node.may_fail = node.ballast.exists()
-        node.child.start(
-            {
-                "name": node.name,
-                "id": node.id,
-                "members": {member.id: (member.name, member.proxy_address) for member in members},
-                "join": [] if node.is_first else [member.proxy_address for member in others],
-                "listen": node.own_address,
-                "data_dir": str(node.data),
-                "config": dataclasses.asdict(CONFIG),
-                "segment_bytes": SEGMENT_BYTES,
-            },
-            environment={name: value.format(home=node.home) for name, value in self._environment.items()},
-            errors=log,
-        )
+        return {
+            "id": node.id,
+            "members": {member.id: (member.name, member.proxy_address) for member in members},
+            "join": [] if node.is_first else [member.proxy_address for member in others],
+        }
 
     def ensure_running(self, node: ClusterNode) -> None:
         """Resume a paused node, or start one that does not run, with its data. Raises NodeFailed if it cannot."""
@@ -150,12 +151,15 @@ class Cluster:
             self.start_node(node)
             node.child.reply(START_SECONDS)
 
+    def stop(self) -> None:
+        """Stop all nodes, so that their files can be compared."""
+        for node in self.nodes.values():
+            node.child.stop()
+
     def close(self) -> None:
-        """End every process and close every file."""
+        """End every process."""
         for node in [*self.nodes.values(), *self._former]:
             node.close()
-        for log in self._logs:
-            log.close()
 
     def __enter__(self) -> Cluster:
         return self
@@ -164,6 +168,12 @@ class Cluster:
         self.close()
 
     # State
+
+    @property
+    def network(self) -> Network:
+        """The proxy between the nodes."""
+        assert self._network is not None, "a cluster without a proxy has no faults of the network"
+        return self._network
 
     @property
     def url(self) -> str:
@@ -247,5 +257,5 @@ class Cluster:
 
 def _names() -> Iterator[str]:
     """Yield a, b, …, z, aa, ab, …"""
-    letters = string.ascii_lowercase
-    return itertools.chain(letters, (first + second for first in letters for second in letters))
+    for length in itertools.count(1):
+        yield from map("".join, itertools.product(string.ascii_lowercase, repeat=length))

@@ -1,4 +1,4 @@
-"""What the machine must offer for some faults: libfaketime for clocks, and mounts for a disk that is full.
+"""What the machine must offer for some faults: libfaketime for clocks, and mounts for a full disk or a host name.
 
 If something is missing, the run leaves the fault out or causes it in another way, and says so.
 """
@@ -12,11 +12,20 @@ import importlib.util
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-__all__ = ["fake_clock_environment", "missing_tools", "mount_small_disk", "private_mounts", "set_clock", "unmount"]
+__all__ = [
+    "HostName",
+    "fake_clock_environment",
+    "missing_tools",
+    "mount_small_disk",
+    "private_mounts",
+    "private_name",
+    "set_clock",
+    "unmount",
+]
 
 FAKETIME_PATHS: Final = (
     "/usr/lib/*/faketime/libfaketimeMT.so.1",
@@ -27,6 +36,9 @@ SMALL_DISK_BYTES: Final = 32 << 20
 SMALL_DISK_BYTES_A_MINUTE: Final = 8 << 20
 """The store grows during a run. A disk without room for a snapshot could never recover from being full."""
 CLONE_NEWNS: Final = 0x00020000
+HOSTS: Final = Path("/etc/hosts")
+NAME_CACHE: Final = Path("/var/run/nscd/socket")
+"""If this daemon runs, it answers from the machine's hosts file."""
 
 _has_private_mounts = False
 
@@ -94,10 +106,39 @@ def mount_small_disk(directory: Path, minutes: float) -> bool:
     return _has_private_mounts and _mount("-t", "tmpfs", "-o", f"size={size}", "quorate-torture", str(directory))
 
 
-def unmount(directory: Path) -> None:
-    """Remove the small file system."""
+class HostName:
+    """A name at the head of a copy of the hosts file."""
+
+    TEXT: Final = "nodes.quorate.test"
+    HEAD_BYTES: Final = 2048
+
+    def __init__(self, file: Path) -> None:
+        self.file: Final = file
+        file.write_bytes(b" " * self.HEAD_BYTES + b"\n" + HOSTS.read_bytes())
+
+    def point_to(self, hosts: Iterable[str]) -> None:
+        """Replace the addresses of the name, in place and with one write, because a mounted file cannot be renamed."""
+        with self.file.open("r+b", buffering=0) as file:
+            file.write("".join(f"{host:15} {self.TEXT}\n" for host in hosts).encode().ljust(self.HEAD_BYTES))
+
+
+@contextlib.contextmanager
+def private_name(directory: Path) -> Iterator[HostName | None]:
+    """Yield a name that only this process and its children know, or None without :func:`private_mounts`."""
+    name = HostName(directory / "hosts") if _has_private_mounts and HOSTS.exists() and not NAME_CACHE.exists() else None
+    if name is None or not _mount("--bind", str(name.file), str(HOSTS)):
+        yield None
+        return
+    try:
+        yield name
+    finally:
+        unmount(HOSTS)
+
+
+def unmount(path: Path) -> None:
+    """Remove a mount of this run."""
     with contextlib.suppress(OSError):
-        subprocess.run(["umount", "-l", str(directory)], check=False, stderr=subprocess.DEVNULL)
+        subprocess.run(["umount", "-l", str(path)], check=False, stderr=subprocess.DEVNULL)
 
 
 def _mount(*arguments: str) -> bool:

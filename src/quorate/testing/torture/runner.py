@@ -35,7 +35,7 @@ from quorate.testing.torture.workers import Workers
 from quorate.testing.torture.workloads import NEED_WORKERS, WORKLOADS, Settings, User, Workload
 from quorate.version import __version__
 
-__all__ = ["Options", "run"]
+__all__ = ["Options", "Run", "begin_run", "run"]
 
 WATCH_SECONDS: Final = 0.1
 """How often each node is asked for its role."""
@@ -62,6 +62,8 @@ class Options:
     stale_reads: bool = False
     history: Path | None = None
     store: str = "cluster"
+    replacements: int | None = None
+    """For :mod:`quorate.testing.torture.theseus`: the length of the run, in place of ``seconds``."""
 
 
 def run(options: Options, report: Report = lambda event, fields: None) -> list[dict[str, Any]]:
@@ -69,27 +71,8 @@ def run(options: Options, report: Report = lambda event, fields: None) -> list[d
 
     Raises NoQuorum or NodeFailed if the cluster does not start.
     """
-    kinds = parse_faults(options.faults)
-    missing = host.missing_tools([*kinds, "worker"])
-    names = [name for name in WORKLOADS if not options.workloads or name in options.workloads]
-    if "worker" in missing and not options.workloads:
-        names = [name for name in names if name not in NEED_WORKERS]
-    has_workers = not NEED_WORKERS.isdisjoint(names)
-    if has_workers and "worker" in missing:
-        raise ConfigError(f"these workloads cannot run: {missing['worker']}")
-    if options.store in DATABASES and importlib.util.find_spec("asyncpg") is None:
-        raise ConfigError("the store postgres needs asyncpg: pip install asyncpg")
-    has_victim = {"worker": has_workers, "database": has_workers and options.store == "postgres"}
-    has_victim["promotion"] = has_workers and options.store == "postgres-standby"
-    kinds = tuple(kind for kind in kinds if kind not in missing and has_victim.get(kind, True))
-    head = {
-        "version": __version__, **asdict(options), "history": None, "workloads": names, "kinds": kinds,
-        "missing": missing,
-    }  # fmt: skip
     with contextlib.ExitStack() as stack:
-        record = stack.enter_context(Record(options.history, head))
-        directory = Path(tempfile.mkdtemp(prefix="quorate-torture-"))
-        stack.callback(shutil.rmtree, directory, ignore_errors=True)
+        record, directory, kinds, names = begin_run(stack, options, parse_faults(options.faults))
         network_log = stack.enter_context((directory / "network.log").open("wb"))
         network = stack.enter_context(Network(options.seed, network_log))
         environment = host.fake_clock_environment() if "clock" in kinds else {}
@@ -109,6 +92,32 @@ def run(options: Options, report: Report = lambda event, fields: None) -> list[d
         cluster.start()
         Run(options, record, cluster, kinds, report).run(stack, names)
         return record.events
+
+
+def begin_run(
+    stack: contextlib.ExitStack, options: Options, kinds: tuple[str, ...]
+) -> tuple[Record, Path, tuple[str, ...], list[str]]:
+    """Return a new record, a temporary directory, and the kinds of faults and the workloads that can run here."""
+    missing = host.missing_tools([*kinds, "worker"])
+    names = [name for name in WORKLOADS if not options.workloads or name in options.workloads]
+    if "worker" in missing and not options.workloads:
+        names = [name for name in names if name not in NEED_WORKERS]
+    has_workers = not NEED_WORKERS.isdisjoint(names)
+    if has_workers and "worker" in missing:
+        raise ConfigError(f"these workloads cannot run: {missing['worker']}")
+    if options.store in DATABASES and importlib.util.find_spec("asyncpg") is None:
+        raise ConfigError("the store postgres needs asyncpg: pip install asyncpg")
+    has_victim = {"worker": has_workers, "database": has_workers and options.store == "postgres"}
+    has_victim["promotion"] = has_workers and options.store == "postgres-standby"
+    kinds = tuple(kind for kind in kinds if kind not in missing and has_victim.get(kind, True))
+    head = {
+        "version": __version__, **asdict(options), "history": None, "workloads": names, "kinds": kinds,
+        "missing": missing,
+    }  # fmt: skip
+    record = stack.enter_context(Record(options.history, head))
+    directory = Path(tempfile.mkdtemp(prefix="quorate-torture-"))
+    stack.callback(shutil.rmtree, directory, ignore_errors=True)
+    return record, directory, kinds, names
 
 
 class Run(Load):
@@ -195,10 +204,14 @@ class Run(Load):
             delay += max(self.record.now - due, 0.0)
         self.sleep(start + self.options.seconds - self.record.now)
 
+    def end_faults(self, injector: FaultInjector) -> None:
+        """Raises NoQuorum if the cluster does not recover."""
+        injector.heal()
+
     def heal(self, injector: FaultInjector) -> bool:
         """End all faults. Return whether the cluster has recovered."""
         try:
-            injector.heal()
+            self.end_faults(injector)
         except QuorateError as error:
             states = {node.name: self.describe(node) for node in self.cluster.nodes.values()}
             self.record.add_error("healing", error, log=states)
@@ -249,9 +262,13 @@ class Run(Load):
                     current = (status["role"], status["term"])
                 except QuorateError:
                     current = ("silent", None)
+                if is_gone := node.name not in self.cluster.nodes:  # another node may have its address by now
+                    current = ("silent", None)
                 if current != last:
                     last = current
                     self.record.add("office", node=node.name, role=current[0], term=current[1])
+                if is_gone:
+                    return
                 self.run_ends.wait(WATCH_SECONDS)
 
     # The end
@@ -272,8 +289,7 @@ class Run(Load):
             time.sleep(0.1)
         self.record.add("digests", of="memory", digests=digests)
         self.run_ends.set()
-        for node in self.cluster.nodes.values():
-            node.child.stop()
+        self.cluster.stop()
         try:
             stored = stored_digests({node.name: node.data for node in self.cluster.nodes.values()})
         except (QuorateError, OSError) as error:

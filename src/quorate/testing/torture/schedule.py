@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from quorate.errors import InvalidArgument
 
-__all__ = ["ALONE", "BESIDE", "FAULTS", "GROUPS", "PlannedFault", "draw_schedule", "parse_faults"]
+__all__ = ["ALONE", "BESIDE", "FAULTS", "GROUPS", "THESEUS", "PlannedFault", "draw_schedule", "parse_faults"]
 
 FAULTS: Final[dict[str, str]] = {
     "kill": "kill -9 of one node, which then restarts with the same data",
@@ -44,6 +44,9 @@ FAULTS: Final[dict[str, str]] = {
     "membership": "a member is added, and another one removed",
 }
 """Every kind of fault, with a description for users."""
+
+THESEUS: Final = "theseus"
+"""The fault that has no schedule: see :mod:`quorate.testing.torture.theseus`."""
 
 GROUPS: Final[dict[str, tuple[str, ...]]] = {
     "processes": (
@@ -99,10 +102,12 @@ def parse_faults(faults: str | Iterable[str]) -> tuple[str, ...]:
             kinds |= set(GROUPS[name])
         elif name in FAULTS:
             kinds.add(name)
+        elif name == THESEUS:
+            raise InvalidArgument(f"the fault {name!r} needs a cluster of its own: run it without other faults")
         elif name not in ("none", ""):
             raise InvalidArgument(
                 f"unknown fault {name!r}: expected all, none, a group ({', '.join(GROUPS)}) or a fault "
-                f"({', '.join(FAULTS)})"
+                f"({', '.join([*FAULTS, THESEUS])})"
             )
     return tuple(kind for kind in FAULTS if kind in kinds)
 
