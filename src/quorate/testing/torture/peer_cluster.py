@@ -6,6 +6,7 @@ All nodes have the same port, each at its own loopback address, as containers do
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import ipaddress
 import itertools
 import random
@@ -31,6 +32,9 @@ FIRST_HOST: Final = ipaddress.IPv4Address("127.0.0.2")
 @final
 class PeerCluster(Cluster):
     """Nodes that find each other through ``name``. Without one, each gets the addresses that exist at its start."""
+
+    config = dataclasses.replace(Cluster.config, election_timeout_min_ms=400, election_timeout_max_ms=700)
+    """Nine nodes share this machine with processes that are starting."""
 
     def __init__(self, count: int, directory: Path, name: host.HostName | None, seed: int) -> None:
         self.name: Final = name
