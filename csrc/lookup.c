@@ -7,6 +7,7 @@
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <time.h>
 
 struct lookup {
     pthread_mutex_t lock;
@@ -26,6 +27,13 @@ static void destroy(lookup *request) {
     free(request);
 }
 
+/* Return a number that differs from one lookup to the next. */
+static size_t varying_number(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (size_t)now.tv_nsec / 1000;
+}
+
 static void *run(void *context) {
     lookup *request = context;
     system_thread_name(pthread_self(), "quorate-lookup");
@@ -34,8 +42,11 @@ static void *run(void *context) {
     int reason = getaddrinfo(request->host, request->port, &hints, &list);
     int count = 0;
     net_address addresses[LOOKUP_FOUND_MAX];
-    for (struct addrinfo *info = reason ? NULL : list; info && count < LOOKUP_FOUND_MAX; info = info->ai_next) {
-        if (info->ai_addrlen > sizeof addresses->storage) continue;
+    size_t total = 0, position = varying_number();
+    for (struct addrinfo *info = reason ? NULL : list; info; info = info->ai_next) total++;
+    /* If not all addresses fit, each lookup takes another part. The resolver may always put the same dead ones first. */
+    for (struct addrinfo *info = reason ? NULL : list; info; info = info->ai_next) {
+        if (position++ % total >= LOOKUP_FOUND_MAX || info->ai_addrlen > sizeof addresses->storage) continue;
         memset(&addresses[count], 0, sizeof *addresses);
         memcpy(&addresses[count].storage, info->ai_addr, info->ai_addrlen);
         addresses[count++].length = (uint32_t)info->ai_addrlen;

@@ -82,10 +82,10 @@ class FakeNode:
         self.listener.close()
         self.cut()
 
-    def restart(self) -> None:
+    def restart(self, host: str = "127.0.0.1") -> None:
         """Listen on the same port again, after :meth:`stop`."""
         self._stopped = False
-        self.listener = socket.create_server(("127.0.0.1", self.port))
+        self.listener = socket.create_server((host, self.port))
         threading.Thread(target=self._accept, args=(self.listener,), daemon=True).start()
 
     def cut(self) -> None:

@@ -73,21 +73,44 @@ cdef int choose_follower(ClientLoop *loop, uint64_t now) noexcept nogil:
     return 0
 
 
+cdef inline bint is_needed(ClientLoop *loop, int slot) noexcept nogil:
+    cdef NodeConnection *connection = &loop.connections[slot]
+    return slot == loop.follower_connection or connection.in_flight or (loop.leader and connection.node == loop.leader)
+
+
+cdef int free_slot(ClientLoop *loop, bint is_for_leader, uint64_t now) except -1 nogil:
+    """Return whether another connection fits, if necessary in place of an idle one. A search can use all slots."""
+    cdef NodeConnection *connection
+    cdef int slot, spare = -1
+    for slot in range(CONNECTIONS_MAX):
+        connection = &loop.connections[slot]
+        if connection.state == CONNECTION_FREE:
+            return True
+        if not is_needed(loop, slot) and (is_for_leader or (is_open(connection) and now >= connection.used_at + IDLE_US)):
+            spare = slot
+    if spare >= 0:
+        connection_close(loop, spare, ERROR_NONE, 0, now)
+    return spare >= 0
+
+
 cdef int close_idle(ClientLoop *loop, uint64_t now, uint64_t *due) except -1 nogil:
     """Close idle connections to nodes that are not needed, and forget endpoints that no node announces any more."""
     cdef NodeConnection *connection
-    cdef Endpoint *endpoint
     cdef int slot
-    cdef size_t i
     for slot in range(CONNECTIONS_MAX):
         connection = &loop.connections[slot]
-        if (connection.state != CONNECTION_OPEN or slot == loop.follower_connection or connection.node == loop.leader
-                or connection.in_flight):
+        if connection.state != CONNECTION_OPEN or is_needed(loop, slot):
             continue
         if now >= connection.used_at + IDLE_US:
             connection_close(loop, slot, ERROR_NONE, 0, now)
         else:
             due[0] = min(due[0], connection.used_at + IDLE_US)
+    return forget_former_members(loop)
+
+
+cdef int forget_former_members(ClientLoop *loop) except -1 nogil:
+    cdef Endpoint *endpoint
+    cdef size_t i
     for i in range(loop.endpoints.size()):
         endpoint = &loop.endpoints[i]
         if (endpoint.used and not endpoint.configured and not endpoint.announced and endpoint.connection < 0
@@ -136,6 +159,7 @@ cdef uint64_t connections_maintain(ClientLoop *loop, uint64_t now) except? 0 nog
             if endpoint.retry_at > now:
                 due = min(due, endpoint.retry_at)
                 continue
+            free_slot(loop, True, now)
             endpoint_connect(loop, i, now)
             if endpoint.connection < 0 and endpoint.name_lookup == NULL:
                 due = min(due, endpoint.retry_at)  # it failed at once
@@ -146,7 +170,8 @@ cdef uint64_t connections_maintain(ClientLoop *loop, uint64_t now) except? 0 nog
         at = max(loop.endpoints[next_endpoint].retry_at, loop.next_attempt_at)
         if at <= now:
             loop.next_attempt_at = now + ATTEMPT_INTERVAL_US
-            endpoint_connect(loop, next_endpoint, now)
+            if free_slot(loop, False, now):
+                endpoint_connect(loop, next_endpoint, now)
             at = loop.next_attempt_at
         due = min(due, at)
     choose_follower(loop, now)
@@ -205,10 +230,20 @@ cdef int members_decode(ClientLoop *loop, const uint8_t *at, const uint8_t *end,
     if at != end:
         return 0
     loop.members.swap(members)
+    members_add_endpoints(loop, &members)
     return 1
 
 
-cdef int members_add_endpoints(ClientLoop *loop) except -1 nogil:
+cdef bint is_listed(const vector[KnownMember] *members, const KnownMember *member) noexcept nogil:
+    """Whether a list has this member at this address."""
+    cdef size_t i
+    for i in range(members.size()):
+        if members.const_data()[i].id == member.id:
+            return members.const_data()[i].address == member.address
+    return False
+
+
+cdef int members_add_endpoints(ClientLoop *loop, const vector[KnownMember] *previous) except -1 nogil:
     cdef KnownMember *member
     cdef size_t i
     cdef int number
@@ -219,9 +254,13 @@ cdef int members_add_endpoints(ClientLoop *loop) except -1 nogil:
         if member.address.empty():
             continue
         number = endpoint_add(loop, member.address.data(), member.address.size(), False)
+        if number < 0:  # a client without a connection to the leader keeps old addresses until it needs their room
+            forget_former_members(loop)
+            number = endpoint_add(loop, member.address.data(), member.address.size(), False)
         if number >= 0:
             loop.endpoints[number].announced = True
-            if loop.endpoints[number].node == 0:
+            # An address can pass to another node. But a mere repetition does not overrule what the client has seen there.
+            if loop.endpoints[number].node == 0 or not is_listed(previous, member):
                 loop.endpoints[number].node = member.id
     loop.topology_changed = True
     return 0
@@ -252,7 +291,6 @@ cdef int process_topology(ClientLoop *loop, uint32_t slot, const frame *message,
             return ERROR_DAMAGED
         loop.members_term = term
         loop.members_applied = applied
-        members_add_endpoints(loop)
     if not loop.cluster_known:
         memcpy(loop.cluster, at + CLUSTER_AT, 16)
         loop.cluster_known = True
