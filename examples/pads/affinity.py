@@ -13,9 +13,9 @@ import asyncio
 import contextvars
 import logging
 import uuid
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AsyncExitStack, aclosing, suppress
-from typing import Any
+from typing import Any, cast
 
 import anyio
 from anyio.streams.memory import MemoryObjectSendStream
@@ -46,7 +46,7 @@ class Connections(q.Component[str]):
         self.handlers: set[asyncio.Task[None]] = set()
 
     @q.stream
-    async def serve(self, id: str, scope: dict[str, Any]) -> AsyncGenerator[dict[str, Any] | None, None]:
+    async def serve(self, id: str, scope: dict[str, Any]) -> AsyncIterator[dict[str, Any] | None]:
         """Yield None once `deliver` works, and then the app's messages, with None as a heartbeat."""
         inbox, incoming = anyio.create_memory_object_stream[Message](BUFFERED_MESSAGES)
         outbox, outgoing = anyio.create_memory_object_stream[Message](BUFFERED_MESSAGES)
@@ -148,7 +148,8 @@ async def forward(owner: Connections, scope: Scope, receive: Receive, send: Send
 
     async def to_client() -> None:
         nonlocal last_sent
-        async with aclosing(owner.serve(id, {name: scope[name] for name in SCOPE_FIELDS & scope.keys()})) as stream:
+        stream = owner.serve(id, {name: scope[name] for name in SCOPE_FIELDS & scope.keys()})
+        async with aclosing(cast("AsyncGenerator[Any, None]", stream)):
             async for message in stream:
                 is_open.set()
                 if message:
