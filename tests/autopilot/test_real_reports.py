@@ -47,3 +47,14 @@ def test_console_shows_learners_and_raises_no_alarm_for_a_silent_one(fleet):
     until(lambda: console(fleet, "a")[0] == {"a": "leader", "b": "learner"}, PATIENCE)
     fleet.kill("b")
     until(lambda: console(fleet, "a") == ({"a": "leader", "b": "silent learner"}, ""), PATIENCE)
+
+
+def test_person_adds_a_node_with_peers_under_its_own_id_while_the_policy_waits(fleet):
+    with quorate.Node("a", listen="127.0.0.1:0", data_dir=fleet.folder / "a") as first, first.client() as client:
+        client.put("key", b"kept", timeout=PATIENCE)
+        fleet.start("b", peers=first.address)
+        fleet.waits("b", "once all members have the setting")
+        client.add_member("b", fleet.address("b"), timeout=PATIENCE)
+        assert fleet.card("b")["id"] in {member.id for member in client.members()}
+        fleet.wait_ready("b")
+        assert fleet.get("b") == b"kept"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, final
 from quorate.engine.addresses import Address
 from quorate.engine.slot import Turn
 from quorate.errors import ConfigError
-from quorate.node.joining import Welcome, exchange
+from quorate.node.joining import BULLETIN_LABEL, Welcome, exchange
 from quorate.node.membership import REQUEST_MEMBERS
 
 if TYPE_CHECKING:
@@ -23,7 +23,6 @@ __all__ = ["Bulletin", "read_bulletin"]
 QUESTION: Final = bytes([32])
 """The body of REQUEST_MEMBERS that asks for the bulletin. A message may follow."""
 MARK: Final = b"QBUL"
-LABEL: Final = "bulletin"
 REFUSAL_BYTES_MAX: Final = 255
 
 
@@ -69,7 +68,7 @@ def read_bulletin(
     A ``message`` is left for the node's Python code, and needs the rights of an operator. Raises ConfigError,
     AccessDenied or OSError.
     """
-    welcome, result = exchange(address, secret, REQUEST_MEMBERS, QUESTION + message, seconds, LABEL)
+    welcome, result = exchange(address, secret, REQUEST_MEMBERS, QUESTION + message, seconds, BULLETIN_LABEL)
     if result is None or not result.startswith(MARK):
         return welcome, {}
     try:

@@ -22,7 +22,7 @@ from quorate.storage._storage import checksum
 if TYPE_CHECKING:
     from quorate.engine._engine import Channel, Secret
 
-__all__ = ["TurnedAway", "Welcome", "exchange", "learn", "send_request"]
+__all__ = ["BULLETIN_LABEL", "TurnedAway", "Welcome", "exchange", "learn", "send_request"]
 
 KIND_CLIENT: Final = 3
 KIND_WELCOME: Final = 4
@@ -32,6 +32,8 @@ KIND_REFUSAL: Final = 10
 OUTCOME_DONE: Final = 1
 OUTCOME_DENIED: Final = 20
 LABEL: Final = "joining"
+BULLETIN_LABEL: Final = "bulletin"
+"""A node that refuses clients still welcomes a connection with this label."""
 ANSWER_HEAD: Final = struct.Struct("<QBQQQ")
 """The header of an answer: request id, outcome, index, term and leader."""
 REFUSED_FOR_NOW: Final = 3

@@ -27,7 +27,7 @@ from quorate.errors import (
     RequestTimeout,
 )
 from quorate.limits import NODE_NAME_MAX
-from quorate.node.joining import ask_one, exchange
+from quorate.node.joining import BULLETIN_LABEL, TurnedAway, ask_one, exchange
 from quorate.node.memory import describe_shortage
 from quorate.storage.directory import Identity
 
@@ -87,7 +87,13 @@ def read_status(address: str, secret: Secret | None) -> dict[str, Any]:
 def _id_at(address: str, name: str, secret: Secret | None) -> int:
     """Return the id of the node at an address, if it answers. A first member without its data still has its old id."""
     with contextlib.suppress(QuorateError, OSError):
-        welcome = ask_one(parse_address(address), secret)
+        try:
+            welcome = ask_one(parse_address(address), secret)
+        except TurnedAway:  # a node with `peers` takes no clients until it is a member
+            welcome, _ = exchange(
+                parse_address(address), secret, REQUEST_MEMBERS, OWN_VIEW, ASK_SECONDS, BULLETIN_LABEL
+            )
+            return welcome.node if welcome.node in RANDOM_IDS else member_id(name)
         if (welcome.node, name) in ((id, known) for id, known, _, _ in welcome.members):
             return welcome.node
     return member_id(name)
