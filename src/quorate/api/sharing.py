@@ -150,8 +150,12 @@ class Sharing:
     def _hear(self, notice: tuple[object, ...]) -> None:
         if notice != ("state", "stopped"):
             return
+        while self._node.is_live and not self._node.running:  # it restarts by itself, as for a recovery
+            time.sleep(0.01)
         with self._turn:
-            if self.wanted:  # it has failed, for example because its disk is full
+            if self._node.running:
+                dispatcher_of(self._node._running()).listen(self._hear)
+            elif self.wanted:  # it has failed, for example because its disk is full
                 self._give_back()
                 self._wait()
 

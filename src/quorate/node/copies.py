@@ -27,10 +27,11 @@ ASK_SECONDS: Final = 1.0
 """How long a starting node waits for an answer from its previously recorded address, including the DNS lookup."""
 
 
-def check_copy(stored: Membership, id: int, address: str, listening: str, secret: Secret | None) -> bool:
+def check_copy(stored: Membership, id: int, address: str | None, listening: str, secret: Secret | None) -> bool:
     """Return whether a starting node is a copy that can run on its own, once it has recorded its new ``address``.
 
-    Only the copy of a cluster with one member can do so. Raises ConfigError for any other copy.
+    Only the copy of a cluster with one member can do so, and only with an ``address``.
+    Raises ConfigError for any other copy.
     """
     own = stored.find(id)
     if own is None or not own.incarnation or own.address in ("", listening):
@@ -47,11 +48,12 @@ def check_copy(stored: Membership, id: int, address: str, listening: str, secret
     thread.join(ASK_SECONDS)
     if not has_answered.is_set():
         return False
-    if len(stored.members) == 1 and address != own.address:
+    if len(stored.members) == 1 and address not in (None, own.address):
         return True
     raise ConfigError(
         f"the data directory is a copy of that of the member {own.name}, which runs at {own.address}: stop that node "
-        "to move it, or make the copy a cluster of its own with `quorate recover DIRECTORY --force-new-cluster`"
+        "to move it, or make the copy a cluster of its own with `quorate recover DIRECTORY --force-new-cluster`. "
+        "A further member needs an empty directory"
     )
 
 

@@ -269,7 +269,8 @@ class _Watch:
         for sighting in self._ask(addresses):
             if not sighting.is_founded:
                 continue
-            if not sighting.is_apart_from(own):
+            is_copy = sighting.welcome.node == placement.id and sighting.address in self._lookout.further_addresses
+            if not is_copy and not sighting.is_apart_from(own):
                 self._trusted_until[sighting.address] = now + TRUST_SECONDS
             elif is_in_our_place(sighting):
                 others.append(sighting)

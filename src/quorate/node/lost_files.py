@@ -29,7 +29,7 @@ def describe_loss(loss: str, address: str) -> str:
     return (
         f"{loss}, so the node neither votes nor acknowledges writes. Its memory may be the last copy of the data: "
         f"before you stop it, run `quorate snapshot save --url {url} FILE`. If the other members have a leader, remove "
-        "this one and add it again with an empty directory and --join; otherwise restore FILE"
+        "this one and add it again with an empty directory, and with --peers or --join; otherwise restore FILE"
     )
 
 

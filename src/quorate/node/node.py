@@ -250,7 +250,7 @@ class NativeNode:
         try:
             stored = Membership.decode(run.member_list())
             is_copy = self._listen_address and check_copy(
-                stored, self.id, self.address, self._listen_address, self._secret
+                stored, self.id, self._address_as_copy(), self._listen_address, self._secret
             )
             if self.lookout is not None and self._listen_address:
                 self.lookout.begin(run, self._placement(), self.bulletin)
@@ -260,6 +260,10 @@ class NativeNode:
         except BaseException:
             run.stop()
             raise
+
+    def _address_as_copy(self) -> str | None:
+        """Return where this node runs if it is a copy of a running sole member, or None if it must not run then."""
+        return self.address
 
     def _placement(self) -> Placement:
         listed = {str(address): name for name, address in self.first_members.values() if name != self.name}

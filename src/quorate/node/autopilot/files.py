@@ -83,7 +83,8 @@ def prepare(directory: DataDirectory, name: str, random: Random) -> Record:
         else:  # it has the id of a list of members, which may never have founded a cluster
             record = new_record(name, random)._replace(abandons=cluster)
             save_record(path, record)
-    if record is None:
+    # Nobody relies on an id that has promised nothing, and the directory may be a copy, as in a machine's image.
+    if record is None or record == Record(record.id, record.name):
         record = new_record(name, random)
     elif identity is None and record.has_log:  # with its old id, it could vote twice in one term
         record = new_record(name, random)._replace(cluster=record.cluster, predecessors=record.predecessors)

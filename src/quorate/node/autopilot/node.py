@@ -134,6 +134,9 @@ class PeerNode(NativeNode):
         endpoints = {founder.id: encode_endpoint(founder.name, founder.address) for founder in founders}
         return [founder.id for founder in founders], {self.id: encode_endpoint(self.name, self.address), **endpoints}
 
+    def _address_as_copy(self) -> None:
+        """Refuse to run as a copy, which would lead a second cluster with the same id among the same peers."""
+
     def _start_thread(self) -> None:
         ticket = 0 if self._runner is None else self._runner.pilot.card.recovery
         listening = self.first_members[self.id][1]

@@ -18,6 +18,7 @@ import math
 from random import Random
 from typing import Final, final
 
+from quorate.errors import StorageError
 from quorate.limits import MEMBERS_MAX
 from quorate.node.autopilot import founding, recovery
 from quorate.node.autopilot.documents import RANDOM_IDS, Card, Message, Record
@@ -108,7 +109,10 @@ class Pilot:
         before = self.record
         pause = self._govern(view, now)
         if self.phase is Phase.EMPTY:
-            waits_for = self._find_or_found(now)
+            try:
+                waits_for = self._find_or_found(now)
+            except (OSError, StorageError) as error:
+                waits_for = f"its disk to accept a write ({error})"
         else:
             waits_for = self._follow(view, now) if self._leaderless_since is None else self._search(view, now)
             self._pass_on_findings(view)
@@ -155,8 +159,9 @@ class Pilot:
         )
 
     def _enter(self, record: Record, reason: str) -> None:
-        self._host.log(logging.INFO, f"{reason}; its id is {record.cluster}")
         self._host.enter(record)
+        self._host.log(logging.INFO, f"{reason}; its id is {record.cluster}")
+        self._warn_at = math.inf  # the next wait is a new one
         self.record, self.phase = record._replace(has_log=True), Phase.JOINING
 
     def _save(self, record: Record) -> None:
@@ -183,7 +188,7 @@ class Pilot:
         survey.ask(leader_addresses, now, survey.pace(now))
         if leaders:
             return self._apply_to(leaders[-1])
-        silent = recovery.missing_majority(self.card, cards, view.membership)
+        silent = recovery.missing_majority(self.card, [card for _, card in survey.cards()], view.membership)
         if silent and _is_member(view) and survey.has_asked(self._all_addresses(view)):
             address = survey.own_address
             url = address if address.startswith("unix:") else f"quorate://{address}"
@@ -379,6 +384,8 @@ def _joined(record: Record, member: Card) -> Record:
 
 def _are_rivals(one: Card, other: Card) -> bool:
     """Return whether two nodes have the data of two clusters, and neither is about to follow the other."""
+    if one.id == one.leader == other.id == other.leader and one.run != other.run:
+        return True  # two copies of one directory both lead
     if one.cluster == other.cluster or not (one.has_data and other.has_data):
         return False
     return not any(old.cluster in new.predecessors and not old.leader for old, new in ((one, other), (other, one)))

@@ -12,7 +12,8 @@ __all__ = ["find_objection", "living_clusters", "missing_majority"]
 
 def missing_majority(own: Card, cards: Sequence[Card], membership: Membership) -> list[str]:
     """Return the names of the silent voters if the others may be too few for a majority, and otherwise none."""
-    running = {card.id for card in (own, *cards) if card.cluster == own.cluster}
+    # A founder shows no cluster until it has opened its log.
+    running = {card.id for card in (own, *cards) if card.cluster in ("", own.cluster)}
     voters = [member for member in membership.members if member.role != "learner"]
     silent = [voter.name for voter in voters if voter.id not in running]
     return sorted(silent) if 2 * len(silent) >= len(voters) or membership.joint else []
