@@ -15,7 +15,7 @@ RUN useradd --no-log-init --create-home --uid 10001 quorate \
 
 # Replace these three lines for your own app.
 WORKDIR /app
-COPY examples/auction/auction.py /app/
+COPY examples/auction/auction.py examples/auction/embedded.py /app/
 ENV AUCTION_REPORTS=/data/reports.txt
 
 USER 10001:10001

@@ -9,7 +9,7 @@ x-quorate: &quorate
   build:
     context: ../..
     dockerfile: examples/deploy/Dockerfile
-  init: true
+  read_only: true
   restart: unless-stopped
 
 x-ready: &ready
@@ -21,11 +21,13 @@ x-ready: &ready
 x-node: &node
   <<: *quorate
   environment:
-    QUORATE_MEMBERS: a=node-a:7400,b=node-b:7400,c=node-c:7400
-    QUORATE_LISTEN: 0.0.0.0:7400
+    QUORATE_PEERS: node-a:7400,node-b:7400,node-c:7400
+    QUORATE_URL: &url quorate://node-a:7400,node-b:7400,node-c:7400  # for `docker compose exec node-a quorate status`
     QUORATE_HTTP: 0.0.0.0:7480
     QUORATE_DATA_DIR: /data/quorate
     QUORATE_SECRET: /secrets/cluster/key
+  # A node takes up to 10 seconds to hand its vote on.
+  stop_grace_period: 15s
   healthcheck: *ready
   depends_on:
     secrets: {condition: service_completed_successfully}
@@ -76,9 +78,9 @@ services:
   worker:
     <<: *quorate
     # A worker advertises the address from which it reaches the cluster, which is that of its container.
-    command: [quorate, app, run, "auction:app", --http, "0.0.0.0:7480"]
+    command: [quorate, app, run, "auction:app", --http, "0.0.0.0:7480", --wait, inf]
     environment:
-      QUORATE_URL: &url quorate://node-a:7400,node-b:7400,node-c:7400
+      QUORATE_URL: *url
       QUORATE_SECRET: /secrets/auction/key
       QUORATE_APP_STORE: postgresql://auction@postgres/auction
       PGPASSWORD: *password
@@ -96,7 +98,7 @@ services:
 
   console:
     <<: *quorate
-    command: [quorate, console, --listen, "0.0.0.0:7490", --insecure]
+    command: [quorate, console, --listen, "0.0.0.0:7490", --insecure, --wait, inf]
     environment:
       QUORATE_URL: *url
       QUORATE_SECRET: /secrets/console/key

@@ -1,9 +1,30 @@
-# Workers of examples/auction with PostgreSQL alone: no nodes and no volumes. Use it instead of the other two manifests.
-# Replace the image with yours (see Dockerfile), and write the database's URL to a file, such as
+# Generated from the chart by tools/render_manifests.py. Replace the image with yours (see Dockerfile).
+# Workers of examples/auction with PostgreSQL alone. Write the database's URL to the file `url`, such as
 # postgresql://auction:PASSWORD@db.example/auction?sslmode=verify-full&sslrootcert=system&max_lease=10
-# kubectl create secret generic auction-database --from-file=url
-# kubectl apply -f kubernetes-postgres.yaml
-# Workers need no Service: callers find their addresses in the database.
+#   kubectl create secret generic auction-database --from-file=url
+#   kubectl apply -f kubernetes-postgres.yaml
+---
+# Only workers, and pods with the label calls-auction, may connect to the workers' ports.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: auction
+spec:
+  podSelector:
+    matchLabels: {app: auction}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app: auction}
+        - podSelector:
+            matchLabels: {calls-auction: "true"}
+      ports:
+        - port: calls
+    - ports:
+        - port: http  # probes and metrics
+---
+# A drain takes one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -11,117 +32,89 @@ metadata:
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels:
-      app: auction
+    matchLabels: {app: auction}
 ---
-# Only workers, and pods with the label calls-auction, may connect to the workers' ports.
-# Other pods reach them more slowly, through the database.
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: auction
-spec:
-  podSelector:
-    matchLabels:
-      app: auction
-  policyTypes: [Ingress]
-  ingress:
-    - from:
-        - podSelector:
-            matchLabels:
-              app: auction
-        - podSelector:
-            matchLabels:
-              calls-auction: "true"
-      ports:
-        - port: calls
-    - ports:
-        - port: http  # probes and metrics
----
+# Workers need no Service: callers find their addresses in the store.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: auction
 spec:
-  # Allow eight connections to the database for each worker, and for the one that a rollout adds.
   replicas: 3
   # An old worker stops only after its replacement has joined.
   strategy:
-    rollingUpdate:
-      maxSurge: 1
-      maxUnavailable: 0
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
-    matchLabels:
-      app: auction
+    matchLabels: {app: auction}
   template:
     metadata:
-      labels:
-        app: auction
+      labels: {app: auction}
     spec:
-      # On SIGTERM a worker takes up to 30 seconds to hand over its keys. It needs no preStop hook.
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      # On SIGTERM a worker hands over its keys. It needs no preStop hook.
       terminationGracePeriodSeconds: 45
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels:
-              app: auction
-      automountServiceAccountToken: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        seccompProfile:
-          type: RuntimeDefault
+            matchLabels: {app: auction}
       containers:
         - name: worker
           image: example.org/quorate:0.8.0
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
           command: [quorate, app, run, "auction:app"]
           args:
             - --listen=0.0.0.0:7500
             - --advertise=$(POD_IP)
-            - --http=0.0.0.0:7480  # "--http=[::]:7480" if pods have IPv6 addresses
+            - --http=0.0.0.0:7480
+            - --wait=inf
+            - --ttl=10
+            - --stop-seconds=30
             - --log-format=json
           env:
             - name: POD_IP
               valueFrom:
-                fieldRef:
-                  fieldPath: status.podIP
+                fieldRef: {fieldPath: status.podIP}
             - name: QUORATE_URL
               valueFrom:
-                secretKeyRef:
-                  name: auction-database
-                  key: url
+                secretKeyRef: {name: auction-database, key: url}
           ports:
-            - name: calls
-              containerPort: 7500
-            - name: http
-              containerPort: 7480
-          # The port opens after the app has been imported.
+            - {name: calls, containerPort: 7500}
+            - {name: http, containerPort: 7480}
+          # Without a majority no pod is ready, so a probe that restarts a pod must ask /live.
           startupProbe:
-            httpGet:
-              path: /live
-              port: 7480
+            httpGet: {path: /live, port: 7480}
             periodSeconds: 2
-            timeoutSeconds: 5
-            failureThreshold: 60
-          # /live waits up to 3 seconds for the event loop.
+            timeoutSeconds: 10
+            failureThreshold: 300
+          # A restart does not help a pod on a busy machine, so it takes a minute of silence.
           livenessProbe:
-            httpGet:
-              path: /live
-              port: 7480
-            timeoutSeconds: 5
+            httpGet: {path: /live, port: 7480}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
           readinessProbe:
-            httpGet:
-              path: /ready
-              port: 7480
-            periodSeconds: 5
-            timeoutSeconds: 5
+            httpGet: {path: /ready, port: 7480}
+            periodSeconds: 3
+            timeoutSeconds: 10
           resources:
             requests:
               cpu: 250m
               memory: 256Mi
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities:
-              drop: [ALL]
+          volumeMounts:
+            - {name: scratch-0, mountPath: /tmp}
+            - {name: scratch-1, mountPath: /data}
+      volumes:
+        - {name: scratch-0, emptyDir: {}}
+        - {name: scratch-1, emptyDir: {}}

@@ -1,8 +1,19 @@
-# Three nodes in Kubernetes. Replace the image with yours (see Dockerfile), then:
-# quorate secret new cluster.key
-# kubectl create secret generic quorate --from-file=cluster.key
-# kubectl apply -f kubernetes.yaml
-# Clients in the same namespace connect to quorate://quorate-0.quorate:7400,quorate-1.quorate:7400,quorate-2.quorate:7400
+# Generated from the chart by tools/render_manifests.py. Replace the image with yours (see Dockerfile).
+# Three nodes, which clients in the same namespace reach at quorate://quorate:7400.
+#   quorate secret new cluster.key
+#   kubectl create secret generic quorate --from-file=cluster.key
+#   kubectl apply -f kubernetes.yaml
+---
+# A drain takes one pod at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: quorate
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: quorate}
+---
 apiVersion: v1
 kind: Service
 metadata:
@@ -11,22 +22,9 @@ spec:
   clusterIP: None
   # The nodes have to find each other before any of them is ready.
   publishNotReadyAddresses: true
-  selector:
-    app: quorate
+  selector: {app: quorate}
   ports:
-    - name: quorate
-      port: 7400
----
-# Keeps a majority running while machines are drained.
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: quorate
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      app: quorate
+    - {name: quorate, port: 7400}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -38,74 +36,88 @@ spec:
   # Start all pods at once. By default the second waits until the first is ready, which needs a majority.
   podManagementPolicy: Parallel
   selector:
-    matchLabels:
-      app: quorate
+    matchLabels: {app: quorate}
   template:
     metadata:
-      labels:
-        app: quorate
+      labels: {app: quorate}
     spec:
-      # Two nodes on one machine would fail together. Remove this rule to try the file on fewer than three machines.
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      # A node hands its vote on within 10 seconds. A worker in the same process takes up to 30 before that.
+      terminationGracePeriodSeconds: 45
+      # Two nodes on one machine would fail together.
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels:
-                  app: quorate
-      automountServiceAccountToken: false
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        # The group that owns the volume and the secret.
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
+                matchLabels: {app: quorate}
       containers:
         - name: quorate
           image: example.org/quorate:0.8.0
-          command: [quorate, serve]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          command:
+            - quorate
+            - serve
+            - --log-format=json
+            - --raft=heartbeat_ms=100
+            - --raft=election_timeout_min_ms=1000
+            - --raft=election_timeout_max_ms=2000
           env:
-            - name: QUORATE_NAME
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            - name: QUORATE_MEMBERS
-              value: quorate-0=quorate-0.quorate:7400,quorate-1=quorate-1.quorate:7400,quorate-2=quorate-2.quorate:7400
+            - name: QUORATE_PEERS
+              value: quorate:7400
+            - name: QUORATE_SIZE
+              value: "3"
             - name: QUORATE_LISTEN
-              value: 0.0.0.0:7400
+              value: "0.0.0.0:7400"
+            - name: QUORATE_HTTP
+              value: "0.0.0.0:7480"
             - name: QUORATE_SECRET
               value: /secret/cluster.key
             - name: QUORATE_DATA_DIR
               value: /data/quorate
-            - name: QUORATE_HTTP
-              value: 0.0.0.0:7480
+            # For commands such as `kubectl exec quorate-0 -- quorate status`.
+            - name: QUORATE_URL
+              value: quorate://quorate:7400
           ports:
-            - containerPort: 7400
-            - containerPort: 7480
+            - {name: quorate, containerPort: 7400}
+            - {name: http, containerPort: 7480}
+          # Without a majority no pod is ready, so a probe that restarts a pod must ask /live.
+          startupProbe:
+            httpGet: {path: /live, port: 7480}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 300
+          # A restart does not help a pod on a busy machine, so it takes a minute of silence.
           livenessProbe:
-            httpGet:
-              path: /live
-              port: 7480
-          # Without a majority no pod is ready. Never use /ready as a liveness probe.
+            httpGet: {path: /live, port: 7480}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
           readinessProbe:
-            httpGet:
-              path: /ready
-              port: 7480
-            timeoutSeconds: 2
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities:
-              drop: [ALL]
+            httpGet: {path: /ready, port: 7480}
+            periodSeconds: 3
+            timeoutSeconds: 10
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 500m
+              memory: 1Gi
           volumeMounts:
-            - name: data
-              mountPath: /data
-            - name: secret
-              mountPath: /secret
-              readOnly: true
+            - {name: data, mountPath: /data}
+            - {name: cluster-secret, mountPath: /secret, readOnly: true}
       volumes:
-        - name: secret
+        - name: cluster-secret
           secret:
             secretName: quorate
             defaultMode: 0440
@@ -115,5 +127,4 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          requests:
-            storage: 10Gi
+          requests: {storage: 10Gi}

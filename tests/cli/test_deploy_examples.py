@@ -25,6 +25,18 @@ def documents() -> dict[str, Any]:
 def test_all_files_name_the_image_of_this_version() -> None:
     text = "".join(path.read_text() for path in (DEPLOY / "Dockerfile", *DEPLOY.glob("*.yaml")))
     assert set(re.findall(r"example\.org/quorate:(\S+)", text)) == {__version__}
+    assert yaml.safe_load((DEPLOY / "chart/Chart.yaml").read_text())["version"] == __version__
+
+
+@pytest.mark.parametrize("name", sorted(path.name for path in DEPLOY.glob("kubernetes*.yaml")))
+def test_pods_reserve_resources_and_are_not_restarted_for_being_slow_or_unready(name: str) -> None:
+    *_, workload = yaml.safe_load_all((DEPLOY / name).read_text())
+    [container] = workload["spec"]["template"]["spec"]["containers"]
+    assert container["resources"]["requests"].keys() == {"cpu", "memory"}
+    for probe in container["startupProbe"], container["livenessProbe"]:
+        assert probe["httpGet"]["path"] == "/live"
+        assert probe["timeoutSeconds"] >= 5
+        assert probe["periodSeconds"] * probe["failureThreshold"] >= 60
 
 
 def test_kubernetes_starts_all_pods_together_and_publishes_their_addresses() -> None:
@@ -47,15 +59,15 @@ def test_kubernetes_settings_start_a_node_that_answers_its_probes(tmp_path: Path
     container = documents()["StatefulSet"]["template"]["spec"]["containers"][0]
     settings = {variable["name"]: variable["value"] for variable in container["env"] if "value" in variable}
     own = {
-        "QUORATE_NAME": "quorate-0",
-        "QUORATE_MEMBERS": "quorate-0=unix:a,quorate-1=unix:b,quorate-2=unix:c",
+        "QUORATE_PEERS": "unix:a,unix:b,unix:c",
+        "QUORATE_URL": "unix:a",
         "QUORATE_LISTEN": "unix:a",
         "QUORATE_DATA_DIR": "data",
         "QUORATE_HTTP": "unix:h",
         "QUORATE_SECRET": "cluster.key",
     }
     (tmp_path / "cluster.key").write_text(f"quorate1 cluster {64 * '5'}")
-    assert set(own) <= {*settings, "QUORATE_NAME"}
+    assert set(own) <= set(settings)
     with Command(*container["command"][1:], cwd=tmp_path, **{**settings, **own}) as node:
         node.line("started")
         socket = str(tmp_path / "h")

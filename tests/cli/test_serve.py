@@ -202,14 +202,19 @@ def test_flags_override_the_environment_and_that_overrides_the_file(tmp_path: Pa
     assert started_nodes[-1][1] == {"env": "unix:x"}
 
 
-def test_example_file_is_valid(started_nodes: list[Any]) -> None:
-    serve("--config", str(Path(__file__).parents[2] / "examples" / "deploy" / "quorate.toml"), "--name", "b")
-    name, members, listen, data_dir, durability, insecure, raft, *_ = started_nodes.pop()
-    assert listen is None
-    assert (name, sorted(members), str(data_dir), durability, insecure) == (
-        "b", ["a", "b", "c"], "/var/lib/quorate", "fsync", False,
-    )  # fmt: skip
-    assert raft == RaftConfig()
+def test_example_file_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings: dict[str, Any] = {}
+
+    def make(name: str | None, peers: list[str], **other: Any) -> None:
+        settings.update(other, name=name, peers=peers)
+        raise ConfigError("enough")
+
+    monkeypatch.setattr("quorate.node.autopilot.node.PeerNode", make)
+    serve("--config", str(Path(__file__).parents[2] / "examples" / "deploy" / "quorate.toml"))
+    assert settings["peers"] == ["10.0.0.1:7400", "10.0.0.2:7400", "10.0.0.3:7400"]
+    assert settings["name"] is settings["members"] is settings["listen"] is None
+    assert settings["data_dir"] == Path("/var/lib/quorate")
+    assert (settings["durability"], settings["insecure"], settings["config"]) == ("fsync", False, RaftConfig())
 
 
 def test_environment_variables_are_sufficient(started_nodes: list[Any]) -> None:

@@ -120,7 +120,7 @@ def test_tutorial_from_its_workers_on(page):
 def test_deployment_starts_a_worker_that_becomes_ready(postgres, tmp_path):
     documents = yaml.safe_load_all((TREE / "examples/deploy/kubernetes-postgres.yaml").read_text(encoding="utf-8"))
     pod = next(document for document in documents if document["kind"] == "Deployment")["spec"]["template"]["spec"]
-    assert "volumes" not in pod
+    assert all("emptyDir" in volume for volume in pod["volumes"])
     [container], socket = pod["containers"], tmp_path / "http"
     assert {variable["name"] for variable in container["env"]} == {"POD_IP", "QUORATE_URL"}
     own = {"0.0.0.0:7500": "127.0.0.1:0", "$(POD_IP)": "127.0.0.1", "0.0.0.0:7480": f"unix:{socket}"}

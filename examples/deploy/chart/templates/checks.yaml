@@ -1,0 +1,16 @@
+{{- $usesBackups := or .Values.backup.schedule .Values.restore }}
+{{- if .Values.nodes.enabled }}
+  {{- if and (int .Values.nodes.replicas) (lt (int .Values.nodes.replicas) (int .Values.nodes.size)) }}
+    {{- fail "nodes.replicas is below nodes.size, so voters would be missing: add replicas, or lower the size first" }}
+  {{- else if eq (include "quorate.workersName" .) .Release.Name }}
+    {{- fail "the workers would have the name of the nodes: set workers.deployment, or rename the release" }}
+  {{- else if and $usesBackups (not .Values.backup.claim) }}
+    {{- fail "backup.claim is not set: create a PersistentVolumeClaim for the backups, and give its name" }}
+  {{- else if lt (int .Values.backup.keep) 1 }}
+    {{- fail "backup.keep is below 1, which would delete every backup: give the number of files to keep" }}
+  {{- end }}
+{{- else if not .Values.postgres.secret }}
+  {{- fail "there is no store: set postgres.secret, or nodes.enabled" }}
+{{- else if $usesBackups }}
+  {{- fail "backup.schedule and restore need nodes: back up PostgreSQL with its own tools" }}
+{{- end }}

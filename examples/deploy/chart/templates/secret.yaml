@@ -1,0 +1,12 @@
+{{- if and .Values.nodes.enabled (not .Values.existingSecret) }}
+{{- $former := lookup "v1" "Secret" .Release.Namespace .Release.Name | dig "data" "cluster.key" "" }}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ .Release.Name }}
+  annotations:
+    # The volumes and the clients' grants outlive the release too.
+    helm.sh/resource-policy: keep
+data:
+  cluster.key: {{ $former | default (randBytes 32 | sha256sum | printf "quorate1 cluster %s\n" | b64enc) }}
+{{- end }}

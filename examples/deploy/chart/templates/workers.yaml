@@ -1,0 +1,103 @@
+{{- if and .Values.workers.app (not .Values.restore) }}
+{{- $workers := .Values.workers }}
+{{- $name := include "quorate.workersName" . }}
+{{- $app := include "quorate.appName" . }}
+{{- $derivesGrant := and .Values.nodes.enabled (not $workers.grantSecret) }}
+{{ include "quorate.budget" $name }}
+---
+# Only workers, and pods with the label calls-{{ $name }}, may connect to the workers' ports.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}
+spec:
+  podSelector:
+    matchLabels: {app: {{ $name }}}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app: {{ $name }}}
+        - podSelector:
+            matchLabels: {calls-{{ $name }}: "true"}
+      ports:
+        - port: calls
+    - ports:
+        - port: http  # probes and metrics
+---
+# Workers need no Service: callers find their addresses in the store.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+spec:
+  replicas: {{ $workers.replicas }}
+  # An old worker stops only after its replacement has joined.
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  selector:
+    matchLabels: {app: {{ $name }}}
+  template:
+    metadata:
+      labels: {app: {{ $name }}}
+    spec:
+      {{- include "quorate.pod" . | nindent 6 }}
+      # On SIGTERM a worker hands over its keys. It needs no preStop hook.
+      terminationGracePeriodSeconds: {{ add $workers.stopSeconds 15 }}
+      {{- include "quorate.spread" $name | nindent 6 }}
+      {{- with $workers.pod }}
+      {{- toYaml . | nindent 6 }}
+      {{- end }}
+      {{- if $derivesGrant }}
+      {{- $right := printf "--write=.quorate/app/%s/" $app }}
+      {{- include "quorate.deriveGrant" (dict "root" . "name" $name "right" $right) | nindent 6 }}
+      {{- end }}
+      containers:
+        - name: worker
+          {{- include "quorate.container" . | nindent 10 }}
+          command: [quorate, app, run, {{ quote $workers.app }}]
+          args:
+            - --listen=0.0.0.0:7500
+            - --advertise=$(POD_IP)
+            - --http={{ .Values.listen }}:7480
+            - --wait=inf
+            - --ttl={{ $workers.ttl }}
+            - --stop-seconds={{ $workers.stopSeconds }}
+            - --log-format=json
+            {{- range $workers.args }}
+            - {{ quote . }}
+            {{- end }}
+          env:
+            - name: POD_IP
+              valueFrom:
+                fieldRef: {fieldPath: status.podIP}
+            {{- include "quorate.clientEnv" . | trim | nindent 12 }}
+            {{- with $workers.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - {name: calls, containerPort: 7500}
+            - {name: http, containerPort: 7480}
+          {{- include "quorate.probes" . | nindent 10 }}
+          resources: {{- toYaml $workers.resources | nindent 12 }}
+          volumeMounts:
+            {{- if .Values.nodes.enabled }}
+            - {name: grant, mountPath: /grant, readOnly: true}
+            {{- end }}
+            {{- range $number, $path := $workers.scratch }}
+            - {name: scratch-{{ $number }}, mountPath: {{ $path }}}
+            {{- end }}
+      volumes:
+        {{- if $derivesGrant }}
+        {{- include "quorate.grantVolumes" . | nindent 8 }}
+        {{- else if .Values.nodes.enabled }}
+        - name: grant
+          secret:
+            secretName: {{ $workers.grantSecret }}
+            defaultMode: 0440
+            items: [{key: {{ $app }}.key, path: key}]
+        {{- end }}
+        {{- range $number, $path := $workers.scratch }}
+        - {name: scratch-{{ $number }}, emptyDir: {}}
+        {{- end }}
+{{- end }}

@@ -1,0 +1,86 @@
+# The only value that you must set. Build the image from ../Dockerfile.
+image: ""
+imagePullSecrets: []
+
+# The address on which pods listen. Write "[::]" if they have IPv6 addresses.
+listen: 0.0.0.0
+
+# A Secret of yours with the key `cluster.key`. By default the chart makes one, which outlives the release.
+# Set this if you deploy with `helm template` or Argo CD: they cannot read the former secret, and would replace it.
+existingSecret: ""
+
+nodes:
+  # Without nodes, workers and the console use PostgreSQL alone.
+  enabled: true
+  replicas: 3
+  # How many nodes found the cluster, and the fewest voters that it keeps.
+  size: 3
+  # The id from `quorate status`. With it, empty nodes never found another cluster. Clear it for a restore.
+  cluster: ""
+  # Two nodes on one machine fail together. Turn this off if you have fewer machines than replicas.
+  onePerMachine: true
+  storage: 10Gi
+  storageClass: ""
+  # Pods share processors and disks, so elections wait longer than by default. A killed leader is replaced at once.
+  command:
+    - quorate
+    - serve
+    - --log-format=json
+    - --raft=heartbeat_ms=100
+    - --raft=election_timeout_min_ms=1000
+    - --raft=election_timeout_max_ms=2000
+  # The cluster refuses to grow beyond the memory limit. Set no CPU limit, because a throttled node misses heartbeats.
+  resources:
+    requests: {cpu: 500m, memory: 1Gi}
+    limits: {memory: 1Gi}
+  env: []
+  # Further fields of the pod's spec, such as nodeSelector, tolerations or priorityClassName.
+  pod: {}
+
+postgres:
+  # A Secret whose key `url` has the URL of your database. Beside nodes, the database keeps only the app's state.
+  secret: ""
+
+workers:
+  # MODULE:APP, such as auction:app. Without it there are no workers.
+  app: ""
+  # The name in q.App(...), to which the workers' grant is limited. By default MODULE.
+  name: ""
+  # The name of the Deployment. By default that of the app.
+  deployment: ""
+  # A Secret with a grant in the key NAME.key. By default an init container derives the grant from the cluster's secret.
+  grantSecret: ""
+  replicas: 3
+  # Seconds of silence after which a worker loses its keys.
+  ttl: 10
+  stopSeconds: 30
+  # Further options of `quorate app run`.
+  args: []
+  # The root is read-only. These folders are writable, and last as long as the pod.
+  scratch: [/tmp, /data]
+  resources:
+    requests: {cpu: 250m, memory: 256Mi}
+  env: []
+  pod: {}
+
+console:
+  enabled: false
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+
+backup:
+  # A cron schedule, such as "0 3 * * *". Without it there are no backups.
+  schedule: ""
+  # Your PersistentVolumeClaim for the files. It should not fail together with the nodes' volumes.
+  claim: ""
+  # How many files to keep.
+  keep: 14
+
+# A file in backup.claim. While this is set, nothing runs but a Job that restores the file into the first node's volume.
+restore: ""
+
+# PodMonitors and the rules of alerts.yaml, for the Prometheus Operator.
+alerts:
+  enabled: false
+  # The labels by which your Prometheus selects them.
+  labels: {}

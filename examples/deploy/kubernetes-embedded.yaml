@@ -1,0 +1,125 @@
+# Generated from the chart by tools/render_manifests.py. Replace the image with yours (see Dockerfile).
+# Replicas of examples/auction/embedded.py, each a node and a worker. Scale them to any number from 3 to 64.
+#   quorate secret new cluster.key
+#   kubectl create secret generic auction --from-file=cluster.key
+#   kubectl apply -f kubernetes-embedded.yaml
+---
+# A drain takes one pod at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: auction
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: auction}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: auction
+spec:
+  clusterIP: None
+  # The nodes have to find each other before any of them is ready.
+  publishNotReadyAddresses: true
+  selector: {app: auction}
+  ports:
+    - {name: quorate, port: 7400}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: auction
+spec:
+  serviceName: auction
+  replicas: 3
+  # Start all pods at once. By default the second waits until the first is ready, which needs a majority.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {app: auction}
+  template:
+    metadata:
+      labels: {app: auction}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      # A node hands its vote on within 10 seconds. A worker in the same process takes up to 30 before that.
+      terminationGracePeriodSeconds: 45
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: auction}
+      containers:
+        - name: quorate
+          image: example.org/quorate:0.8.0
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          command:
+            - python
+            - embedded.py
+          env:
+            - name: QUORATE_PEERS
+              value: auction:7400
+            - name: QUORATE_SIZE
+              value: "3"
+            - name: QUORATE_LISTEN
+              value: "0.0.0.0:7400"
+            - name: QUORATE_HTTP
+              value: "0.0.0.0:7480"
+            - name: QUORATE_SECRET
+              value: /secret/cluster.key
+            - name: QUORATE_DATA_DIR
+              value: /data/quorate
+            # For commands such as `kubectl exec auction-0 -- quorate status`.
+            - name: QUORATE_URL
+              value: quorate://auction:7400
+          ports:
+            - {name: quorate, containerPort: 7400}
+            - {name: http, containerPort: 7480}
+          # Without a majority no pod is ready, so a probe that restarts a pod must ask /live.
+          startupProbe:
+            httpGet: {path: /live, port: 7480}
+            periodSeconds: 2
+            timeoutSeconds: 10
+            failureThreshold: 300
+          # A restart does not help a pod on a busy machine, so it takes a minute of silence.
+          livenessProbe:
+            httpGet: {path: /live, port: 7480}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /ready, port: 7480}
+            periodSeconds: 3
+            timeoutSeconds: 10
+          resources:
+            limits:
+              memory: 1Gi
+            requests:
+              cpu: 500m
+              memory: 1Gi
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: cluster-secret, mountPath: /secret, readOnly: true}
+      volumes:
+        - name: cluster-secret
+          secret:
+            secretName: auction
+            defaultMode: 0440
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
