@@ -1,0 +1,11 @@
+"""Real Kubernetes, Docker and systemd on one machine, for the nightly scripts `containers` and `production`.
+
+box.py            a sealed machine for the container runtimes; prepare.sh fills it, and seal.sh closes it
+images.py         Docker, the stand-ins for images that the box cannot pull, and our own image
+kubernetes.py     a cluster, which kubernetes.sh starts, and one namespace in it
+addons.py         the cluster's stand-ins for DNS and volumes
+load.py           starts and questions load_program.py, which checks each acknowledged write and each lock
+scenes.py         what happens to installations in Kubernetes
+docker_scenes.py  Compose, and the Dockerfile's compilation
+8cc7a125/         the manifests of release 0.8.0
+"""
