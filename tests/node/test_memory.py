@@ -1,5 +1,6 @@
 """Reading a memory limit, and fitting the store into it. test_memory_cgroups.py has real limits."""
 
+import dataclasses
 import json
 import random
 
@@ -7,13 +8,15 @@ import pytest
 
 import quorate
 from cli.running import PATIENCE
+from node.clusters import PATIENT, Cluster
 from polling import until
-from quorate.errors import ConfigError, LimitExceeded, Rejected
+from quorate.errors import ConfigError, LimitExceeded, Overloaded, Rejected
 from quorate.node import memory
 from quorate.node.memory import MIB, MemoryBudget, read_memory_limit
 from quorate.node.memory_guard import MemoryRecord, guarding_memory, plan_limit
 from quorate.node.node import NativeNode
 from quorate.node.own_keys import replace_own_key
+from quorate.store import commands
 from quorate.store.views import Status
 
 SMALL = MemoryBudget(64 * MIB)
@@ -117,3 +120,32 @@ def test_full_store_admits_the_keys_of_nodes(first, client):
     assert replace_own_key(first._native.execute, b"own", "[1]", 0) is Status.OK
     assert replace_own_key(first._native.execute, b"own", "[2]", 0) is Status.COMPARE_FAILED
     assert json.loads(client.get("own").value) == [1]
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_log_does_not_outgrow_a_slow_snapshot(tmp_path, role):
+    config = dataclasses.replace(
+        PATIENT,
+        snapshot_log_bytes=8 * MIB,
+        compaction_tail_bytes=64 * MIB,
+        election_timeout_min_ms=1500,
+        election_timeout_max_ms=3000,
+    )
+    with Cluster(3, tmp_path, config=config, faults=True, memory=SMALL) as cluster:
+        leader = cluster.leader(PATIENCE)
+        slow = leader if role == "leader" else next(node for node in cluster.running if node is not leader)
+        cluster.faults[slow.name].shorten("write", limit=4096, path=".part")
+        cluster.faults[slow.name].slow("write", seconds=0.2, path=".part")
+        for number in range(120):
+            try:
+                leader.execute(commands.put(f"key/{number}", bytes(MIB // 4)), timeout=PATIENCE)
+            except Overloaded:
+                if slow is not leader:
+                    until(lambda: not leader.status()["snapshot"]["making"])
+        until(lambda: slow.status()["snapshot"]["making"])
+        log_bytes = slow.status()["memory"]["log_bytes"]
+        cluster.faults[slow.name].clear()
+        assert log_bytes < config.snapshot_log_bytes + SMALL.log_growth_max + 10 * MIB
+        with quorate.connect(f"quorate://{leader.address}", timeout=PATIENCE) as client:
+            client.put("last", b"value")
+        until(lambda: slow.reader.get("last"))

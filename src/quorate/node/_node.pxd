@@ -639,6 +639,7 @@ cdef cppclass Snapshots:
     uint64_t node
     uint64_t incarnation
     uint64_t log_bytes            # RaftConfig.snapshot_log_bytes
+    uint64_t growth_max           # of the log while a snapshot is made; 0: no limit
     poller *poll
 
     SnapshotWorker writer

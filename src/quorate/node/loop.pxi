@@ -148,6 +148,8 @@ cdef int receive_messages(Loop *loop, uint32_t slot) except -1 nogil:
             continue
         if is_held_vote(loop, &message):
             continue
+        if loop.core.log_full and message.type == APPEND_ENTRIES:
+            continue  # as if it were lost: heartbeats go on, and the leader sends the entries again
         event.message = &message
         event.mode = 0
         if message.type == FORWARD_PROPOSAL:

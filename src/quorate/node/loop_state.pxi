@@ -17,6 +17,11 @@ cdef inline void set_removed(Loop *loop, bint removed) noexcept nogil:
     loop.core.removed = removed
 
 
+cdef inline void set_log_full(Loop *loop, bint is_full) noexcept nogil:
+    """Tell the core whether the log has to wait for a snapshot before it grows."""
+    loop.core.log_full = is_full
+
+
 cdef int step_later(Loop *loop, const Event *event) except -1 nogil:
     """Queue an event that arose during a step. The core takes one event at a time."""
     loop.raft.own_events.push_back(event[0])

@@ -55,6 +55,11 @@ class MemoryBudget(NamedTuple):
         """The largest store that this node may join: its own full one, with the reserve used up."""
         return self.capacity + min(max(self.capacity // 16, RESERVE_BYTES) + MIB, self.capacity)
 
+    @property
+    def log_growth_max(self) -> int:
+        """How much the log may grow during a snapshot. The rest of its share is for entries that are not applied."""
+        return self.capacity // 2
+
     def raft_defaults(self) -> dict[str, int]:
         """Return the settings that keep Raft's buffers within their share."""
         names = "snapshot_log_bytes", "max_uncommitted_bytes", "compaction_tail_bytes", "max_inflight_bytes"

@@ -126,6 +126,7 @@ cdef class NodeRun:
     * ``voters``: of the first configuration; none for a node that joins.
     * ``endpoints``: of the members that are known at the start, by id.
     * ``listeners``: descriptors of at most two listening sockets, which do not block. The run owns them.
+    * ``log_growth_max``: bytes by which the log may grow during a snapshot before writes wait for its end; 0: any.
     * ``storage`` is closed at the end.
     * ``notify``: the reading and the writing end of the pipe in which the log reports. The run owns both.
     """
@@ -149,7 +150,7 @@ cdef class NodeRun:
 
     def __cinit__(self, *, uint64_t id, storage, voters, dict endpoints, tuple listeners, config, uint64_t seed,
                   tuple notify, uint64_t payload_max, dict texts, uint32_t max_clients=4096,
-                  Secret secret=None, bint insecure=False):
+                  Secret secret=None, bint insecure=False, uint64_t log_growth_max=0):
         cdef Loop *loop = new Loop()
         self.loop = loop
         loop_prepare(loop)
@@ -174,6 +175,7 @@ cdef class NodeRun:
         loop.store = self.replica.store
         loop.applied.index = self.replica.store.applied_index
         open_snapshots(loop, storage, config, seed)
+        loop.snapshots.growth_max = log_growth_max
         # Late answers to requests of an earlier run must not match those of this one.
         loop.raft.last_id = secrets.randbits(62) | 1
         loop.disk.written_commit = storage.restart.hard_state[2]

@@ -309,6 +309,7 @@ class NativeNode:
                 max_clients=self._max_clients,
                 secret=self._secret,
                 insecure=self._insecure,
+                log_growth_max=0 if self.memory is None else self.memory.log_growth_max,
                 texts={
                     "name": self.name,
                     "durability": self.durability,

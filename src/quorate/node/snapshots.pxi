@@ -545,6 +545,9 @@ cdef int snapshots_tick(Loop *loop) except -1 nogil:
         now = clock_microseconds()
         if now >= snapshots.retry_at:
             begin_snapshot(loop, now)
+    # Until the snapshot is complete, new entries and the values that they replace all stay in memory.
+    set_log_full(loop, snapshots.own != PROGRESS_NONE and snapshots.growth_max != 0
+                 and snapshots.log_since > snapshots.log_covered + snapshots.growth_max)
     if snapshots.reclaiming:
         reclaim_memory(loop)
     return 0

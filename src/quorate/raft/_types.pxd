@@ -371,6 +371,7 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         uint64_t last_leader_contact_us
         bool suspects_leader
         bool disk_stalled
+        bool log_full
         bool removed
         bool disk_full
         uint64_t next_transfer_us

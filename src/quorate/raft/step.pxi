@@ -235,6 +235,8 @@ cdef uint8_t proposal_status(Core *core, const vector[EntryRef] *entries) noexce
         return STALLED
     if not core.use_reserve and majority_value(core, ROOM) == 0:
         return NO_ROOM  # no majority has disk space for it
+    if core.log_full and not core.use_reserve:
+        return OVERLOADED
     for i in range(entries.size()):
         size += entries[0][i].length
     if core.use_reserve:

@@ -403,6 +403,7 @@ struct Core {
     bool suspects_leader = false;   /* the connection from the leader was closed */
     bool disk_stalled = false;
     bool disk_full = false;         /* the remaining space is for term, vote, and proposals that free something */
+    bool log_full = false;          /* set by the caller: the log has used up its memory, so only the reserve takes proposals */
     bool removed = false;           /* set by the caller: the others say that this node is no member, so it does not campaign */
     uint64_t next_transfer_us = 0;  /* leader with a full disk: when to look again for a voter that has space */
     bool campaign_transfer = false; /* the next campaign was requested by the leader */
