@@ -44,6 +44,7 @@ SUBJECTS = {
     },
     "Operations": {
         "rest": ("operations.rest:main", "the cost of an idle cluster, and of a restart"),
+        "autopilot": ("operations.autopilot:main", "founding, healing and scaling with peers; puts next to members"),
         "tls": ("operations.tls:main", "a cluster with a secret next to one without"),
         "greedy": ("operations.greedy:main", "an honest client next to a greedy one"),
         "backup": ("operations.backup:main", "puts during a backup of a million keys"),

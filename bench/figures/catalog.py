@@ -31,6 +31,7 @@ TIMED = {
     "failover": Page(
         ["peers --peers quorate etcd --rows inherited killed paused --no-floor --outage 600 --rounds 5"], 2, ["etcd"]
     ),
+    "autopilot": Page(["autopilot --rounds 3"], 2),
     "workflows": Page(["workflows --only production --restate restate-server --rounds 3"], 4.5),
     "tasks": Page(
         [
