@@ -65,7 +65,7 @@ def with_current_figures(readme: str) -> str:
 
 PAGES = {
     "docs/benchmarks.md": with_current_tables,
-    "docs/guide/sizing.md": with_current_tables,
+    "docs/guide/history.md": with_current_tables,
     "README.md": with_current_figures,
 }
 
