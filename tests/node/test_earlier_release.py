@@ -1,7 +1,11 @@
 """Nodes go back and forth between an earlier release and this build, under writes and snapshots, without an alarm."""
 
+import contextlib
+import shutil
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -11,6 +15,7 @@ from earlier import release
 from node.served import SHORT_LOGS, Served
 from polling import until
 from quorate.errors import Unsupported
+from quorate.node.autopilot.documents import ROSTER_KEY
 from recipes.test_full_lease import ENDINGS, check_process
 
 pytestmark = pytest.mark.slow
@@ -108,3 +113,71 @@ def test_earlier_nodes_keep_a_full_lease_until_it_has_passed(tmp_path, old_pytho
             opening = f"client = quorate.connect({cluster.url!r}, timeout=30).namespace('{ending}/')"
             check_process(opening, ending, client.namespace(f"{ending}/"))
         assert all(client.lock(f"{ending}/full").acquire(PATIENCE) for ending in ENDINGS)
+
+
+@contextlib.contextmanager
+def counting(url):
+    """Hold a lock and increment a counter meanwhile. No call may fail, be lost, or count twice."""
+    ends = threading.Event()
+
+    def count():
+        with quorate.connect(url, timeout=PATIENCE) as client, client.lock("held", lease=PATIENCE) as lock:
+            total = 0
+            while not ends.wait(0.01):
+                total += 1
+                assert client.increment("counter") == total
+            client.put("fenced", b"", if_fence=("held", lock.token))
+            return total
+
+    with ThreadPoolExecutor(1) as pool:
+        total = pool.submit(count)
+        try:
+            yield
+        finally:
+            ends.set()
+        assert total.result() > 0
+
+
+@pytest.mark.parametrize("old_python", [release("8cc7a125")])
+def test_cluster_moves_to_peers_under_load_and_can_be_rolled_back_until_the_policy_begins(tmp_path, old_python):
+    with Served(tmp_path, SHORT_LOGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
+
+        def restart(name, *, has_peers, loses_disk=False):
+            cluster.stop(name)
+            assert not [line for line in cluster.nodes[name].lines() if " ERROR " in line]
+            if loses_disk:
+                shutil.rmtree(tmp_path / name)
+            cluster.put("filler", 40)  # so the member needs a snapshot
+            if has_peers:
+                peers = ",".join(cluster.addresses.values())
+                cluster.start(name, joining=["--peers", peers, "--listen", cluster.addresses[name]])
+            else:
+                cluster.start(name, old_python)
+            revision = client.put("restarted", name.encode())
+            until(lambda: cluster.statuses(name)[0]["applied"] >= revision)
+
+        def leads_with_paused_policy(name):
+            with contextlib.suppress(quorate.QuorateError):
+                client.transfer_leadership(name)
+            return cluster.statuses(name)[0]["peers"]["is_paused"]
+
+        def voters():
+            return {member.id for member in client.members() if member.voter}
+
+        cluster.start("abc", old_python)
+        cluster.settle("abc")
+        founders = voters()
+        with counting(cluster.url):
+            for name in "ab":
+                restart(name, has_peers=True)
+            until(lambda: leads_with_paused_policy("b"))
+            for name in "ab":
+                restart(name, has_peers=False)
+            for name in "abc":
+                assert client.get(ROSTER_KEY) is None
+                restart(name, has_peers=True)
+            until(lambda: client.get(ROSTER_KEY))
+            assert voters() == founders
+            restart("a", has_peers=True, loses_disk=True)
+            until(lambda: len(ids := voters()) == len(client.members()) == 3 and ids != founders)
+        assert cluster.command("status", "--verify").exit_code == 0
