@@ -34,7 +34,8 @@ def run(options: Options, report: Report = lambda event, fields: None) -> list[d
         name = stack.enter_context(host.private_name(directory))
         if name is None:
             record.add("instead", kind=THESEUS, reason="a hosts file cannot be mounted here; using lists of addresses")
-        cluster = stack.enter_context(PeerCluster(options.nodes, directory, name, options.seed))
+        cluster = PeerCluster(options.nodes, directory, name, options.seed)
+        stack.enter_context(cluster)
         cluster.start()
         TheseusRun(options, record, cluster, report).run(stack, workloads)
         return record.events
