@@ -87,12 +87,11 @@ class ClusterNode:
 class Cluster:
     """A cluster of ``count`` nodes with their data in ``directory``. A context manager that ends all processes."""
 
-    config = CONFIG
-
     def __init__(self, count: int, directory: Path, network: Network | None, *, environment: dict[str, str]) -> None:
         self.directory: Final = directory
         self._network: Final = network
         self._environment = environment
+        self._config = CONFIG
         self._names = _names()
         self.nodes: Final[dict[str, ClusterNode]] = {}
         """The current members, by name."""
@@ -127,7 +126,7 @@ class Cluster:
             "name": node.name,
             "listen": node.own_address,
             "data_dir": str(node.data),
-            "config": dataclasses.asdict(self.config),
+            "config": dataclasses.asdict(self._config),
             "segment_bytes": SEGMENT_BYTES,
         }
         environment = {name: value.format(home=node.home) for name, value in self._environment.items()}

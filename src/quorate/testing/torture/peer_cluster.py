@@ -33,9 +33,6 @@ FIRST_HOST: Final = ipaddress.IPv4Address("127.0.0.2")
 class PeerCluster(Cluster):
     """Nodes that find each other through ``name``. Without one, each gets the addresses that exist at its start."""
 
-    config = dataclasses.replace(Cluster.config, election_timeout_min_ms=400, election_timeout_max_ms=700)
-    """Nine nodes share this machine with processes that are starting."""
-
     def __init__(self, count: int, directory: Path, name: host.HostName | None, seed: int) -> None:
         self.name: Final = name
         self._reserved = reserve_port()
@@ -45,6 +42,8 @@ class PeerCluster(Cluster):
         self._free_addresses: list[str] = []
         # Without this variable, some systems return only the first address of a name in the hosts file.
         super().__init__(count, directory, None, environment={"RESOLV_MULTI": "on"})
+        # Up to nine nodes share this machine with processes that are starting.
+        self._config = dataclasses.replace(self._config, election_timeout_min_ms=400, election_timeout_max_ms=700)
         self._publish_addresses()
 
     def _make_node(self, id: int | None = None) -> ClusterNode:
