@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import configparser
+import json
 import re
 from pathlib import Path
 from typing import Any
@@ -69,7 +70,7 @@ def test_kubernetes_settings_start_a_node_that_answers_its_probes(tmp_path: Path
     (tmp_path / "cluster.key").write_text(f"quorate1 cluster {64 * '5'}")
     assert set(own) <= set(settings)
     with Command(*container["command"][1:], cwd=tmp_path, **{**settings, **own}) as node:
-        node.line("started")
+        assert json.loads(node.line("started"))["peers"] == own["QUORATE_PEERS"]
         socket = str(tmp_path / "h")
         assert fetch(socket, container["livenessProbe"]["httpGet"]["path"])[0] == 200
         assert fetch(socket, container["readinessProbe"]["httpGet"]["path"])[0] == 503

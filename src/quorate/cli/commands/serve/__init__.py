@@ -199,7 +199,7 @@ def serve(
             ParentWatch(
                 attend[0], status=node.status, barrier=lambda seconds: node.barrier(timeout=seconds), stop=signals.wake
             )
-        code = NodeMonitor(node, log, SystemdNotifier(), secret).run(signals)
+        code = NodeMonitor(node, log, SystemdNotifier(), secret, peers).run(signals)
     raise SystemExit(code)
 
 

@@ -34,9 +34,15 @@ class NodeMonitor:
     """
 
     def __init__(
-        self, node: NativeNode, log: logging.Logger, notifier: SystemdNotifier, secret: Path | None = None
+        self,
+        node: NativeNode,
+        log: logging.Logger,
+        notifier: SystemdNotifier,
+        secret: Path | None = None,
+        peers: str | None = None,
     ) -> None:
         self.node = node
+        self.peers = peers
         self.secret = secret
         self.secret_stamp = self._stat_secret()
         self.secret_reminder_at = math.inf
@@ -53,12 +59,13 @@ class NodeMonitor:
     def run(self, signals: Signals) -> int:
         """Monitor the node and return the exit code: 0 after a signal, 1 if the node fails."""
         node = self.node
+        members = ",".join(f"{name}={address}" for name, address in node.first_members.values())
         self._log_event(
             logging.INFO,
             "started",
             version=__version__,
             process=os.getpid(),
-            members=",".join(f"{name}={address}" for name, address in node.first_members.values()),
+            **({"peers": self.peers} if self.peers else {"members": members}),
             data_dir=node.data_dir,
             durability=node.durability,
         )
