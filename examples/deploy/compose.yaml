@@ -14,8 +14,8 @@ x-quorate: &quorate
 
 x-ready: &ready
   test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:7480/ready')"]
-  interval: 5s
-  timeout: 5s
+  interval: 15s
+  timeout: 15s
   start_period: 1m
 
 x-node: &node
@@ -23,6 +23,8 @@ x-node: &node
   environment:
     QUORATE_PEERS: node-a:7400,node-b:7400,node-c:7400
     QUORATE_URL: &url quorate://node-a:7400,node-b:7400,node-c:7400  # for `docker compose exec node-a quorate status`
+    # The containers share processors and a disk, so elections wait longer than by default.
+    QUORATE_RAFT: heartbeat_ms=100,election_timeout_min_ms=1000,election_timeout_max_ms=2000
     QUORATE_HTTP: 0.0.0.0:7480
     QUORATE_DATA_DIR: /data/quorate
     QUORATE_SECRET: /secrets/cluster/key
@@ -78,7 +80,7 @@ services:
   worker:
     <<: *quorate
     # A worker advertises the address from which it reaches the cluster, which is that of its container.
-    command: [quorate, app, run, "auction:app", --http, "0.0.0.0:7480", --wait, inf]
+    command: [quorate, app, run, "auction:app", --http, "0.0.0.0:7480", --wait, inf, --ttl, "10"]
     environment:
       QUORATE_URL: *url
       QUORATE_SECRET: /secrets/auction/key

@@ -76,6 +76,12 @@ def test_kubernetes_settings_start_a_node_that_answers_its_probes(tmp_path: Path
         assert fetch(socket, container["readinessProbe"]["httpGet"]["path"])[0] == 503
 
 
+def test_compose_has_the_election_timeouts_of_the_chart() -> None:
+    command = yaml.safe_load((DEPLOY / "chart/values.yaml").read_text())["nodes"]["command"]
+    node = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["node-a"]
+    assert node["environment"]["QUORATE_RAFT"].split(",") == re.findall(r"--raft=(\S+)", " ".join(command))
+
+
 def test_systemd_restarts_a_failing_node_without_a_limit() -> None:
     unit = configparser.ConfigParser(interpolation=None, strict=False)
     unit.optionxform = str  # type: ignore[assignment,method-assign]

@@ -6,7 +6,7 @@ import json
 import re
 import secrets
 
-from deploy.box import PATIENCE, Box
+from deploy.box import PATIENCE, Box, until
 from deploy.images import IMAGE, first_stage, remove_containers
 from deploy.load import under_load
 
@@ -29,7 +29,12 @@ def compose(box: Box) -> None:
             box.run(f"{command} exec node-a quorate status")
         assert "Auction" in box.run(f"{command} exec postgres psql -U auction -c 'TABLE quorate.quorate_heads'")
         check_console(box, re.search(r"http://127.0.0.1:7490\S+", box.run(f"{command} logs console"))[0])
+        # Some metrics come only from a supervisor of several workers.
+        box.run(
+            f"{command} run -d --name supervisor worker quorate app run auction:app --workers 2 --http 0.0.0.0:7480"
+        )
         check_alert_metrics(box)
+        box.run("docker stop supervisor; docker rm supervisor")
         box.run(f"{command} stop")
         assert set(box.run(f"{command} ps --all --format '{{{{.ExitCode}}}}'").split()) == {"0"}
         box.run(f"{command} down; {command} up --wait")
@@ -49,7 +54,8 @@ def check_console(box: Box, link: str) -> None:
 
 def check_alert_metrics(box: Box) -> None:
     field = "{{.NetworkSettings.Networks.auction_default.IPAddress}}"
-    addresses = box.run(f"docker inspect -f {field} auction-node-{{a,b,c}}-1 auction-worker-{{1,2}}").split()
+    addresses = box.run(f"docker inspect -f {field} auction-node-{{a,b,c}}-1 auction-worker-{{1,2}} supervisor").split()
+    until(lambda: box.run(f"{CURL} {addresses[-1]}:7480/ready"), "the supervisor")
     metrics = "".join(box.run(f"{CURL} {address}:7480/metrics") for address in addresses)
     names = set(re.findall(r"quorate_\w+", box.run("cat examples/deploy/alerts.yaml")))
     unknown = {name for name in names if f"# TYPE {name.removesuffix('_bucket')} " not in metrics}

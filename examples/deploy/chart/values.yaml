@@ -29,7 +29,8 @@ nodes:
     - --raft=heartbeat_ms=100
     - --raft=election_timeout_min_ms=1000
     - --raft=election_timeout_max_ms=2000
-  # The cluster refuses to grow beyond the memory limit. Set no CPU limit, because a throttled node misses heartbeats.
+  # The store may grow to about a sixth of the memory limit.
+  # Set no CPU limit, because a throttled node misses heartbeats.
   resources:
     requests: {cpu: 500m, memory: 1Gi}
     limits: {memory: 1Gi}
