@@ -88,18 +88,14 @@ def decode(kind: str, data: Any) -> Form:
         raise invalid_form(kind, f"it claims {count} nodes, and at most {RING_NODES_MAX} are allowed")
     offset, end = HEAD.size, len(form) - CHECKSUM.size
     members: list[Member] = []
-
-    def take(size: int) -> bytes:
-        nonlocal offset
-        if end - offset < size:
-            raise invalid_form(kind, f"it ends inside node {len(members)} of {count}")
-        offset += size
-        return form[offset - size : offset]
-
     for _ in range(count):
-        name = take(take(1)[0])
-        (weight,) = WEIGHT.unpack(take(WEIGHT.size))
-        zone = take(take(1)[0])
+        name_at = offset + 1
+        weight_at = name_at + form[offset]  # the checksum follows, so this byte exists
+        zone_at = weight_at + WEIGHT.size + 1
+        if zone_at > end or (offset := zone_at + form[zone_at - 1]) > end:
+            raise invalid_form(kind, f"it ends inside node {len(members)} of {count}")
+        name, zone = form[name_at:weight_at], form[zone_at:offset]
+        (weight,) = WEIGHT.unpack_from(form, weight_at)
         try:
             members.append(Member(name.decode(), weight, zone.decode() if zone else None))
         except UnicodeDecodeError:

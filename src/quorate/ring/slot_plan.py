@@ -34,7 +34,7 @@ class SlotMove:
 def integer_weights(weights: Sequence[float]) -> list[int]:
     """Return integers in the exact ratio of the weights. Each float is a fraction over a power of two."""
     ratios = [float(weight).as_integer_ratio() for weight in weights]
-    common = max((denominator for _, denominator in ratios), default=1)
+    common = max({denominator for _, denominator in ratios}, default=1)
     return [numerator * (common // denominator) for numerator, denominator in ratios]
 
 

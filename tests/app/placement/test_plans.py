@@ -152,13 +152,13 @@ def test_plan_of_one_component_leaves_the_targets_of_others_and_a_large_worker_m
     held = {(name, slot) for name in names for slot in range(SLOTS)}
     for name, slot in held:
         table.put(claim_key(name, slot).encode(), b"w1", 10, 10, 7)
-    owner, planned = Placer("w1", dict.fromkeys(names, Declaration("sharded", SLOTS)), held), []
+    owner = Placer("w1", dict.fromkeys(names, Declaration("sharded", SLOTS)), held)
     owner.decide(table, 0.0)
-    monkeypatch.setattr("quorate.app.placement.plan.next_plan", lambda name, *_: planned.append(name) or plan)
+    monkeypatch.setattr(owner, "_replace_targets", replace := Mock(wraps=owner._replace_targets))
     for name in names:
         table.put(f"live/plans/{name}".encode(), plan.to_bytes(), 11, 11, 0)
         releases = owner.decide(table, 0.0).releases
-    assert planned == names
+    assert [call.args[0] for call in replace.call_args_list] == names
     assert len(releases) == len(held) // 16
 
 

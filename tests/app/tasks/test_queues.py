@@ -519,4 +519,5 @@ async def test_full_group_with_many_priorities_hides_no_other_group():
 @pytest.mark.parametrize("limits", [("", "provider"), ("provider", "")])
 def test_dispatcher_assumes_a_limit_that_only_some_workers_declare(limits):
     offers = [("work", Offer(task=TaskOffer("jobs", limit))) for limit in limits]
-    assert Roster(types.SimpleNamespace(offers=lambda: offers, workers={})).tasks["jobs"]["work"].limit == "provider"
+    table = types.SimpleNamespace(offers=lambda: offers, workers_with_tasks=[])
+    assert Roster(table).tasks["jobs"]["work"].limit == "provider"

@@ -107,7 +107,7 @@ class Caller(BaseCaller):
             self._peers.check(self._routes)
 
     def _routes(self) -> set[str]:
-        return {worker.route for worker in self._table.workers.values()}
+        return set(self._table.routes.values())
 
     # Calls
 

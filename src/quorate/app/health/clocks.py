@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import operator
 import time
 from collections.abc import Callable
 from typing import Final, final
@@ -18,7 +19,6 @@ import msgspec
 from quorate.app.calling.caller import Caller
 from quorate.app.core.records.wire import ADMIN, Call, Reply
 from quorate.app.health.status import CLOCK_OFF_SECONDS, describe_clock
-from quorate.app.placement.table import Worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.environment import Environment
 from quorate.errors import QuorateError, Unsupported
@@ -92,11 +92,12 @@ class ClockComparison:
         return TICK_SECONDS
 
     def _choose_peers(self) -> None:
-        workers = sorted(self._table.workers.values(), key=lambda worker: worker.joined)
+        workers = sorted(self._table.workers.values(), key=operator.attrgetter("joined"))
         if (own := self._table.workers.get(self._own_name())) is None:
             workers = []
         elif own not in workers[:REFERENCE_WORKERS]:
-            workers[REFERENCE_WORKERS:] = filter(_has_tasks, workers[REFERENCE_WORKERS:]) if _has_tasks(own) else ()
+            with_tasks = self._table.workers_with_tasks
+            workers[REFERENCE_WORKERS:] = with_tasks if own in with_tasks else ()
         peers = {worker.name: worker.session for worker in workers if worker is not own}
         self._compare_at = {peer: self._compare_at.get(peer, -math.inf) for peer in peers.items()}
         self._offsets.replace({name: offset for name, offset in self._offsets.by_worker.items() if name in peers})
@@ -133,7 +134,3 @@ class ClockComparison:
             return None
         offset = theirs - min(max(theirs, before), after)
         return offset if abs(offset) > TOLERANCE_SECONDS else 0.0
-
-
-def _has_tasks(worker: Worker) -> bool:
-    return any(offer.task for offer in worker.offers.values())

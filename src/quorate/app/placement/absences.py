@@ -79,6 +79,7 @@ class Absences:
         self._contact_seconds: Callable[[], float] = lambda: 0.0
         self._store_failed_at = -math.inf
         self._is_closed = False
+        self._seen_state: object = None
 
     async def start(self, contact_seconds: Callable[[], float]) -> None:
         """Start watching, and delete the rows of ended processes, so that this worker can reuse their names.
@@ -130,10 +131,14 @@ class Absences:
 
     def _follow_table(self) -> None:
         table, loop, now = self._table, asyncio.get_running_loop(), time.monotonic()
+        if self._seen_state == (state := (table.worker_changes, table.process_changes, self._is_closed)):
+            return  # most changes are claims
+        self._seen_state = state
+        present = {(name, worker.process) for name, worker in table.workers.items()}
         absent = {
             id: process
             for id, process in table.processes.items()
-            if table.worker_of(process) is None and id != self._own_id and not self._is_closed
+            if (process.worker, process.id) not in present and id != self._own_id and not self._is_closed
         }
         for id in [id for id, absence in self._by_process.items() if absent.get(id) != absence.process]:
             for task in self._by_process.pop(id).tasks:

@@ -35,7 +35,7 @@ class ClockOffsets:
 
     def replace(self, by_worker: dict[str, float]) -> None:
         """Set the offsets of all known clocks."""
-        has_changed = any(self.of(name) != by_worker.get(name, 0.0) for name in self.by_worker | by_worker)
+        has_changed = any(offset for _, offset in self.by_worker.items() ^ by_worker.items())
         self.by_worker, offsets = by_worker, [0.0, *by_worker.values()]
         self.lowest, self.highest, self.median = min(offsets), max(offsets), statistics.median_low(offsets)
         for listener in self.listeners if has_changed else ():

@@ -39,7 +39,7 @@ class History:
         self._started_at = time.time()
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self._table = watcher.table
-        self._changes = self._table.placement_changes
+        self._changes = self._table.worker_changes
         self._workers: dict[str, Worker] = dict(self._table.workers)
         self._last_claims: dict[str, dict[Slot, Claim]] = {}
         """The last claim of each slot by component, also while the slot has no owner."""
@@ -54,15 +54,13 @@ class History:
         self.events = deque([*earlier, *self.events], maxlen=EVENTS_MAX)
 
     def _changed(self) -> None:
-        if self._changes != self._table.placement_changes:
-            self._changes = self._table.placement_changes
+        if self._changes != self._table.worker_changes:
+            self._changes = self._table.worker_changes
             before, self._workers = self._workers, dict(self._table.workers)
-            for name, worker in before.items():
-                if not _is_among(worker, self._workers):
-                    self.events.append(Event(time.time(), "left" if worker.leaving else "lost", name))
-            for name, worker in self._workers.items():
-                if not _is_among(worker, before):
-                    self.events.append(Event(time.time(), "joined", name))
+            for worker in _missing_from(self._workers, before):
+                self.events.append(Event(time.time(), "left" if worker.leaving else "lost", worker.name))
+            for worker in _missing_from(before, self._workers):
+                self.events.append(Event(time.time(), "joined", worker.name))
         if not self._is_counting:
             self._is_counting = True
             asyncio.get_running_loop().call_later(MOVES_SECONDS, self._count_moves)
@@ -84,5 +82,5 @@ class History:
         self.events.extend(Event(time.time(), "moved", *pair, slots) for pair, slots in sorted(moves.items()))
 
 
-def _is_among(worker: Worker, workers: dict[str, Worker]) -> bool:
-    return worker.name in workers and workers[worker.name].joined == worker.joined
+def _missing_from(others: dict[str, Worker], workers: dict[str, Worker]) -> list[Worker]:
+    return [worker for name, worker in workers.items() if name not in others or others[name].joined != worker.joined]

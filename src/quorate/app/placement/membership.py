@@ -29,14 +29,13 @@ from quorate.app.placement.capacity import SessionCapacity
 from quorate.app.placement.claims import create_claims, delete_claims, forget_claims, read_claims, replace_claims
 from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.own_process import OwnProcess
-from quorate.app.placement.plan import Placer, PlanWrite, has_successor
+from quorate.app.placement.plan import Placer, PlanWrite, encode_plans, has_successor
 from quorate.app.placement.table import (
     ERASING_FORMAT,
     FINALIZE,
     FORMAT,
     NEW_APP,
     NEWEST_FORMAT,
-    PLANS,
     RECEIPTS,
     RELEASED,
     STAMPS,
@@ -473,7 +472,7 @@ class Membership:
 
     async def _write_plans(self, placer: Placer, writes: list[PlanWrite]) -> None:
         """Store plans in few transactions. Stop if another worker is faster; the placer then decides again."""
-        rows = [(PLANS + write.component, write.plan.to_bytes(), write.expected_revision) for write in writes]
+        rows = encode_plans(writes)
         fitting = max(PLAN_BYTES_MAX // max(len(plan) for _, plan, _ in rows), 1)
         try:
             for batch in in_batches(rows, min(fitting, guarded_rows_max(self._client.capabilities))):

@@ -5,6 +5,7 @@ The simulation in the tests carries out the same decisions over a real store.
 
 * A plan says which worker should own which slot. Every worker computes the same next plan from the stored plan and the
   current workers, so any of them may write it. The oldest worker does so first, and the others only if it does not.
+  The others compute it before their turn only if they need it to find the new owners of abandoned slots.
 * A claim says which worker owns a slot. A slot is claimed only while it has no owner, and only its owner releases it.
 """
 
@@ -13,19 +14,21 @@ from __future__ import annotations
 import functools
 import itertools
 import math
+import weakref
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from quorate.app.core.batches import guarded_rows_max, in_batches
+from quorate.app.core.cached import cached_property
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
-from quorate.app.placement.table import HOSTING_FORMAT, Table, Worker
+from quorate.app.placement.table import HOSTING_FORMAT, PLANS, Candidates, Table, Worker
 from quorate.client.capabilities import QUORATE, Capabilities
 from quorate.ring import Member, Rendezvous, SlotMap
 
-__all__ = ["CLAIMS_MAX", "Decisions", "Placer", "PlanWrite", "has_successor", "next_plan"]
+__all__ = ["CLAIMS_MAX", "Decisions", "Placer", "PlanWrite", "encode_plans", "has_successor", "next_plan"]
 
 CLAIMS_MAX: Final = 128
 """Highest number of slots in one claiming transaction."""
@@ -77,22 +80,45 @@ class Decisions:
         self.wake_at = at if self.wake_at is None else min(self.wake_at, at)
 
 
+class _Outlook:
+    """What a stored plan means for the current candidates. Valid for one value of ``Table.worker_changes``.
+
+    With ``is_generic``, the next plan does not depend on the component, so components with the same plan share this.
+    """
+
+    def __init__(self, component: str, slots: int, table: Table, candidates: Candidates, *, is_generic: bool) -> None:
+        self.stored = stored = table.plans.get(component)
+        self._compute_plan = functools.partial(next_plan, component, slots, stored, candidates.workers, table.cordons)
+        names, counts = candidates.ranks.keys(), {} if stored is None else stored.counts()
+        gone = counts.keys() - names
+        self.is_growing: Final = stored is not None and not gone
+        """Whether all workers of the stored plan are still there."""
+        is_usable = stored is not None and stored.slots == slots and bool(counts)
+        self.is_staffed: Final = is_usable and not any(map(counts.get, gone))
+        """Whether the stored plan gives each slot to a candidate."""
+        has_other_members = is_generic and not table.cordons and bool(names) and names != counts.keys()
+        self.is_outdated: Final = has_other_members or self.plan is not stored
+
+    @cached_property
+    def plan(self) -> SlotMap | None:
+        """The next plan."""
+        return self._compute_plan()
+
+
 @dataclass(slots=True)
 class Targets:
     """The slots that workers should own by the stored plan and the current workers. Valid for that plan and one
     value of ``Table.worker_changes``.
 
-    ``plan`` is the next plan, and ``mine`` the slots that this worker should own. ``others`` are those that it has and
-    other workers should own, with the names of these workers.
+    ``mine`` are the slots that this worker should own. ``others`` are those that it has and other workers should own,
+    with the names of these workers.
     """
 
     changes: int
     stored: SlotMap | None
-    plan: SlotMap | None
+    outlook: _Outlook
     rank: int | None
     """How many older workers may write the plan, or None if this worker may not."""
-    is_growing: bool
-    """Whether all workers of the stored plan are still there."""
     mine: set[Slot]
     others: dict[SlotId, str]
     all_owned_at: int | None = None
@@ -106,6 +132,13 @@ class _OutdatedPlan:
     revision: int
     since: float
     retry_at: float
+
+
+def encode_plans(writes: list[PlanWrite]) -> list[tuple[str, bytes, int]]:
+    """Return the key, the value and the expected revision of each write. A shared plan is encoded once."""
+    plans = {id(write.plan): write.plan for write in writes}
+    values = {key: plan.to_bytes() for key, plan in plans.items()}
+    return [(PLANS + write.component, values[id(write.plan)], write.expected_revision) for write in writes]
 
 
 def next_plan(
@@ -124,7 +157,8 @@ def next_plan(
         # Each singleton has its own order of preference, so that they do not all run in one worker.
         members = Rendezvous([Member(worker.name, worker.weight) for worker in candidates])
         return SlotMap([members[component]], slots=1)
-    has_jobs = any(worker.offers[component].jobs for worker in candidates if component in worker.offers)
+    versions = {id(worker.offers): worker.offers for worker in candidates}.values()
+    has_jobs = any(offers[component].jobs for offers in versions if component in offers)
     if has_jobs:
         candidates = without_outdated(component, candidates, cordons)
     shares = tuple(sorted(_shares(slots, stored, candidates, cordons)))
@@ -145,22 +179,18 @@ def _rebalance(slots: int, stored: SlotMap | None, epoch: int, shares: tuple[_Sh
     members = [Member(*share) for share in shares]
     if stored is None or stored.slots != slots:
         return SlotMap(members, slots=slots)
-    return None if sorted(stored.members, key=lambda member: member.name) == members else stored.plan(members).after
+    return None if list(stored.members) == members else stored.plan(members).after
 
 
-def _shares(slots: int, stored: SlotMap | None, candidates: list[Worker], cordons: Container[str]) -> Iterator[_Share]:
-    """Yield the workers as ring members. The weight of a cordoned worker is such that it keeps exactly its slots."""
-    cordoned = {worker.name for worker in candidates if worker.node in cordons}
+def _shares(slots: int, stored: SlotMap | None, candidates: list[Worker], cordons: Container[str]) -> list[_Share]:
+    """Return the workers as ring members. The weight of a cordoned worker is such that it keeps exactly its slots."""
+    cordoned = [worker for worker in candidates if worker.node in cordons]
+    others = [worker for worker in candidates if worker.node not in cordons]
     held = {} if stored is None or not cordoned else stored.counts()
-    kept = sum(held.get(name, 0) for name in cordoned)
-    total = sum(worker.weight for worker in candidates if worker.name not in cordoned)
-    for worker in candidates:
-        if worker.name not in cordoned:
-            share = (slots - kept) / total if kept else 1.0
-            if share:
-                yield worker.name, worker.weight * share, worker.zone
-        elif held.get(worker.name):
-            yield worker.name, float(held[worker.name]), worker.zone
+    shares = [(worker.name, float(held[worker.name]), worker.zone) for worker in cordoned if held.get(worker.name)]
+    kept = sum(count for _, count, _ in shares)
+    scale = (slots - kept) / sum(worker.weight for worker in others) if kept and others else 1.0
+    return shares + [(worker.name, worker.weight * scale, worker.zone) for worker in others if scale]
 
 
 def _planned_slots(stored: SlotMap, plan: SlotMap, candidates: Container[str | None], name: str) -> list[int]:
@@ -231,6 +261,8 @@ class Placer:
         self.is_writing_plans = False
         """The caller sets this while it writes the plans of a decision."""
         self._cached_targets: dict[str, Targets] = {}
+        self._outlooks = weakref.WeakValueDictionary[object, _Outlook]()
+        """The outlooks that the targets share."""
         self._worker_changes = self._component_changes = -1
         """The counters of the table when this placer last looked at it."""
         self._daemons: list[str] = []
@@ -403,24 +435,30 @@ class Placer:
         claim."""
         if (cached := self._valid_targets(component, table)) is not None:
             return cached
-        stored = table.plans.get(component)
-        candidates = table.candidates(component)
-        plan = next_plan(component, declaration.slots, stored, candidates, table.cordons)
-        ranks = {worker.name: rank for rank, worker in enumerate(candidates)}
-        names = ranks.keys()
+        candidates = table.shared_candidates(component)
+        outlook = self._find_outlook(component, declaration.slots, table, candidates)
+        stored, names = outlook.stored, candidates.ranks.keys()
+        plan = stored if outlook.is_staffed else outlook.plan
         mine: set[Slot] = set()
         others: dict[SlotId, str] = {}
-        if stored is not None and plan is not None and candidates:
+        if stored is not None and plan is not None and names:
             mine.update(_planned_slots(stored, plan, names, self.name))
             for slot in sorted(self._present_slots(component, declaration.slots) - mine):
                 if (owner := stored.owner(slot)) in names:
                     others[component, slot] = owner
                 elif self.name not in names:  # a plan that is not stored yet takes no slot from a worker that stays
                     others[component, slot] = plan.owner(slot) or ""
-        is_growing = stored is not None and names >= set(stored.names)
-        targets = Targets(table.worker_changes, stored, plan, ranks.get(self.name), is_growing, mine, others)
+        targets = Targets(table.worker_changes, stored, outlook, candidates.ranks.get(self.name), mine, others)
         self._replace_targets(component, targets)
         return targets
+
+    def _find_outlook(self, component: str, slots: int, table: Table, candidates: Candidates) -> _Outlook:
+        if slots == 1 or any(offers[component].jobs for offers in candidates.offers):
+            return _Outlook(component, slots, table, candidates, is_generic=False)
+        key = slots, id(table.plans.get(component)), candidates  # the hash of a plan would visit all its members
+        if (outlook := self._outlooks.get(key)) is None:
+            outlook = self._outlooks[key] = _Outlook(component, slots, table, candidates, is_generic=True)
+        return outlook
 
     def _replace_targets(self, component: str, targets: Targets) -> None:
         if (former := self._cached_targets.get(component)) is not None:
@@ -429,7 +467,7 @@ class Placer:
                 self._moves.get(owner, {}).pop(component, None)
         for slot_id, owner in targets.others.items():
             self._moves.setdefault(owner, defaultdict(deque))[component].append(slot_id)
-        if targets.plan is targets.stored or targets.rank is None:
+        if not targets.outlook.is_outdated or targets.rank is None:
             self._outdated.pop(component, None)
         else:
             self._outdated.setdefault(component, None)
@@ -452,15 +490,16 @@ class Placer:
         revision, outdated = table.plan_revisions.get(component, 0), self._outdated.get(component)
         if outdated is None or outdated.revision != revision:
             outdated = self._outdated[component] = _OutdatedPlan(revision, now, now)
-        assert targets.plan is not None, "it differs from the stored plan, which is never replaced by none"
         at = outdated.since
         if targets.rank:  # a new plan of any component shows that an older worker is at work
             at = max(at, self._last_plan_at) + targets.rank * RANK_PAUSE_SECONDS
-        if targets.is_growing:
+        if targets.outlook.is_growing:
             at += JOIN_PAUSE_SECONDS
         at = max(at, outdated.retry_at)
         if now >= at:
-            decisions.plans.append(PlanWrite(component, targets.plan, revision))
+            plan = targets.outlook.plan
+            assert plan is not None, "it differs from the stored plan, which is never replaced by none"
+            decisions.plans.append(PlanWrite(component, plan, revision))
             at = outdated.retry_at = now + RANK_PAUSE_SECONDS  # to try again if the write is refused or lost
         decisions.wake(at)
 
@@ -494,7 +533,8 @@ class Placer:
         owner: str | None = me.name
         if declaration.kind == "daemon per node":
             slot = me.node
-            owner = next((worker.name for worker in table.candidates(component) if worker.node == me.node), None)
+            candidates = table.shared_candidates(component).workers
+            owner = next((worker.name for worker in candidates if worker.node == me.node), None)
         slot_id = (component, slot)
         if owner == self.name:
             claim = table.claim(component, slot)

@@ -25,9 +25,10 @@ from __future__ import annotations
 
 import functools
 import itertools
+import operator
 from collections import Counter, OrderedDict
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, Final, TypeAlias, final
 
 import msgspec
 
@@ -38,7 +39,7 @@ from quorate.app.core.records.slots import CLAIMS, Claim, Declaration, Offer, Sl
 from quorate.errors import InvalidArgument
 from quorate.ring import SlotMap
 
-__all__ = ["LIVE", "Table", "Worker", "component_key"]
+__all__ = ["LIVE", "Candidates", "Table", "Worker", "component_key"]
 
 FORMAT: Final = 2
 """The version of the format of stored state and calls. Messages, maps and operator requests need at least this one."""
@@ -179,6 +180,33 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.structs.replace(offer, where=NOT_DEDICATED, is_standby=is_internal)
 
 
+@final
+class Candidates:
+    """The workers that may own slots of a component, in the order in which they joined. Components share this."""
+
+    def __init__(self, groups: list[list[Worker]]) -> None:
+        self.workers: Final = sorted(itertools.chain(*groups), key=operator.attrgetter("joined", "name"))
+        self.ranks: Final = {worker.name: rank for rank, worker in enumerate(self.workers)}
+        self.offers: Final = [group[0].offers for group in groups]
+        """The offers of each version of the code among them."""
+
+
+@final
+class _WorkerGroups:
+    """The workers by their code and labels. A large fleet has few such groups, and one worker answers for each."""
+
+    def __init__(self, workers: Collection[Worker], drains: set[str]) -> None:
+        self.offers: Final = {id(worker.offers): worker.offers for worker in workers}
+        with_tasks = {key for key, offers in self.offers.items() if any(offer.task for offer in offers.values())}
+        self.with_tasks: Final = [worker for worker in workers if id(worker.offers) in with_tasks]
+        self.staying: Final[dict[object, list[Worker]]] = {}
+        for worker in workers:
+            if not worker.leaving and worker.name not in drains:
+                self.staying.setdefault((id(worker.offers), worker.labels, worker.dedicated), []).append(worker)
+        self.candidates: Final[dict[tuple[object, ...], Candidates]] = {}
+        """By the keys of their groups in ``staying``."""
+
+
 _ComponentClaims: TypeAlias = tuple[str, dict[Slot, Claim], set[Slot]]
 """A component, and its values of ``Table.claims`` and ``Table.vacated``."""
 
@@ -278,6 +306,8 @@ class Table:
     def __init__(self) -> None:
         self.revision = 0
         self.workers: dict[str, Worker] = {}
+        self.routes: dict[str, str] = {}
+        """The ``route`` of each worker."""
         self.processes: dict[str, WorkerProcess] = {}
         self.declarations: dict[str, Declaration] = {}
         self.declaration_revisions: dict[str, int] = {}
@@ -318,6 +348,10 @@ class Table:
         """The number of each component's last such change, in ascending order."""
         self._finalized_format, self._finalized_at = 0, -1
         """A cache of :attr:`finalized_format`, and the value of :attr:`worker_changes` for which it is valid."""
+        self._groups, self._grouped_at = _WorkerGroups((), set()), -1
+        """The same for :meth:`_group_workers`."""
+        self.process_changes = 0
+        """Number of changes of ``processes`` since :meth:`clear`."""
         self._claims_by_folder: dict[bytes, _ComponentClaims] = {}
         self._slot_numbers: dict[bytes, int] = {}
         """Caches for parsing a claim's key: the part before its last slash, and the slot number after it.
@@ -428,6 +462,7 @@ class Table:
         if name.startswith(PROCESSES):
             process = msgspec.json.decode(value, type=WorkerProcess)
             self.processes[name[len(PROCESSES) :]] = msgspec.structs.replace(process, revision=revision)
+            self.process_changes += 1
             return
         if name.startswith(STALL_MARKS):
             self.stall_marks[name[len(STALL_MARKS) :]] = value.decode()
@@ -441,6 +476,7 @@ class Table:
                 previous_worker = self.workers.get(worker.name)
                 created = previous_worker.joined if previous_worker is not None else revision
             self.workers[worker.name] = msgspec.structs.replace(worker, joined=created, session=session)
+            self.routes[worker.name] = worker.route
         elif name.startswith(PLANS):
             component = name[len(PLANS) :]
             try:
@@ -491,6 +527,7 @@ class Table:
             return
         if name.startswith(PROCESSES):
             self.processes.pop(name[len(PROCESSES) :], None)
+            self.process_changes += 1
             return
         if name.startswith(STALL_MARKS):
             self.stall_marks.pop(name[len(STALL_MARKS) :], None)
@@ -500,6 +537,7 @@ class Table:
         self.worker_changes += 1
         if name.startswith(WORKERS):
             self.workers.pop(name[len(WORKERS) :], None)
+            self.routes.pop(name[len(WORKERS) :], None)
             self.claims_made.pop(name[len(WORKERS) :], None)
         elif name.startswith(PLANS):
             self.plans.pop(name[len(PLANS) :], None)
@@ -548,20 +586,35 @@ class Table:
         worker = self.workers.get(process.worker)
         return worker if worker is not None and worker.process == process.id else None
 
+    def _group_workers(self) -> _WorkerGroups:
+        if self._grouped_at != self.worker_changes:
+            self._groups, self._grouped_at = _WorkerGroups(self.workers.values(), self.drains), self.worker_changes
+        return self._groups
+
+    @property
+    def workers_with_tasks(self) -> Sequence[Worker]:
+        """The workers whose code declares a task."""
+        return self._group_workers().with_tasks
+
     def candidates(self, component: str) -> list[Worker]:
         """Return the workers that may own slots of a component, in the order in which they joined."""
+        return self.shared_candidates(component).workers.copy()
+
+    def shared_candidates(self, component: str) -> Candidates:
+        """Like :meth:`candidates`, but only the first component pays for the size of the fleet."""
+        groups = self._group_workers()
         offers = [
-            (worker, offer)
-            for worker in self.workers.values()
-            if not worker.leaving
-            and worker.name not in self.drains
-            and (offer := worker.offers.get(component)) is not None
+            (key, group[0], offer)
+            for key, group in groups.staying.items()
+            if (offer := group[0].offers.get(component)) is not None
         ]
-        workers = [worker for worker, offer in offers if not offer.where or set(offer.where) <= set(worker.labels)]
+        keys = [key for key, worker, offer in offers if not offer.where or set(offer.where) <= set(worker.labels)]
         # If no worker qualifies, fall back to the workers that stand by. Earlier releases lack this fallback, and find
         # no candidate. That causes no conflicting plans, because only a candidate writes a plan.
-        workers = workers or [worker for worker, offer in offers if self._stands_by(worker, offer)]
-        return sorted(workers, key=lambda worker: (worker.joined, worker.name))
+        keys = keys or [key for key, worker, offer in offers if self._stands_by(worker, offer)]
+        if (candidates := groups.candidates.get(tuple(keys))) is None:
+            candidates = groups.candidates[tuple(keys)] = Candidates([groups.staying[key] for key in keys])
+        return candidates
 
     def may_host(self, worker: Worker, offer: Offer) -> bool:
         """Return whether the labels of a worker let it own slots of a component, at least while no other can."""
@@ -601,5 +654,5 @@ class Table:
 
     def offers(self) -> Iterator[tuple[str, Offer]]:
         """Yield the components and offers of all workers. Workers that share their offers count as one."""
-        for offers in {id(worker.offers): worker.offers for worker in self.workers.values()}.values():
+        for offers in self._group_workers().offers.values():
             yield from offers.items()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, final
 
@@ -21,6 +22,8 @@ from quorate.store.views import EventKind, WatchEvent
 __all__ = ["TableWatcher", "read_workers"]
 
 RETRY_SECONDS: Final = 0.2
+APPLYING_SECONDS: Final = 0.01
+"""How long events are applied before other tasks may run. When a zone is lost, hundreds of workers leave at once."""
 
 _UNREADABLE: Final = "ignored the key %r of the app, which cannot be read: %s"
 """Such a row was written by hand, or by a later version."""
@@ -109,8 +112,9 @@ class TableWatcher:
         self.table.revision = revision
         self._wake()
 
-    def _apply(self, events: Iterable[WatchEvent]) -> None:
+    async def _apply(self, events: Iterable[WatchEvent]) -> None:
         table, skip, put = self.table, len(self._client._core.prefix), EventKind.PUT
+        pause_at = time.monotonic() + APPLYING_SECONDS
         for event in events:
             key, revision = event.name[skip:], event.revision
             try:
@@ -123,6 +127,9 @@ class TableWatcher:
             if event.last_of_revision:
                 table.revision = revision
                 self._wake()
+                if time.monotonic() >= pause_at:
+                    await asyncio.sleep(0)
+                    pause_at = time.monotonic() + APPLYING_SECONDS
 
     async def _watch(self) -> None:
         while True:
@@ -131,7 +138,7 @@ class TableWatcher:
             try:
                 while True:
                     await self._client._runner.run(history.fetch(POLL_SECONDS))
-                    self._apply(history.events)
+                    await self._apply(history.events)
                     history.events.clear()
                     await asyncio.sleep(0)  # let other tasks run: fetch() does not yield if the next page is ready
             except Compacted:

@@ -115,7 +115,8 @@ class QueueDispatcher:
         for session in [session for session in self._pollers if session not in names]:
             self._withdraw_offers(self._pollers.pop(session))
         for session, name in names.items():
-            self._pollers.setdefault(session, _Poller(name))
+            if session not in self._pollers:
+                self._pollers[session] = _Poller(name)
 
     # Polls
 
@@ -201,7 +202,8 @@ class QueueDispatcher:
         async with self._lock:
             self._apply_roster()
             now = time.monotonic()
-            for poller in self._pollers.values():
+            holders = [poller for poller in self._pollers.values() if poller.offers]
+            for poller in holders:
                 if now > poller.polled_at + SILENCE_SECONDS:
                     self._withdraw_offers(poller)
             if now >= self._audit_at:
@@ -218,7 +220,7 @@ class QueueDispatcher:
                 return RETRY_SECONDS
             if self._nudge_workers():
                 return NUDGE_SECONDS
-            has_offers = any(poller.offers for poller in self._pollers.values())
+            has_offers = any(poller.offers for poller in holders)
             return REREAD_SECONDS if self._stale or has_offers else AUDIT_SECONDS
 
     def _nudge_workers(self) -> bool:

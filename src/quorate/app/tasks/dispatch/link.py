@@ -104,11 +104,13 @@ class QueueLink:
         # The former dispatcher may have got a report after the new one had read the store.
         self._stale |= tasks if has_moved else new_tasks
         self._waiting |= new_tasks
+        # An idle worker has nothing to report. If all polled, each join would cost the dispatcher a poll of each.
+        if self._waiting or self._stale or self._held or worker is not self._worker:
+            self._wake.set()
         self._worker, self._dispatcher, self._tasks = worker, (dispatcher.name, dispatcher.session), tasks
         for row, execution in self._held.items():
             if not self._admission.is_allowed(row.task):
                 execution.stop()
-        self._wake.set()
 
     # Reasons to poll
 

@@ -6,6 +6,8 @@ because only a run's owner gives a task out.
 
 from __future__ import annotations
 
+import operator
+from collections.abc import Sequence
 from typing import Final, final
 
 import xxhash
@@ -31,37 +33,38 @@ class Roster:
                 if offer.task.limit or task not in tasks:  # the offers to a worker with a limit must be bounded
                     tasks[task] = offer.task
                 self.queues.setdefault(task, {})[offer.task.queue] = None
-        self.members: Final = [
-            worker for worker in table.workers.values() if any(offer.task for offer in worker.offers.values())
-        ]
+        self.members: Final = table.workers_with_tasks
         """The workers that have tasks. Each can dispatch any queue, because that needs no code of the app."""
         # A worker of Quorate 0.7 ignores stall marks. Beside one, all others do too, so that they agree with it.
-        self._heeds_stalls = all(worker.heeds_stalls for worker in self.members)
+        self._heeds_stalls = all(map(operator.attrgetter("heeds_stalls"), self.members))
         self._marked = {one.name for one in self.members if self._heeds_stalls and one.name in table.stall_marks}
 
     def dispatcher_of(self, queue: str) -> Worker:
         """Return the dispatcher of a queue. This is rendezvous hashing, so most changes of workers do not move it."""
-        return max(self.members, key=lambda worker: self._rank(worker, queue))
+        return self._choose(self.members, queue)
 
     def deputy_of(self, relay_worker: str) -> str | None:
         """Return the name of the worker that covers for the relay's worker; see ``intake/deputy.py``."""
         others = [worker for worker in self.members if worker.heeds_stalls and worker.name != relay_worker]
-        return max(others, key=lambda worker: self._rank(worker, "")).name if others else None
+        return self._choose(others, "").name if others else None
 
     def may_mark(self, author: str, worker: str) -> bool:
         """Return whether one worker may give another a stall mark; see ``stall_marks.py``."""
         has_room = len(self._marked) < len(self.members) // 2
         return self._heeds_stalls and has_room and self._marked.isdisjoint((author, worker))
 
-    def _rank(self, worker: Worker, queue: str) -> tuple[int, ...]:
-        weight = xxhash.xxh3_64_intdigest(f"{queue}/{worker.name}".encode())
-        return not worker.leaving, worker.name not in self._marked, not worker.dedicated, weight
+    def _choose(self, workers: Sequence[Worker], queue: str) -> Worker:
+        weights = [xxhash.xxh3_64_intdigest(f"{queue}/{worker.name}".encode()) for worker in workers]
+        ranks = [
+            (not worker.leaving, worker.name not in self._marked, not worker.dedicated, weight)
+            for worker, weight in zip(workers, weights, strict=True)
+        ]
+        return workers[ranks.index(max(ranks))]
 
 
 def counters_of(table: Table) -> list[Worker]:
     """Return the workers that have tasks. The first one counts for the app: the oldest, which has most history."""
-    workers = [worker for worker in table.workers.values() if any(offer.task for offer in worker.offers.values())]
-    return sorted(workers, key=lambda worker: (worker.leaving, worker.dedicated, worker.joined, worker.name))
+    return sorted(table.workers_with_tasks, key=operator.attrgetter("leaving", "dedicated", "joined", "name"))
 
 
 def is_unattended(table: Table, task: str) -> bool:
