@@ -109,7 +109,8 @@ class WaitQueue:
             del self.holders[waiter]
             if permits_still_held := self._holders_per_group.pop(waiter.group) - 1:
                 self._holders_per_group[waiter.group] = permits_still_held
-            self._reopen_group(waiter.group)
+            if waiter.group in self._lanes_of_full_groups:
+                self._reopen_group(waiter.group)
 
     def put_back(self, waiter: Waiter) -> Waiter:
         """Undo a grant: queue a copy of the holder at its old position, and return the copy. Its group goes next."""
@@ -125,6 +126,8 @@ class WaitQueue:
         granted: list[Waiter] = []
         if self.bounds.concurrency is not None:
             count_max = min(count_max, self.bounds.concurrency - len(self.holders))
+        if len(self.lanes) == 1 and (lane := self._order.first()) is not None and lane.size <= count_max:
+            granted = self._grant_whole_lane(lane)
         while len(granted) < count_max and (lane := self._order.first()) is not None:
             if self.is_full(lane.group):
                 self._order.remove(lane.priority, lane.group)
@@ -137,6 +140,22 @@ class WaitQueue:
             self._shrink_lane(lane)
         if granted:
             self._recent_grants.add(now, len(granted), shortest=GRANT_WINDOW_SECONDS / 4, longest=GRANT_WINDOW_SECONDS)
+        return granted
+
+    def _grant_whole_lane(self, lane: _Lane) -> list[Waiter]:
+        """Give permits to all waiters of the only lane, or to none if that would exceed ``per_group``.
+
+        This is the usual case at a limit that does not bind, and needs no turns.
+        """
+        held = self._holders_per_group.get(lane.group, 0) + lane.size
+        if held > (self.bounds.per_group or math.inf):
+            return []
+        granted = [waiter for waiter in lane.waiters if waiter.state == WAITING]
+        for waiter in granted:
+            waiter.state, self.holders[waiter] = GRANTED, None
+        self._holders_per_group[lane.group] = held
+        del self.lanes[lane.group, lane.priority]
+        self._order.remove(lane.priority, lane.group)
         return granted
 
     def is_full(self, group: str) -> bool:

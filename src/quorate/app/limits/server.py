@@ -271,9 +271,8 @@ class LimitServer(Component[None]):
         if sequence > link.sequence:  # otherwise this is a duplicate, because reads may be retried
             link.sequence, link.received = sequence, received
             self._add_tickets(link, session, asks)
-            for ticket in filter(None, map(link.tickets.get, starts)):
-                self._count_start(ticket)
-            for ticket in filter(None, (link.tickets.pop(released, None) for released in releases)):
+            self._count_start(*filter(None, map(link.tickets.get, starts)))
+            for ticket in filter(None, [link.tickets.pop(released, None) for released in releases]):
                 if ticket.state == GRANTED:
                     self._queue.record_unused_grant(time.monotonic())
                 self._unstarted_holders.discard(ticket)
@@ -512,8 +511,9 @@ class LimitServer(Component[None]):
     def _send_grants(self, tickets: list[tuple[_WorkerLink, int]], error: QuorateError | None) -> None:
         if error is None:
             for link, number in tickets:
+                if not link.turns.granted:
+                    link.wakeup.set()
                 link.turns.granted.append(number)
-                link.wakeup.set()
             for ticket in self._queue.take_waiters_to_notify(time.monotonic()):
                 if ticket.session:
                     self._links[ticket.session].turns.soon.append(ticket.number)
@@ -529,12 +529,13 @@ class LimitServer(Component[None]):
                 self._alarm[1].cancel()
             self._alarm = at, self._clock.call_later(min(at - self._clock.now(), 86_400.0), ring)
 
-    def _count_start(self, waiter: Waiter) -> None:
-        """Count a permit holder's start against the limit's rates, unless it is already counted."""
-        if waiter.state == GRANTED:
-            waiter.state = STARTED
-            self._unstarted_holders.discard(waiter)
-            self._add_starts(1)
+    def _count_start(self, *holders: Waiter) -> None:
+        """Count the start of each permit holder against the limit's rates, unless it is already counted."""
+        uncounted = {holder for holder in holders if holder.state == GRANTED}
+        for holder in uncounted:
+            holder.state = STARTED
+        self._unstarted_holders -= uncounted
+        self._add_starts(len(uncounted))
 
     def _add_starts(self, count: int) -> None:
         """Count ``count`` starts against the limit's rates, as of now."""

@@ -603,8 +603,12 @@ class Attempt(AttemptResult):
         site, step = self._site, self.step
         if site.engine.probe is not None:
             return self._start_wrapped_code(context)
-        if self._tickets or site.program.outputs or site.extensions.middleware or site.extensions.observers:
+        if site.program.outputs or site.extensions.middleware or site.extensions.observers:
             return self._start_wrapped_code(context)
+        if self._tickets:
+            if context.transaction is not None:
+                return self._start_wrapped_code(context)
+            self._report_start()
         started: Awaitable[Any] = step.method.start_encoded(self.instance, step.arguments)
         return started
 
@@ -647,10 +651,13 @@ class Attempt(AttemptResult):
             context.deadline, self._is_storing_items = time.monotonic() + seconds_left, False
             engine.deadlines.add(context.deadline, Attempt._time_out, self)
 
-    def _report_start_and_proceed(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+    def _report_start(self) -> None:
         self._site.engine.require_session()
         for ticket in self._tickets:
             ticket.start()
+
+    def _report_start_and_proceed(self, proceed: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+        self._report_start()
         return proceed()
 
     def _time_out(self) -> None:

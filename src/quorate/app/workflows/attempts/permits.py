@@ -131,7 +131,8 @@ class RunPermits:
     """
 
     __slots__ = (
-        "_alarm", "_hold_seconds", "_key", "_on_permit", "_owned", "_parking", "_tickets", "expects_grant", "inherited",
+        "_alarm", "_hold_seconds", "_key", "_on_permit", "_owned", "_parking", "_shown", "_tickets", "expects_grant",
+        "inherited",
     )  # fmt: skip
 
     def __init__(self, parking: Parking, owned: OwnedSlot, key: bytes) -> None:
@@ -142,6 +143,7 @@ class RunPermits:
         self._parking = parking
         self._owned = owned
         self._key = key
+        self._shown = owned.describe(key)
         self._hold_seconds = parking.next_hold(owned, key)
         self._tickets: dict[str, Ticket] = {}
         self._on_permit: OnPermit | None = None
@@ -183,7 +185,7 @@ class RunPermits:
         """Return the tickets for an attempt if the step has its permits. Otherwise queue the step, and return None."""
         ticket = self._tickets.get(step.key)
         if ticket is None:
-            name, notify = f"{self._owned.describe(self._key)}: {step.name}", functools.partial(self._notify, step.key)
+            name, notify = f"{self._shown}: {step.name}", functools.partial(self._notify, step.key)
             client = self._parking.client_of(step.policy)
             ticket = self._tickets[step.key] = client.ask(name, record.group, record.priority, since, notify)
         if not ticket.is_granted:
@@ -216,11 +218,8 @@ class RunPermits:
 
     def _expect_grant(self) -> None:
         self.expects_grant = True
-        self._replace_timer(self._parking.unload_seconds, RunPermits._stop_expecting_grant)
-
-    def _replace_timer(self, seconds: float, function: Callable[[RunPermits], None]) -> None:
-        self._parking.deadlines.remove(self)
-        self._parking.deadlines.add(time.monotonic() + seconds, function, self)
+        until = time.monotonic() + self._parking.unload_seconds
+        self._parking.deadlines.add(until, RunPermits._stop_expecting_grant, self)
 
     def _stop_expecting_grant(self) -> None:
         self.expects_grant = False
@@ -232,7 +231,7 @@ class RunPermits:
         is_granted = self._tickets[key].is_granted
         if self._on_permit is None:
             if is_granted:
-                self._replace_timer(self._hold_seconds, RunPermits._release_and_wake)
+                self._parking.deadlines.add(time.monotonic() + self._hold_seconds, RunPermits._release_and_wake, self)
             self._wake()
         elif is_granted:
             self._on_permit(key)

@@ -120,7 +120,7 @@ class RunningAttempts(Site):
         if permit is not None:
             tickets = permit.tickets
         elif step.kind == "step" and (step.policy.limit is not None or step.policy.concurrency):
-            permits = self.permits or self._adopt_permits()
+            permits = self._adopt_permits() if self.permits is None else self.permits
             if is_inherited:
                 # Remember that the step may have been running when a worker died. The state machine forgets that if the
                 # run is unloaded while the step waits for its permit.
