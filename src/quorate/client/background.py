@@ -293,7 +293,7 @@ Listener = Callable[[tuple[Any, ...]], None]
 """Takes one event: ("state", "connected" | "suspended" | "stopped"), ("leader", name or None, term),
 ("session", id, state) or ("overflow",)."""
 
-POLL_SECONDS: Final = 0.25
+POLL_SECONDS: Final = 1.0
 """How long the event thread may outlive its last listener, and an abandoned engine its last user."""
 GREENLET_SECONDS: Final = 0.02
 """How often a greenlet checks for events."""

@@ -5,10 +5,13 @@ An event says what changed, and how. The queue is bounded: without a reader the 
 "overflow", after which it checks everything. Nothing is stored before a reader has announced itself, or has read.
 """
 
+from threading import get_ident, main_thread
+
 cdef enum:
     EVENTS_MAX = 4096
 
 cdef double EVENTS_SLICE_SECONDS = 0.2  # how long a signal may have to wait
+cdef double THREAD_SLICE_SECONDS = 60.0  # outside the main thread, where Python handles no signals
 
 cdef tuple STATE_NAMES = ("suspended", "connected", "stopped")
 cdef tuple SESSION_STATE_NAMES = ("opening", "open", "closing", "closed", "lost")
@@ -68,9 +71,10 @@ cdef list event_queue_wait(EventQueue *queue, double seconds, object name_of):
     cdef deque[QueuedEvent] events
     cdef bint overflow = False
     cdef double slice_seconds
+    cdef double slice_max = EVENTS_SLICE_SECONDS if get_ident() == main_thread().ident else THREAD_SLICE_SECONDS
     cdef size_t i
     while True:
-        slice_seconds = max(min(seconds, EVENTS_SLICE_SECONDS), 0.0)
+        slice_seconds = max(min(seconds, slice_max), 0.0)
         with nogil:
             event_queue_take(queue, slice_seconds, &events, &overflow)
         PyErr_CheckSignals()

@@ -337,8 +337,8 @@ async def test_caller_that_waits_for_its_turn_keeps_its_connection(port, monkeyp
     await until(lambda: port.budget._turn is not None)
     peer, ticks = await port.connect(), []
     long_call = asyncio.ensure_future(is_echoed(peer, bytes(MIB)))
-    tick = peers.Peer.tick
-    monkeypatch.setattr(peers.Peer, "tick", lambda peer: (tick(peer), ticks.append(peer.is_silent)))
+    tick = peers.Peer.tick_all
+    monkeypatch.setattr(peers.Peer, "tick_all", lambda every: (tick(every), ticks.append(peer.is_silent))[0])
     await until(lambda: len(ticks) > 4 * peers.SILENT_TICKS)
     assert not any(ticks)
     assert not long_call.done()

@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 
+from quorate.app.admin.bottlenecks import find_bottlenecks
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.offline import known_programs
 from quorate.app.admin.queues import read_overview
@@ -104,8 +105,10 @@ async def read_health(admin: Admin, seconds: float, history: History | None = No
     if history is not None:
         history.add_earlier(events)
         events = list(history.events)
+    bottlenecks = find_bottlenecks(admin.table, reports, () if isinstance(queues, str) else queues)
     return {
         "health": {"status": verdict.status, "reasons": [reason._asdict() for reason in verdict.reasons]},
+        "bottlenecks": [bottleneck._asdict() for bottleneck in bottlenecks],
         "store": {
             "name": shown,
             "state": "down" if False in probes else "up" if True in probes else "unknown",

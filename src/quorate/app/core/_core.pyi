@@ -240,6 +240,7 @@ class BaseReference:
 
 @disjoint_base
 class BasePeer:
+    on_use: Callable[[], None] | None
     channel: Any
     _calls: dict[int, tuple[asyncio.Future[_Answer], float]]
     _earliest: float

@@ -27,6 +27,8 @@ __all__ = ["KeyChecks", "ReachabilityProbe", "warn_undeclared"]
 
 PAUSE_SECONDS: Final = 5.0
 PROBE_SECONDS: Final = 1.0
+REST_FACTOR: Final = 5
+"""The pause after a probe that has reached a port is this many times as long."""
 HEALTH_SECONDS: Final = 5.0
 UNDECLARED_LINES_MAX: Final = 3
 BATCH_KEYS: Final = 100
@@ -116,13 +118,28 @@ class ReachabilityProbe:
         self._has_logged = False
         self._published: dict[int, TunnelNote] = {}
         """The last published note, keyed by the session that owns the note's row."""
+        self.wake: Final = asyncio.Event()
+        """Set when another worker takes the place of the one that was reached."""
+        self._reached: tuple[str, Worker] | None = None
+        """During a rest: this worker's name, and its neighbor."""
+        self._seen_changes = -1
+        watcher.listen(self._follow_table)
+
+    def _follow_table(self) -> None:
+        if self._reached is not None and self._seen_changes != self._table.worker_changes:
+            self._seen_changes, (own_name, neighbor) = self._table.worker_changes, self._reached
+            if self._find_neighbor(own_name) is not neighbor:
+                self.wake.set()
+
+    def _find_neighbor(self, own_name: str) -> Worker | None:
+        is_encrypted, workers = self._peers.encryption is not None, self._table.workers
+        order = [(name <= own_name, name) for name, worker in workers.items() if worker.encrypted == is_encrypted]
+        return workers[min(order)[1]] if order else None
 
     async def probe(self, own_name: str) -> float:
         """Try to reach the next worker. Return the seconds until the next check."""
-        is_encrypted, tunnel = self._peers.encryption is not None, self._peers.tunnel
-        workers = [worker for worker in self._table.workers.values() if worker.encrypted == is_encrypted]
-        tunneled = ""
-        if neighbor := min(workers, key=lambda worker: (worker.name <= own_name, worker.name), default=None):
+        tunnel, tunneled, self._reached = self._peers.tunnel, "", None
+        if neighbor := self._find_neighbor(own_name):
             is_needless = neighbor.name == own_name and tunnel is not None and not tunnel.obstacle
             try:
                 if not is_needless and await self._peers.probe(neighbor.name, neighbor.route):
@@ -133,9 +150,10 @@ class ReachabilityProbe:
             else:
                 self._suspect, self._has_logged = None, False
                 self._problems.set_unreachable(None)
+                self._reached = None if tunneled else (own_name, neighbor)
         if tunnel is not None and (own := self._table.workers.get(own_name)) is not None:
             await self._publish_note(own.session, TunnelNote(tunneled, tunnel.obstacle or tunnel.persistent_error))
-        return PROBE_SECONDS
+        return PROBE_SECONDS if self._reached is None else REST_FACTOR * PROBE_SECONDS
 
     async def _note_failure(self, own_name: str, neighbor: Worker, error: Unreachable) -> None:
         if self._suspect != neighbor:  # one failure may be a worker that is just leaving

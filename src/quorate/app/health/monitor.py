@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import heapq
 import logging
 import math
@@ -26,6 +27,7 @@ from quorate.app.health.status import (
     judge,
     unowned_slots,
 )
+from quorate.app.health.utilization import Utilization
 from quorate.app.placement.history import History
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
@@ -38,6 +40,8 @@ from quorate.errors import QuorateError
 __all__ = ["RUNNING_MAX", "HealthMonitor", "Snapshot"]
 
 TICK_SECONDS: Final = 1.0
+REST_TICKS: Final = 5
+"""The ticks between two updates while nothing is wrong, and nobody reads the metrics."""
 PROBE_SECONDS: Final = 5.0
 """The pause between two probes of the store, and the timeout of a probe, which is the default timeout of a call."""
 DOUBT_SECONDS: Final = 1.0
@@ -113,6 +117,8 @@ class HealthMonitor:
 
     def __init__(self, host: Host, watcher: TableWatcher, count_stuck_runs: CountStuckRuns) -> None:
         self.host: Final = host
+        self.wake: Final = asyncio.Event()
+        """Set when :meth:`update` is due early."""
         self.forecasts: Callable[[], dict[str, Forecast]] = dict
         """Returns the waiting runs that this worker's code would leave stuck. The default returns none."""
         self.recent_failures: Callable[[], tuple[dict[str, RecentCalls], ...]] = lambda: ({}, {})
@@ -140,6 +146,7 @@ class HealthMonitor:
         self._count_stuck_runs = count_stuck_runs
         self._store = host.storage.store
         self.table: Final = watcher.table
+        self._utilization = Utilization()
         self._history = History(watcher)
         self._counter = BacklogCounter(self._store, watcher.table, host.environment.runtime.clock)
         self._probe, self._count = _Check(host, self._probe_store), _Check(host, self._count_backlog)
@@ -158,17 +165,19 @@ class HealthMonitor:
         now = time.monotonic()
         for outcomes in self.host.environment.problems.outcomes.values():
             outcomes.mark(now)
-        self._probe.refresh(PROBE_SECONDS if self._is_store_up else TICK_SECONDS)
+        self._probe.refresh(PROBE_SECONDS - TICK_SECONDS if self._is_store_up else TICK_SECONDS)
         # Each worker counts for its own metrics. Together they count for about a hundredth of the time.
         pause = min(max(100 * self._count_seconds * len(self.table.workers), COUNT_SECONDS), COUNT_SECONDS_MAX)
-        if now - self._scraped_at < SCRAPED_SECONDS and self._is_store_up:
+        is_scraped = now - self._scraped_at < SCRAPED_SECONDS
+        if is_scraped and self._is_store_up:
             self._count.refresh(PROBE_SECONDS if self._backlog_error else pause)
             self._queue_check.refresh(QUEUES_SECONDS)
         report, queues = self._facts(backlog_age_max=pause + STALE_SECONDS), self._recent_queues()
         verdict = judge(self.table, {name: report}, queues)
         known_queues = () if isinstance(queues, str) else queues
         self._snapshot = Snapshot(now, verdict, report, unowned_slots(self.table, report.backlog), known_queues)
-        return TICK_SECONDS
+        may_rest = self._is_store_up and not is_scraped and verdict.status in ("healthy", "unknown")
+        return REST_TICKS * TICK_SECONDS if may_rest else TICK_SECONDS
 
     def close(self) -> None:
         """End the running checks, and forget the last snapshot."""
@@ -179,7 +188,11 @@ class HealthMonitor:
 
     def scrape(self) -> Snapshot | None:
         """Return the latest snapshot, or None if there is no recent one. Any thread may call this."""
-        now = self._scraped_at = time.monotonic()
+        now = time.monotonic()
+        is_first, self._scraped_at = now - self._scraped_at >= SCRAPED_SECONDS, now
+        if is_first:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self.host.environment.tasks.loop.call_soon_threadsafe(self.wake.set)
         snapshot = self._snapshot
         return snapshot if snapshot is not None and now - snapshot.taken_at < STALE_SECONDS else None
 
@@ -226,6 +239,7 @@ class HealthMonitor:
             child_obstacles=dict(self.child_obstacles),
             awaited=self.find_awaited_workers(),
             crowding="" if self.crowding is None else self.crowding.warning,
+            utilization=self._utilization.measure(),
         )
 
     def _recent_queues(self) -> Sequence[QueueLoad] | str:
@@ -254,6 +268,7 @@ class HealthMonitor:
             error = f"the store has not answered for {PROBE_SECONDS:g} s"
         if error and self._is_store_up is not False:
             _log.warning("cannot use the store: %s", error)
+            self.wake.set()
         elif not error and self._is_store_up is False:
             _log.info("the store answers again")
             self._count.ended_at = -math.inf

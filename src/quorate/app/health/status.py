@@ -210,6 +210,8 @@ class Report(msgspec.Struct, omit_defaults=True):
     """The workers without a session whose attempts are waited for, by process id."""
     crowding: str = ""
     """A warning that the app keeps too much state in ZooKeeper or Consul."""
+    utilization: float | None = None
+    """The share of the last seconds in which the worker's event loop had work."""
 
 
 class Reason(NamedTuple):

@@ -24,6 +24,8 @@ __all__ = ["Watchdog"]
 
 BLOCKED_SECONDS: Final = 1.0
 BEAT_SECONDS: Final = 0.2
+REST_SECONDS: Final = 0.5
+"""The pause between two looks of the thread while the process is idle. It is awake again before a report is due."""
 LATE_SECONDS: Final = 0.02
 """A beat that is later than this shows that the loop has not read its sockets for a while."""
 FRAMES_SHOWN: Final = 12
@@ -65,6 +67,8 @@ class Watchdog:
         self._thread_id = threading.get_ident()
         self._stopped = threading.Event()
         self._was_late = False
+        self._beats = (0.0, 0.0)
+        """The times of the last two beats."""
         self._beat_due = time.monotonic() + BEAT_SECONDS
         self._timer = self._loop.call_later(BEAT_SECONDS, self._beat)
         self._thread = threading.Thread(target=self._watch, name="quorate.app watchdog", daemon=True)
@@ -89,22 +93,27 @@ class Watchdog:
         now = time.monotonic()
         if now > self._beat_due + BLOCKED_SECONDS:
             self._unblocked_at = now
+        self._beats = self._beats[1], now
         self._was_late, self._beat_due = now > self._beat_due + LATE_SECONDS, now + BEAT_SECONDS
         self._timer = self._loop.call_later(BEAT_SECONDS, self._beat)
 
     def _watch(self) -> None:
         seen = reported = 0.0
         looked_at, loop_used = time.monotonic(), self._loop_clock() or 0.0
-        while not self._stopped.wait(BEAT_SECONDS / 2):
+        pause, used = BEAT_SECONDS / 2, time.process_time()
+        while not self._stopped.wait(pause):
             due, now = self._beat_due, time.monotonic()
             # If this thread woke up late, it had to wait for the GIL, as the event loop does.
-            is_late = now - looked_at > BEAT_SECONDS / 2 + LATE_SECONDS
+            is_late = now - looked_at > pause + LATE_SECONDS
             if is_late and now > due + BEAT_SECONDS and not self._user_frames(self._loop_frames()):
                 self.on_starved()
             loop_used_before, loop_used = loop_used, self._loop_clock() or 0.0
-            if now > looked_at + BLOCKED_SECONDS and self._report_freeze(looked_at, now, loop_used - loop_used_before):
+            ran_at = max([looked_at, *(beat for beat in self._beats if beat < looked_at + pause)])
+            if now > ran_at + BLOCKED_SECONDS and self._report_freeze(ran_at, now, loop_used - loop_used_before):
                 reported = due
-            looked_at = now
+            used_before, used = used, time.process_time()
+            is_idle = not is_late and now < due + LATE_SECONDS and used - used_before < BUSY_SHARE * pause
+            looked_at, pause = now, min(REST_SECONDS, BLOCKED_SECONDS / 2) if is_idle else BEAT_SECONDS / 2
             if due != reported and (seconds := time.monotonic() - due) >= BLOCKED_SECONDS - BEAT_SECONDS / 2:
                 # If none of the user's registered functions is on the stack, report only at the second look. The whole
                 # process may just have been paused.

@@ -18,7 +18,7 @@ import math
 import os
 import socket
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final, TypeAlias, final
 
 from quorate.app.core._core import BasePeer, Deadlines
@@ -59,6 +59,8 @@ STAMP_CHECK_SECONDS: Final = 5.0
 GONE_SECONDS: Final = 0.5
 """How long a worker whose session has ended may take to answer earlier calls."""
 TICK_SECONDS: Final = 0.25
+IDLE_TICKS: Final = 8
+"""After this many ticks in which no connection was used, the ticks stop until one is."""
 PING_TICKS: Final = 2
 SILENT_TICKS: Final = 6
 """After this many ticks of silence a worker gets no new calls. Ticks do not pass while this process is paused."""
@@ -85,17 +87,25 @@ class Peer(BasePeer):
         self.has_ended = False
         self.stamp_answer: Final[asyncio.Future[Message | QuorateError]] = deadlines.loop.create_future()
 
-    def tick(self) -> None:
-        """Count how long the connection has been silent while it is in use, and send a ping."""
-        assert isinstance(self.channel, Connection), "the worker in this process needs no ping"
-        if self.channel.has_heard:
-            self.channel.has_heard, self.silent_ticks = False, 0
-        elif self.silent_ticks or self.is_in_use or self._has_told:
-            self._has_told = False
-            self.silent_ticks += 1
-            if self.silent_ticks == PING_TICKS:
-                with contextlib.suppress(Overloaded):  # then enough requests wait for an answer
-                    self.channel.send(Call(self._next_id(), PING, b"", 0, 0, 0.0, b""))
+    @staticmethod
+    def tick_all(peers: Iterable[Peer]) -> tuple[bool, list[Peer]]:
+        """Count how long each connection has been silent while it is in use, and send pings.
+
+        Return whether any worker was heard, and the peers that are waited for. Most peers of a large fleet are neither.
+        """
+        has_heard, awaited = False, []
+        for peer in peers:
+            assert isinstance(peer.channel, Connection), "the worker in this process needs no ping"
+            if peer.channel.has_heard:
+                has_heard, peer.channel.has_heard, peer.silent_ticks = True, False, 0
+            elif peer.silent_ticks or peer._calls or peer._streams or peer._has_told:
+                awaited.append(peer)
+                peer._has_told = False
+                peer.silent_ticks += 1
+                if peer.silent_ticks == PING_TICKS:
+                    with contextlib.suppress(Overloaded):  # then enough requests wait for an answer
+                        peer.channel.send(Call(peer._next_id(), PING, b"", 0, 0, 0.0, b""))
+        return has_heard, awaited
 
     @property
     def is_silent(self) -> bool:
@@ -113,6 +123,8 @@ class Peer(BasePeer):
             raise self._ended()
         self.channel.send(message)
         self._has_told = True
+        if self.on_use is not None:
+            self.on_use()
 
     def _ended(self) -> Unreachable:
         return Unreachable(f"the connection with the worker {self.name} has ended")
@@ -296,13 +308,33 @@ class Peers:
         """The routes of the workers whose stamps are being checked."""
         self._gone: set[Peer] = set()
         self._checking: list[asyncio.Task[None]] = []
+        self._idle_ticks = 0
         self._ticker = deadlines.loop.call_later(TICK_SECONDS, self._tick)
+
+    def _pause_ticks(self) -> None:
+        self._ticker.cancel()
+        for peer in self._peers.values():
+            peer.on_use = self._resume_ticks
+
+    def _resume_ticks(self) -> None:
+        if self._idle_ticks == IDLE_TICKS:
+            self._ticker = self._deadlines.loop.call_later(TICK_SECONDS, self._tick)
+            for peer in self._peers.values():
+                peer.on_use = None
+        self._idle_ticks = 0
+
+    def _add(self, peer: Peer) -> None:
+        self._peers[peer.route] = peer
+        self._resume_ticks()
 
     def _tick(self) -> None:
         self._ticker = self._deadlines.loop.call_later(TICK_SECONDS, self._tick)
         self._checking = [task for task in self._checking if not task.done()]
-        for peer in self._peers.values():
-            peer.tick()
+        has_heard, awaited = Peer.tick_all(self._peers.values())
+        self._idle_ticks = 0 if has_heard or awaited or self._replaced else self._idle_ticks + 1
+        if self._idle_ticks == IDLE_TICKS:
+            self._pause_ticks()
+        for peer in awaited:
             if peer.is_silent and peer.silent_ticks % PING_TICKS == 0:  # sooner than TCP repeats a lost SYN
                 self.by_worker.pop(peer.name, None)
                 if not peer.is_tunneled:  # the tunnel detects lost packets itself, so reconnecting would not help
@@ -384,7 +416,7 @@ class Peers:
         peer = attempt.peer
         peer.channel = await self._answer_greeting(attempt, self._caller_ids.get(route, self._id))
         if peer.channel.open:
-            self._peers[route] = peer
+            self._add(peer)
             (self.direct_routes.discard if peer.is_tunneled else self.direct_routes.add)(route)
         if peer.is_tunneled and self.tunnel is not None:
             peer.suspension_count = self.tunnel.count_suspensions()
@@ -424,11 +456,11 @@ class Peers:
                 answer = await former.ask(Call(0, PING, b"", 0, 0, 0.0, b""), time.monotonic() + CONNECT_SECONDS)
         if answer is not None and not (former.has_ended or direct.has_ended):
             self._replaced.add(former)
-            self._peers[direct.route] = direct
+            self._add(direct)
             self.direct_routes.add(direct.route)
             return direct
         if not former.has_ended:
-            self._peers[former.route] = former
+            self._add(former)
         return former
 
     async def _reach(self, name: str, route: str) -> _ConnectionAttempt:
@@ -546,6 +578,7 @@ class Peers:
     async def close(self) -> None:
         """Close all connections, and wait for their sockets: the event loop may end next."""
         self._ticker.cancel()
+        self._idle_ticks = 0  # so that nothing resumes the ticks
         for task in (*self._opening.values(), *self._checking):
             task.cancel()
         for connection in list(self._connections):

@@ -81,12 +81,12 @@ def start_checks(
         counter = monitor.crowding = crowding.StoreSizeCheck(setup.app.name, setup.client, table)
         setup.cancel_at_stop(repeat(lambda: counter.sample(get_name())))
     for task in (
-        repeat(lambda: probe.probe(get_name()), after=checks.PROBE_SECONDS),
+        repeat(lambda: probe.probe(get_name()), after=checks.PROBE_SECONDS, wake=probe.wake),
         repeat(checks.KeyChecks(host).update_problems, after=checks.PAUSE_SECONDS),
         repeat(lambda: checks.warn_undeclared(setup.app.name, table, known)),
         repeat(components.dispatcher.report_stalls),
         repeat(lambda: orphans.update(get_name(), host.orphans, membership.reconsider), wake=orphans.changed),
-        repeat(lambda: monitor.update(get_name())),
+        repeat(lambda: monitor.update(get_name()), wake=monitor.wake),
         repeat(metrics_file.write),
     ):
         setup.cancel_at_stop(task)

@@ -8,6 +8,7 @@ cdef class BasePeer:
     """The calls in flight on one worker."""
 
     cdef public object channel  # a connection, or the endpoint in this process
+    cdef public object on_use  # None, or a function to call when a message is sent
     cdef public dict _calls  # by id: the future of the answer, and the deadline
     cdef public double _earliest  # no call in flight has an earlier deadline
     cdef readonly Deadlines _deadlines
@@ -52,6 +53,8 @@ cdef class BasePeer:
         except BaseException:
             del self._calls[id]
             raise
+        if self.on_use is not None:
+            self.on_use()
         if deadline < self._earliest:
             self._earliest = deadline
             self._deadlines.add(deadline, type(self)._expire, self)

@@ -131,6 +131,8 @@ def _show_status(document: dict[str, Any]) -> None:
     out.print(f"app {visible(document['name'])}: {document['health']['status']}")
     for text in _reason_lines(document["health"]["reasons"]):
         out.print(f"  {visible(text)}")
+    for bottleneck in document["bottlenecks"]:
+        out.print(f"bottleneck: {visible(bottleneck['text'])}")
     out.print(f"store: {visible(document['store']['name'])} ({document['store']['state']})")
     out.print(f"finalized: {visible(_finalized(document))}")
     if document["no_tunnel"]:
