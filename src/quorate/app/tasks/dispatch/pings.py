@@ -27,6 +27,10 @@ INDIRECT_TICKS: Final = 33
 PING_SECONDS: Final = 5.0
 """How long a ping is awaited or repeated. After that, the next question about its worker begins anew."""
 RETRY_SECONDS: Final = 0.1
+SMALL_FLEET: Final = 10
+TRUST_SECONDS_MAX: Final = 1.0
+"""In a larger fleet, an answer stays valid for up to this long. All workers wait for the same dispatcher and owners,
+and their pings would otherwise be most of the work of one that is already slow."""
 
 
 @final
@@ -37,9 +41,13 @@ class Pings:
         self._engine = engine
         self._verdicts: dict[str, asyncio.Future[bool]] = {}
         """For each worker with a ping under way, whether the answer has come in time."""
+        self._trusted: set[str] = set()
+        """The workers whose last answer is still valid."""
 
     def is_overdue(self, worker: str) -> bool:
         """Return whether a worker's answer to a ping is overdue. If no ping is under way, send one for a later call."""
+        if worker in self._trusted and worker not in self._verdicts:
+            return False
         verdict = self._verdict_on(worker)
         return verdict.done() and not verdict.result()
 
@@ -71,3 +79,7 @@ class Pings:
             await asyncio.sleep(RETRY_SECONDS)
         if not (verdict := self._verdicts.pop(worker)).done():
             verdict.set_result(has_answered)
+        seconds = CHECK_SECONDS * (len(self._engine.table.workers) / SMALL_FLEET - 1)
+        if has_answered and seconds > 0:
+            self._trusted.add(worker)
+            self._engine.tasks.loop.call_later(min(seconds, TRUST_SECONDS_MAX), self._trusted.discard, worker)
