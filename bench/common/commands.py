@@ -25,6 +25,7 @@ SUBJECTS = {
         "latency": ("components.latency:main", "p50 to p99.9 at a fixed arrival rate with 100,000 keys"),
         "settling": ("components.settling:main", "how long 12,800 slots take to settle when 23 workers join"),
         "size": ("size.life:main", "start, deployment, failover and idle cost of apps with up to 1,200 tasks"),
+        "fleet": ("fleet.parts:main", "costs with 4 to 100 workers; ceilings of a queue; placement of 1,000 workers"),
         "history": ("components.history:main", "twenty times as many tasks as a store holds, with min_retention"),
         "enqueue": ("components.enqueue:main", "enqueue next to a put, enqueue_many next to a loop, and their relay"),
         "task-life": ("components.task_life:main", "writes, processor time, keys and WAL of a task; waits in a burst"),

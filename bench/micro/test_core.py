@@ -1,4 +1,4 @@
-"""The README's micro-benchmarks: five operations of the compiled core, next to a peer or plain Python.
+"""The README's micro-benchmarks: six operations of the compiled core, next to a peer or plain Python.
 
     pytest -q bench/micro/test_core.py --benchmark-columns=median,iqr
 
@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import struct
 import time
+import zlib
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -21,6 +24,7 @@ import quorate.aio
 from quorate.raft import RaftLog
 from quorate.ring import Ring
 from quorate.ring.reference import ReferenceRing
+from quorate.storage import DataDirectory, Log, Storage
 
 NODES = [f"node-{number:04d}" for number in range(100)]
 VNODES = 160
@@ -29,6 +33,8 @@ OPERATIONS = len(NODES) * VNODES
 """In each round of every benchmark. A single operation would take less time than reading the clock."""
 KEYS = [f"user:{number:011d}" for number in range(OPERATIONS)]
 PAYLOADS = [b"%064d" % number for number in range(OPERATIONS)]
+BATCH_ENTRIES = 1000
+BATCHES = [PAYLOADS[start : start + BATCH_ENTRIES] for start in range(0, OPERATIONS, BATCH_ENTRIES)]
 RINGS: dict[str, Callable[[], Any]] = {
     "Quorate": lambda: Ring(NODES, vnodes=VNODES),
     "uhashring": lambda: HashRing(NODES, vnodes=VNODES),
@@ -54,6 +60,11 @@ class ListLog:
 def clock_per_operation() -> float:
     """A clock that is OPERATIONS times slower, so that pytest-benchmark reports one operation instead of a round."""
     return time.thread_time() / OPERATIONS
+
+
+def clock_of_all_threads() -> float:
+    """The same for work in which the log's writer thread takes part."""
+    return time.process_time() / OPERATIONS
 
 
 def measure(benchmark: Any, one_round: Callable[[], Any], rounds: int = 15) -> Any:
@@ -86,6 +97,46 @@ def test_log_append(benchmark: Any, log_class: type[RaftLog | ListLog]) -> None:
         return index
 
     assert measure(benchmark, fill) == OPERATIONS
+
+
+in_batches = pytest.mark.benchmark(
+    group="append, checksum and write one entry in a batch of 1,000, without syncing", timer=clock_of_all_threads
+)
+
+
+@in_batches
+@pytest.mark.parametrize("library", ["Quorate"])
+def test_batched_append(benchmark: Any, library: str, tmp_path: Path) -> None:
+    """The two logs of a node. Passing the entries from Python costs a copy that a node does not make."""
+
+    def fill() -> int:
+        memory = RaftLog()
+        for batch in BATCHES:
+            memory.append_many(1, batch)
+            disk.wait(disk.append(zip(itertools.repeat(1), batch)))
+        return memory.last_index
+
+    Storage(tmp_path / "node", node=1).close()
+    with DataDirectory(tmp_path / "node") as directory, Log(directory, sync=False) as disk:
+        assert measure(benchmark, fill) == OPERATIONS
+        assert disk.last[1] >= OPERATIONS
+
+
+@in_batches
+@pytest.mark.parametrize("library", ["plain Python"])
+def test_batched_append_in_python(benchmark: Any, library: str, tmp_path: Path) -> None:
+    pack_head, pack_checksum = struct.Struct("<IQQ").pack, struct.Struct("<I").pack
+
+    def fill() -> int:
+        memory: list[tuple[int, bytes]] = []
+        for batch in BATCHES:
+            records = [pack_head(len(data), 1, index) + data for index, data in enumerate(batch, len(memory) + 1)]
+            memory += zip(itertools.repeat(1), batch)
+            disk.write(b"".join([pack_checksum(zlib.crc32(record)) + record for record in records]))
+        return len(memory)
+
+    with (tmp_path / "log").open("wb", buffering=0) as disk:
+        assert measure(benchmark, fill) == OPERATIONS
 
 
 @pytest.mark.benchmark(group="get one key from a node in this process", timer=clock_per_operation)

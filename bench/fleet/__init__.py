@@ -1,0 +1,1 @@
+"""`python -m bench fleet`: what grows with the number of workers."""
