@@ -62,6 +62,16 @@ def test_survivor_with_an_older_log_is_refused_and_later_keeps_its_files_aside(f
     assert check.identity.cluster.hex() == fleet.card("b")["predecessors"][0]
 
 
+def test_survivor_without_any_entry_can_be_recovered(fleet):
+    directory = fleet.folder / "a"
+    fleet.start("a")
+    fleet.kill("a")
+    files.save_record(directory, files.load_record(directory)._replace(cluster="0a" * 16))
+    fleet.start("a")
+    assert recover(fleet, "a", "--yes").exit_code == 0
+    assert fleet.put("a", b"first") > 10**9
+
+
 def test_variable_alone_never_means_a_recovery(tmp_path):
     result = invoke("recover", "--force-new-cluster", "--yes", cwd=tmp_path, QUORATE_URL=f"unix:{tmp_path}/node")
     assert result.exit_code == 2
