@@ -68,7 +68,8 @@ def open_box(work: Path | None) -> Iterator[Box]:
     assert Path("/sys/fs/cgroup/memory").is_dir(), "the box needs cgroups 1"
     with ExitStack() as stack:
         work = Path(work or stack.enter_context(tempfile.TemporaryDirectory())).resolve()
-        (work / "state/log").mkdir(parents=True)  # fails if another box uses the folder
+        (work / "state").mkdir(parents=True)  # fails if another box uses the folder
+        (work / "state/log").mkdir()
         stack.callback(shutil.rmtree, work / "state")
         subprocess.run(["bash", HERE / "prepare.sh"], cwd=work, check=True)
         groups = dict(map(stack.enter_context, map(child_cgroup, Path("/proc/self/cgroup").read_text().splitlines())))
