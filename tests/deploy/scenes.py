@@ -176,7 +176,8 @@ def restore(kube: Namespace) -> None:
 
     kube.run("helm uninstall quorate --wait; kubectl delete pvc -l app=quorate")
     kube.helm({"restore": file.name}, "--wait --wait-for-jobs")
-    kube.helm({"restore": ""})
+    cluster = kube.run("kubectl logs job/quorate-restore").partition("cluster:")[2].split()[0]
+    kube.helm({"restore": "", "nodes.cluster": cluster})
     kube.settle()
     with kube.load(since=saved | {"token": load.acknowledged["token"]}):
         assert kube.quorate("get moment").strip() == "before"

@@ -15,7 +15,7 @@ nodes:
   replicas: 3
   # How many nodes found the cluster, and the fewest voters that it keeps.
   size: 3
-  # The id from `quorate status`. With it, empty nodes never found another cluster. Clear it for a restore.
+  # The id from `quorate status`. With it, empty nodes never found another cluster. A restore prints a new one.
   cluster: ""
   # Two nodes on one machine fail together. Turn this off if you have fewer machines than replicas.
   onePerMachine: true

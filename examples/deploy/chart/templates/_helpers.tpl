@@ -13,6 +13,15 @@ securityContext:
   seccompProfile: {type: RuntimeDefault}
 {{- end }}
 
+{{/* Takes the chart's fields of a pod as text, and the user's. Written twice, a field would lose the chart's part. */}}
+{{- define "quorate.merge" -}}
+{{- if last . }}
+{{- mergeOverwrite (first . | fromYaml) (last .) | toYaml }}
+{{- else }}
+{{- first . }}
+{{- end }}
+{{- end }}
+
 {{- define "quorate.container" -}}
 image: {{ required "image is not set: build examples/deploy/Dockerfile, and add --set image=NAME" .Values.image }}
 securityContext:

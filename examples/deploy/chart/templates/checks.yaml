@@ -14,3 +14,13 @@
 {{- else if $usesBackups }}
   {{- fail "backup.schedule and restore need nodes: back up PostgreSQL with its own tools" }}
 {{- end }}
+{{- if not (regexMatch "^[0-9.]+$" (toString .Values.workers.stopSeconds)) }}
+  {{- fail (printf "invalid workers.stopSeconds %v: expected a number of seconds, such as 30" .Values.workers.stopSeconds) }}
+{{- end }}
+{{- range $part, $fields := dict "nodes" (list "containers" "volumes") "workers" (list "containers" "initContainers" "volumes") }}
+  {{- range $field := $fields }}
+    {{- if hasKey ((get $.Values $part).pod | default dict) $field }}
+      {{- fail (printf "%s.pod.%s is reserved for the chart: add yours with a post-renderer" $part $field) }}
+    {{- end }}
+  {{- end }}
+{{- end }}

@@ -1,3 +1,20 @@
+{{- define "quorate.nodePod" -}}
+{{ include "quorate.pod" . }}
+# A node hands its vote on within 10 seconds. A worker in the same process takes up to 30 before that.
+terminationGracePeriodSeconds: 45
+{{- if .Values.nodes.onePerMachine }}
+# Two nodes on one machine would fail together.
+affinity:
+  podAntiAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels: {app: {{ .Release.Name }}}
+{{- else }}
+{{ include "quorate.spread" .Release.Name }}
+{{- end }}
+{{- end }}
+
 {{- if and .Values.nodes.enabled (not .Values.restore) }}
 {{- $name := .Release.Name }}
 apiVersion: v1
@@ -29,23 +46,7 @@ spec:
     metadata:
       labels: {app: {{ $name }}}
     spec:
-      {{- include "quorate.pod" . | nindent 6 }}
-      # A node hands its vote on within 10 seconds. A worker in the same process takes up to 30 before that.
-      terminationGracePeriodSeconds: 45
-      {{- if .Values.nodes.onePerMachine }}
-      # Two nodes on one machine would fail together.
-      affinity:
-        podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {app: {{ $name }}}
-      {{- else }}
-      {{- include "quorate.spread" $name | nindent 6 }}
-      {{- end }}
-      {{- with .Values.nodes.pod }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
+      {{- include "quorate.merge" (list (include "quorate.nodePod" .) .Values.nodes.pod) | nindent 6 }}
       containers:
         - name: quorate
           {{- include "quorate.container" . | nindent 10 }}

@@ -19,10 +19,7 @@ spec:
   backoffLimit: 0
   template:
     spec:
-      {{- include "quorate.pod" . | nindent 6 }}
-      {{- with .Values.nodes.pod }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
+      {{- include "quorate.merge" (list (include "quorate.pod" .) .Values.nodes.pod) | nindent 6 }}
       restartPolicy: Never
       containers:
         - name: restore

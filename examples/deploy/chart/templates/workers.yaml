@@ -1,3 +1,10 @@
+{{- define "quorate.workerPod" -}}
+{{ include "quorate.pod" . }}
+# On SIGTERM a worker hands over its keys. It needs no preStop hook.
+terminationGracePeriodSeconds: {{ add .Values.workers.stopSeconds 15 }}
+{{ include "quorate.spread" (include "quorate.workersName" .) }}
+{{- end }}
+
 {{- if and .Values.workers.app (not .Values.restore) }}
 {{- $workers := .Values.workers }}
 {{- $name := include "quorate.workersName" . }}
@@ -22,6 +29,10 @@ spec:
             matchLabels: {calls-{{ $name }}: "true"}
       ports:
         - port: calls
+        {{- $processes := join " " $workers.args | regexFind "--workers[= ][0-9]+" | regexFind "[0-9]+" | int }}
+        {{- range untilStep 1 $processes 1 }}
+        - port: {{ add 7500 . }}  # each further process takes the next port
+        {{- end }}
     - ports:
         - port: http  # probes and metrics
 ---
@@ -41,13 +52,7 @@ spec:
     metadata:
       labels: {app: {{ $name }}}
     spec:
-      {{- include "quorate.pod" . | nindent 6 }}
-      # On SIGTERM a worker hands over its keys. It needs no preStop hook.
-      terminationGracePeriodSeconds: {{ add $workers.stopSeconds 15 }}
-      {{- include "quorate.spread" $name | nindent 6 }}
-      {{- with $workers.pod }}
-      {{- toYaml . | nindent 6 }}
-      {{- end }}
+      {{- include "quorate.merge" (list (include "quorate.workerPod" .) $workers.pod) | nindent 6 }}
       {{- if $derivesGrant }}
       {{- $right := printf "--write=.quorate/app/%s/" $app }}
       {{- include "quorate.deriveGrant" (dict "root" . "name" $name "right" $right) | nindent 6 }}
