@@ -7,6 +7,7 @@ import os
 import random
 import time
 import uuid
+from collections.abc import Awaitable, Callable
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -46,7 +47,7 @@ class Item(q.Component[int]):
         pass
 
 
-REQUESTS = {
+REQUESTS: dict[str, Callable[[], Awaitable[object]]] = {
     "call": lambda: Item.at(random.getrandbits(60), timeout=PATIENCE).touch(),
     "workflow": lambda: Order.at(uuid.uuid4().hex, timeout=PATIENCE).execute(0),
 }

@@ -12,12 +12,15 @@ from typing import Any
 
 from fleet.meter import Cost
 from fleet.program import PATIENCE, app, receive, serve, task
+from quorate.app.core.batches import in_batches
 from quorate.app.indexes.builds import watched_builds
 from quorate.app.placement.table import PLANS
 from quorate.ring import SlotMap
 from quorate.testing import PostgresServer, ProcessCluster
 
 POLL_SECONDS = 0.25
+STARTS_AT_ONCE = 12
+"""More would starve the store, which shares the machine, until their requests time out."""
 WITHOUT_SLOTS = 0.0001
 """A weight with which a worker that joins gets no slots."""
 SERVICES = {"nodes": "three nodes", "postgres": "PostgreSQL"}
@@ -34,15 +37,17 @@ class Workers:
         self._context.set_forkserver_preload(["quorate.app", "quorate.app.running", "asyncpg", "uvloop"])
 
     async def start(self, *names: str, **options: Any) -> None:
-        for name in names:
-            self.pipes[name], other_end = self._context.Pipe()
-            process = self._context.Process(target=serve, args=(other_end, self._url, {"name": name, **options}))
-            process.start()
-            other_end.close()
-            self._stack.callback(process.kill)
-        for name in names:
-            await receive(self.pipes[name])
-        await self.settle()
+        for batch in in_batches(names, STARTS_AT_ONCE):
+            await asyncio.gather(*(self._start_one(name, options) for name in batch))
+            await self.settle()
+
+    async def _start_one(self, name: str, options: dict[str, Any]) -> None:
+        self.pipes[name], other_end = self._context.Pipe()
+        process = self._context.Process(target=serve, args=(other_end, self._url, {"name": name, **options}))
+        process.start()
+        other_end.close()
+        self._stack.callback(process.kill)
+        await receive(self.pipes[name])
 
     async def stop(self, name: str) -> None:
         with self.pipes.pop(name) as pipe:
