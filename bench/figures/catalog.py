@@ -79,5 +79,9 @@ COUNTED = {
         omitted=["processor time of the worker and the proxy for each task"],
     ),
     "balance": Page(["balance"], 5),
+    "fleet": Page(["fleet --only requests membership tasks --on nodes --workers 4 10 100"], 3),
+    "fleet-postgres": Page(["fleet --only requests membership tasks --on postgres --workers 4 32"], 2),
+    "fleet-simulated": Page(["fleet --only simulation"], 1),
+    "ceilings": Page(["fleet --only ceilings"], 1),
 }
-"""Tasks, keys and bytes. They hardly depend on the machine, so they are counted again only on request."""
+"""Counts and processor times. They need no quiet machine, so they are counted again only on request."""

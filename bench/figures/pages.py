@@ -66,6 +66,7 @@ def with_current_figures(readme: str) -> str:
 PAGES = {
     "docs/benchmarks.md": with_current_tables,
     "docs/guide/history.md": with_current_tables,
+    "docs/reference/app.md": with_current_tables,
     "README.md": with_current_figures,
 }
 
