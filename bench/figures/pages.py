@@ -51,10 +51,11 @@ def with_current_figures(readme: str) -> str:
         return f"{figure(name, SOCKETS, column)} | etcd: {figure(name, 'etcd', column)}"
 
     ours, theirs = (figure("workflows", "three steps", system) for system in ("Quorate", "Restate"))
+    failover = figure("failover", SOCKETS, "leader paused")
     rows = {
-        "workflows a second, with three steps each": f"{ours} | Restate: {theirs}",
+        "workflows a second, with three steps each": f"{ours} | Restate, one node: {theirs}",
         "acquire and release a lock": beside_etcd("peers", "acquire + release"),
-        "the leader hangs → next write, with default settings": beside_etcd("failover", "leader paused"),
+        "the leader hangs → next write, with default settings": f"{failover} | –",
     }
     for label, figures in rows.items():
         readme = re.sub(rf"^\| {label} \|.*", f"| {label} | {figures} |", readme, flags=re.M)
