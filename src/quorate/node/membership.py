@@ -123,7 +123,7 @@ def _why_behind(learner: MemberStatus, membership: Membership) -> str:
     if not learner.connected:
         return (
             f"the leader has no connection to it at {learner.address}; check that it listens there, and that it was "
-            "started with --join and an empty data directory"
+            "started with --peers or --join and an empty data directory"
         )
     if learner.match or leader is None:
         return ""

@@ -18,7 +18,7 @@ from random import SystemRandom
 from typing import TYPE_CHECKING, Final, Protocol, final
 
 from quorate.engine.addresses import Address
-from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected
+from quorate.errors import ConfigError, LimitExceeded, NodeFailed, QuorateError, Rejected
 from quorate.node.autopilot import network
 from quorate.node.autopilot.documents import ROSTER_KEY, TOPIC, Card, Message, Record, Roster, from_json, to_json
 from quorate.node.autopilot.host import View
@@ -119,7 +119,7 @@ class Runner:
                 self._wait_for_news(glance, time.monotonic() + pause)
             except Exception as error:  # noqa: PERF203
                 # A busy loop or a full disk may pass. And whatever it is, the node serves its data without this thread.
-                if self._run.alive:
+                if self._run.alive and not isinstance(error, NodeFailed):
                     self._complain(f"cannot look after the members for now: {error!r}", error)
                     self._take_events(GLANCE_SECONDS)
         if self.failure is not None:
