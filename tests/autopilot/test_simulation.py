@@ -92,6 +92,12 @@ def test_laws_hold(name: str) -> None:
     play_gate(name)
 
 
+def test_fourth_voter_keeps_its_vote_while_a_fifth_node_catches_up() -> None:
+    world = play(stories.story, 1151)
+    joined = next(number for number, line in enumerate(world.trace) if "n5 joins from" in line)
+    assert "becomes a spare" not in world.trace[joined + 1]
+
+
 def test_laws_hold_if_no_time_is_skipped() -> None:
     assert play(alone(faults.move_all, 5), 1, skips=False).clock.raft_lag == 0
 

@@ -55,8 +55,8 @@ class Governor:
         self._cards: dict[int, Card] = {}
         self._attendance: dict[int, _Attendance] = {}
         self._log_ends, self._log_end_at = (0, 0), now  # the last two samples
-        self._voters: list[int] = []
-        self._voters_since = now
+        self._roles: dict[int, str] = {}
+        self._changed_at = now
         self._last_decision: tuple[object, float] = None, -math.inf
         self._holdouts: list[str] = []
 
@@ -103,9 +103,9 @@ class Governor:
         cards = self._read_cards(own, members, now)
         self._cards = {id: card for id, card in (self._cards | cards | {own.id: own}).items() if id in members}
         self._take_attendance(members, view.membership.last_index, now)
-        voters = [id for id, member in members.items() if member.role != "learner"]
-        if voters != self._voters:
-            self._voters, self._voters_since = voters, now
+        roles: dict[int, str] = {id: member.role for id, member in members.items()}
+        if roles != self._roles:
+            self._roles, self._changed_at = roles, now
         stopped = dict(view.roster.stopped) if view.roster else {}
         return policy.Situation(
             cluster=own.cluster,
@@ -119,7 +119,7 @@ class Governor:
             ],
             roster=view.roster,
             replace_after=self._settings.replace_after,
-            unchanged_seconds=now - self._voters_since,
+            unchanged_seconds=now - self._changed_at,
             store_bytes=view.store_bytes,
         )
 

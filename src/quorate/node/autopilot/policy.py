@@ -67,7 +67,7 @@ class Situation(NamedTuple):
     roster: Roster | None
     replace_after: float
     unchanged_seconds: float
-    """The time since the last change of the voters."""
+    """The time since the last change of the members. A learner that has just joined may soon get a vote."""
     store_bytes: int = 0
 
     @property
