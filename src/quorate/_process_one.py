@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import signal
-import sys
 import threading
 from typing import Final, NoReturn
 
@@ -20,7 +19,7 @@ _SI_KERNEL: Final = 0x80
 
 def leave_process_one() -> None:
     """In process 1, return in a child. Do nothing elsewhere, or if there are threads, which a fork would lose."""
-    if sys.platform != "linux" or os.getpid() != 1 or threading.active_count() > 1:
+    if os.getpid() != 1 or threading.active_count() > 1:
         return
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # blocked signals are not dropped
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:

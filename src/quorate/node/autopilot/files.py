@@ -72,7 +72,7 @@ def finish_recovery(directory: Path) -> str:
     return failure
 
 
-def prepare(directory: DataDirectory, name: str, random: Random) -> Record:
+def prepare(directory: DataDirectory, name: str, generator: Random) -> Record:
     """Return the stored record that fits the files of a locked directory, after moving aside those that it abandons."""
     path, identity = directory.path, directory.identity if directory.committed else None
     record = stored = load_record(path)
@@ -81,13 +81,13 @@ def prepare(directory: DataDirectory, name: str, random: Random) -> Record:
         if replay(directory.log_path).last[1]:
             record = Record(identity.node, name, cluster=cluster, has_log=True)
         else:  # it has the id of a list of members, which may never have founded a cluster
-            record = new_record(name, random)._replace(abandons=cluster)
+            record = new_record(name, generator)._replace(abandons=cluster)
             save_record(path, record)
     # Nobody relies on an id that has promised nothing, and the directory may be a copy, as in a machine's image.
     if record is None or record == Record(record.id, record.name):
-        record = new_record(name, random)
+        record = new_record(name, generator)
     elif identity is None and record.has_log:  # with its old id, it could vote twice in one term
-        record = new_record(name, random)._replace(cluster=record.cluster, predecessors=record.predecessors)
+        record = new_record(name, generator)._replace(cluster=record.cluster, predecessors=record.predecessors)
     if record.abandons and identity is not None:
         _move_aside(path, identity)
     record = record._replace(name=name, abandons="")

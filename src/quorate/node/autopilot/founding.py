@@ -77,8 +77,8 @@ def first_voters(record: Record) -> tuple[Founder, ...]:
 class Proposer:
     """The attempts of one node to found a cluster."""
 
-    def __init__(self, random: Random) -> None:
-        self._random = random
+    def __init__(self, generator: Random) -> None:
+        self._generator = generator
         self._ballot: Ballot | None = None  # the last one that this run has begun
         self._quorum: list[int] = []  # both phases of that ballot need exactly these nodes
         self._progress: object = None
@@ -113,4 +113,4 @@ class Proposer:
             return max(accepted)._replace(ballot=record.promised)
         voters = quorum[: voter_count(len(quorum), max(card.size for card in quorum))]
         founders = tuple(Founder(card.id, card.name, card.address) for card in voters)
-        return Proposal(record.promised, self._random.randbytes(16).hex(), founders)
+        return Proposal(record.promised, self._generator.randbytes(16).hex(), founders)

@@ -51,22 +51,22 @@ class Phase(enum.Enum):
     ENDED = enum.auto()
 
 
-def new_record(name: str, random: Random) -> Record:
+def new_record(name: str, generator: Random) -> Record:
     """Return the record of an empty node. Its id is new, so nobody takes it for the member that had its name."""
-    return Record(random.randrange(RANDOM_IDS.start, RANDOM_IDS.stop), name)
+    return Record(generator.randrange(RANDOM_IDS.start, RANDOM_IDS.stop), name)
 
 
 @final
 class Pilot:
     """Decides what one run of a node does. Its host calls it from one thread."""
 
-    def __init__(self, settings: Settings, record: Record, host: Host, random: Random, now: float) -> None:
+    def __init__(self, settings: Settings, record: Record, host: Host, generator: Random, now: float) -> None:
         self.phase = Phase.JOINING if record.cluster else Phase.EMPTY
         self.record = record
-        self.card = Card(record.id, record.name, size=settings.size, run=random.getrandbits(48))
+        self.card = Card(record.id, record.name, size=settings.size, run=generator.getrandbits(48))
         self.survey: Final = Survey(host, now)
-        self._settings, self._host, self._random = settings, host, random
-        self._proposer = founding.Proposer(random)
+        self._settings, self._host, self._generator = settings, host, generator
+        self._proposer = founding.Proposer(generator)
         self._governor: Governor | None = None
         self._knocks: dict[str, Message] = {}
         self._hints: dict[int, tuple[str, str]] = {}
@@ -219,7 +219,7 @@ class Pilot:
         if not successors and not self.card.has_data and not _is_member(view):
             successors = self._clusters_of_peers() if self.survey.has_asked(self.survey.peers) else []
         if len(successors) == 1 and successors[0].cluster != old and successors[0].has_data:
-            record = _joined(new_record(self.record.name, self._random), successors[0])
+            record = _joined(new_record(self.record.name, self._generator), successors[0])
             self._restart(record._replace(abandons=old), f"leaving the cluster {old} for {record.cluster}")
 
     def _consider_recovery(self, view: View, now: float) -> None:
