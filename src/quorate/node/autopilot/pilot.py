@@ -29,8 +29,8 @@ from quorate.node.autopilot.survey import CALM_SECONDS, EAGER_SECONDS, Survey
 
 __all__ = ["LEAVE_SECONDS", "Phase", "Pilot", "new_record"]
 
-LEAVE_SECONDS: Final = 8.0
-"""How long a node tries to hand its vote on. The rest of ten seconds is for the end of the node."""
+LEAVE_SECONDS: Final = 7.5
+"""How long a node tries to hand its vote on. The rest of ten seconds is for a last request and the node's end."""
 WARN_SECONDS: Final = 5.0
 """The reason of a wait is logged when the wait has lasted this long, and at most this often."""
 REFUSALS: Final = {
