@@ -319,8 +319,8 @@ def test_status_asks_every_address_of_a_name(hosts, monkeypatch):
 
 def test_client_follows_a_replacement_once_and_does_not_go_back(hosts):
     start_namesakes(hosts)
+    hosts.stop("b")
     with quorate.connect(hosts.url("ab"), timeout=PATIENCE) as client:
-        hosts.stop("b")
         assert client.get("k").value == b"a"
         hosts.stop("a")
         hosts.nodes["b"].start()
@@ -337,6 +337,41 @@ def test_client_follows_a_replacement_once_and_does_not_go_back(hosts):
         until(has_refused)
         hosts.nodes["b"].start()
         assert client.get("k").value == b"b"
+
+
+def test_client_gives_up_its_sessions_if_the_replacement_passes_its_revision_after_the_welcome(hosts):
+    def start(places, names="ab", suffix=""):
+        members = {name: hosts.at[place] for name, place in zip("ab", places, strict=True)}
+        for name, place in zip(names, places, strict=False):
+            node = quorate.Node(name, members=members, data_dir=hosts.folder / (place + suffix), config=PATIENT)
+            hosts.nodes[place] = hosts.enter_context(node)
+
+    def write(places, count):
+        start(places)
+        with quorate.connect(hosts.url(places), timeout=PATIENCE) as writer:
+            for _ in range(count):
+                writer.put("k", places.encode())
+
+    write("cd", 1)
+    hosts.stop("cd")
+    shutil.copytree(hosts.folder / "c", hosts.folder / "c-lagging")
+    write("cd", 60)
+    hosts.stop("cd")
+    write("ab", 30)
+    with quorate.connect(hosts.url("ac"), timeout=PATIENCE) as client:
+        assert client.get("k").value == b"ab"
+        hosts.stop("ab")
+        start("cd", names="a", suffix="-lagging")  # no leader can verify the client's revision yet
+
+        def is_connected():
+            with contextlib.suppress(QuorateError):
+                return client.status(timeout=0.5)
+
+        until(is_connected)
+        hosts.stop("c")
+        start("cd")
+        assert client.get("k").value == b"cd"
+        until(lambda: client.get("k") and "given up its sessions" in hosts.caplog.text)
 
 
 @pytest.mark.parametrize("members", ["abc", "bc"])  # with the same id, and with another

@@ -246,7 +246,7 @@ cdef cppclass ClientLoop:
     cbool cluster_known
     uint64_t fingerprint               # of the cluster's founding (foundings.pxi); 0: not known yet
     uint64_t left_fingerprint          # of the cluster that this one has replaced
-    cbool hides_rollback               # this one had passed the client's revision, and the sessions are not given up yet
+    cbool has_foreign_revision         # the revision is of the cluster that was left, and the sessions are not given up yet
     int has_met_rival                  # atomic: a second cluster has answered
     string rival_address               # where; constant from then on
     cbool has_logged_rival             # under the lock
@@ -277,6 +277,7 @@ cdef cppclass ClientLoop:
     cbool revision_unverified          # a barrier has to be sent
     uint32_t verify_round              # how many were sent
     uint32_t verified_round            # the last one that client sessions need not wait for any more
+    uint32_t failed_round              # the last one that found another history
     int verify_connection              # the slot of the last one
     uint64_t rollbacks                 # atomic: how often the cluster was found to have gone back
     cbool leader_suspect               # the leader was lost or refused a request, and nothing has confirmed one since

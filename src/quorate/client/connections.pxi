@@ -280,7 +280,7 @@ cdef int process_topology(ClientLoop *loop, uint32_t slot, const frame *message,
     leader = load_le64(at + 25)
     term = load_le64(at + 33)
     applied = load_le64(at + 41)
-    if not accept_founding(loop, connection, message.group, applied, now):
+    if not accept_founding(loop, connection, message.group, now):
         return ERROR_FOUNDING
     if term < loop.term and message.kind == KIND_WELCOME:
         # The leader itself denies the newer term, or no node is left that could report a leader of it.

@@ -46,7 +46,7 @@ cdef bint was_replaced(ClientLoop *loop, Endpoint *answering, uint64_t now) noex
     return True
 
 
-cdef void move_to_founding(ClientLoop *loop, uint64_t fingerprint, uint64_t applied) noexcept nogil:
+cdef void move_to_founding(ClientLoop *loop, const NodeConnection *connection, uint64_t fingerprint) noexcept nogil:
     cdef Endpoint *endpoint
     cdef size_t i
     for i in range(loop.endpoints.size()):
@@ -56,13 +56,13 @@ cdef void move_to_founding(ClientLoop *loop, uint64_t fingerprint, uint64_t appl
             endpoint.last_error.kind = ERROR_UNTRIED
     loop.left_fingerprint = loop.fingerprint
     loop.fingerprint = fingerprint
-    loop.hides_rollback = 0 < loop.revision <= applied
+    # A node that was empty at its welcome may already have failed the verification of the revision.
+    if loop.revision and (connection.state == CONNECTION_GREETING or connection.verify_round > loop.failed_round):
+        loop.has_foreign_revision = loop.revision_unverified = True
     forget_terms(loop)
 
 
-cdef bint accept_founding(
-    ClientLoop *loop, NodeConnection *connection, uint64_t fingerprint, uint64_t applied, uint64_t now
-) noexcept nogil:
+cdef bint accept_founding(ClientLoop *loop, NodeConnection *connection, uint64_t fingerprint, uint64_t now) noexcept nogil:
     """Return whether the client may use a node that has reported this fingerprint."""
     cdef Endpoint *endpoint = &loop.endpoints[connection.endpoint]
     connection.is_founded = False
@@ -72,8 +72,7 @@ cdef bint accept_founding(
         endpoint.foreign = fingerprint
         if not was_replaced(loop, endpoint, now):
             return False
-        # A node that was empty at its welcome has already failed the verification of the revision.
-        move_to_founding(loop, fingerprint, applied if connection.state == CONNECTION_GREETING else 0)
+        move_to_founding(loop, connection, fingerprint)
     if origin_part(fingerprint) or not origin_part(loop.fingerprint):
         loop.fingerprint = fingerprint
     connection.is_founded = True

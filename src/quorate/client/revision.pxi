@@ -90,10 +90,11 @@ cdef bint revision_verified(ClientLoop *loop, uint32_t round, uint64_t expected,
     cdef size_t i
     cdef InflightRequest *inflight
     cdef const buffer *body
-    cdef bint restored = last < expected or loop.hides_rollback
-    loop.hides_rollback = False
+    cdef bint restored = last < expected or loop.has_foreign_revision
+    loop.has_foreign_revision = False
     loop.verified_round = max(loop.verified_round, round)
     if restored:
+        loop.failed_round = round
         give_up_history(loop, expected, last)
     if restored or last > loop.revision:
         loop.revision = last
