@@ -13,8 +13,9 @@ import quorate.app as q
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, new_node, until
 from app.support.large_apps import declare_tasks, is_settled, large_app
+from quorate.app.core import rules
 from quorate.app.placement import membership
-from quorate.app.placement.table import COMPONENTS, NEWEST_FORMAT, WORKERS
+from quorate.app.placement.table import COMPONENTS, WORKERS
 from quorate.app.stores.cluster import ClusterStore
 from quorate.cli import main as cli
 from quorate.errors import ConfigError, NoQuorum, Rejected
@@ -63,7 +64,7 @@ async def test_workers_that_start_together_serve_all_tasks_and_log_nothing(url, 
         first, _ = await asyncio.gather(*starts)
         await until(lambda: is_settled(first.watcher.table, 2))
         assert [await tasks[number].execute(1) for number in (0, TASKS - 1)] == [1, TASKS]
-        assert first.watcher.table.finalized_format == NEWEST_FORMAT
+        assert first.watcher.table.finalized_format == rules.NEWEST_FORMAT
         assert [line for line in logged(caplog) if "over directly" not in line] == []
 
 
@@ -77,7 +78,7 @@ async def test_next_worker_completes_a_registration_that_was_cut_short(monkeypat
             await asyncio.wait([starting])
         async with app.run(client, ttl=PATIENCE) as worker:
             assert [await task.execute(0) for task in tasks.values()] == list(tasks)
-            assert worker.watcher.table.marker_formats == dict.fromkeys(app.definitions, NEWEST_FORMAT)
+            assert worker.watcher.table.marker_formats == dict.fromkeys(app.definitions, rules.NEWEST_FORMAT)
 
 
 @pytest.mark.parametrize("slots", [2, 3])
@@ -141,7 +142,7 @@ async def test_large_app_is_finalized_exported_imported_and_removed(url, tmp_pat
         await until(lambda: is_settled(table, 1))
         assert await tasks[TASKS - 1].at("kept").execute(1) == TASKS
         assert (await command(url, "finalize", "large", "--yes")).exit_code == 0
-        await until(lambda: table.finalized_format, NEWEST_FORMAT)
+        await until(lambda: table.finalized_format, rules.NEWEST_FORMAT)
         transactions = -(-TASKS // worker.client.capabilities.transaction_operations)
         assert len(set(table.declaration_revisions.values())) == transactions
     status = await command(url, "status", "large")

@@ -14,9 +14,10 @@ from app.admin.test_finalize import FINALIZED, guard_of, in_database, old, run_o
 from app.support.apps import upgraded_tasks
 from app.support.fault_rig import until
 from quorate import Unsupported
+from quorate.app.core import rules
 from quorate.app.core.records.processes import WorkerProcess
 from quorate.app.placement import membership
-from quorate.app.placement.table import FINALIZE, MARKERS, PROCESSES
+from quorate.app.placement.table import MARKERS, PROCESSES
 from quorate.app.stores.binding import open_catalog
 from quorate.app.sync import SyncRunning
 
@@ -36,7 +37,7 @@ async def kind_in_catalog(store):
 def test_new_app_has_the_newest_format(worker, shell):
     guard = guard_of(worker._reconnect())
     assert guard.format == 7
-    worker.call(guard.require_format("a deadline", 5))
+    worker.call(guard.require_format("a deadline", rules.RESUME_WITH_DEADLINE))
     assert standing(shell) == (True, None, None)
 
 
@@ -46,13 +47,13 @@ def test_finalized_app_keeps_its_features_and_needs_one_more_command(finalized_o
     assert (guard.is_finalized, guard.format) == (True, 4)
     worker.call(guard.require_finalized("a repair"))
     with pytest.raises(Unsupported, match=r"a deadline needs .* Quorate 0\.5: run `quorate app finalize bank`"):
-        worker.call(guard.require_format("a deadline", 5))
+        worker.call(guard.require_format("a deadline", rules.RESUME_WITH_DEADLINE))
     assert standing(shell) == (True, None, "0.4")
     assert "finalized: yes, for Quorate 0.4; `quorate app finalize bank`" in shell.run("status bank", code=None).stdout
     assert "finalized" not in caplog.text
 
     assert shell.json(f"finalize bank -y --store {store}") == FINALIZED
-    worker.call(guard.require_format("a deadline", 5))
+    worker.call(guard.require_format("a deadline", rules.RESUME_WITH_DEADLINE))
     assert (guard.is_finalized, guard.format) == (True, 7)
     assert standing(shell) == (True, None, None)
     worker.call(until(lambda: caplog.text.count("now finalized: workers of Quorate 0.6 and earlier cannot start"), 1))
@@ -69,7 +70,7 @@ def test_workers_of_the_last_release_hold_back_only_the_newest_format(not_finali
     assert "yes, for Quorate 0.4; waiting for old" in shell.run("status bank", code=None).stdout
     worker.call(guard.require_finalized("a repair"))
     with pytest.raises(Unsupported, match="bank still waits for its older workers: upgrade or stop old"):
-        worker.call(guard.require_format("a deadline", 5))
+        worker.call(guard.require_format("a deadline", rules.RESUME_WITH_DEADLINE))
     assert guard.format == 4
 
     old.leave()
@@ -154,7 +155,7 @@ def test_adopted_database_keeps_the_way_back(finalized_once, shell, url, store, 
         shell.run(f"finalize bank -y --store {store}")
         old.leave()
         run_once(url, store)
-    markers = [MARKERS[format] for format in ([4] if way == "never" else FINALIZE)]
+    markers = [MARKERS[format] for format in ([4] if way == "never" else rules.FINALIZE)]
     assert asyncio.run(kind_in_catalog(store)) == "".join(["sharded", *markers])  # each release looks for its own
     shell.url = f"{url}-new"
     shell.run(f"adopt bank --store {store}")

@@ -26,7 +26,7 @@ UNTOLD = (actions.ScheduleTick, actions.AskForTurn, actions.LoadReplay, actions.
 class Story:
     """Its ``lines`` have each event that decides something, with the phase after it, the commit and the actions."""
 
-    is_finalized, format = True, 6
+    format = 6
     is_stopping = replays_always = False
     app_version = ""
 

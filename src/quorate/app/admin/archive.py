@@ -17,27 +17,18 @@ import msgspec
 import xxhash
 
 from quorate.app.admin.removal import REMOVING
+from quorate.app.core import rules
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.slots import Declaration
-from quorate.app.placement.table import (
-    ERASING_FORMAT,
-    FORMAT,
-    HOSTING_FORMAT,
-    QUEUES_FORMAT,
-    RUNS_FORMAT,
-    TASKS_FORMAT,
-    without_markers,
-)
+from quorate.app.placement.table import without_markers
 from quorate.app.state.store import Row
 from quorate.errors import InvalidArgument, Unsupported
 from quorate.limits import SLOTS_MAX
 
 __all__ = ["Archive", "Checksum", "write_archive"]
 
-VERSIONS: Final = {FORMAT: 1, ERASING_FORMAT: 2, RUNS_FORMAT: 3, TASKS_FORMAT: 4, QUEUES_FORMAT: 5, HOSTING_FORMAT: 6}
-"""The archive's file version for each storage format of an app. A release refuses a version that it does not know."""
-VERSION: Final = max(VERSIONS.values())
-_FORMATS: Final = {version: format for format, version in VERSIONS.items()}
+VERSION: Final = max(rules.ARCHIVE_VERSIONS.values())
+_FORMATS: Final = {version: format for format, version in rules.ARCHIVE_VERSIONS.items()}
 PAGE_BYTES: Final = 1 << 19
 """About how many bytes of an archive are read at a time."""
 _KINDS_WITHOUT_KEYS: Final = ("singleton", "daemon per node", "daemon per worker")
@@ -97,12 +88,12 @@ async def write_archive(
     components: dict[str, Declaration],
     pages: AsyncIterator[list[Row]],
     *,
-    format: int = FORMAT,
+    format: int = rules.MARKED_DECLARATIONS.first_format,
     releases_receipts: bool = False,
 ) -> None:
     """Write a file, compressed if its name ends with ``.gz``."""
     encoder, checksum = msgspec.json.Encoder(), Checksum()
-    header = _Header("quorate-state", VERSIONS[format], app, components, None, releases_receipts)
+    header = _Header("quorate-state", rules.ARCHIVE_VERSIONS[format], app, components, None, releases_receipts)
     header.checksum = _header_checksum(header)
     with gzip.open(path, "wb", compresslevel=3) if path.suffix.lower() == ".gz" else path.open("wb") as file:
         file.write(encoder.encode_lines([header]))

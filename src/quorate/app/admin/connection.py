@@ -16,6 +16,7 @@ import msgspec
 from quorate.aio import Client
 from quorate.app.admin.requests import Change, Request
 from quorate.app.calling.caller import Caller
+from quorate.app.core import rules
 from quorate.app.core._core import Deadlines
 from quorate.app.core.records.failures import decode_error
 from quorate.app.core.records.slots import Declaration
@@ -23,7 +24,7 @@ from quorate.app.core.records.wire import ADMIN, Call, Failure, Reply
 from quorate.app.jobs.control import JobControl
 from quorate.app.model.extensions import Extensions
 from quorate.app.placement.copies import ClusterStamps
-from quorate.app.placement.table import FORMAT, SECRET, Worker
+from quorate.app.placement.table import SECRET, Worker
 from quorate.app.placement.tunnels import new_tunnel
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import CLUSTER, StoreRecord, postgres_of
@@ -129,7 +130,7 @@ class Admin:
 
     def workers(self) -> list[Worker]:
         """Return the workers that understand requests. Workers that failed to answer come last."""
-        workers = [worker for worker in self.table.workers.values() if worker.format >= FORMAT]
+        workers = [worker for worker in self.table.workers.values() if rules.OPERATOR_REQUESTS.holds_in(worker.format)]
         return sorted(workers, key=lambda worker: self._failed_at.get(worker.name, 0.0))
 
     async def check_may_write(self) -> None:
@@ -190,7 +191,7 @@ class Admin:
         ``checks_stamp=False`` skips the check that the worker uses this cluster and not a copy of it, such as a
         restored dump; see ``transport/stamps.py``.
         """
-        if worker.format < FORMAT:
+        if not rules.OPERATOR_REQUESTS.holds_in(worker.format):
             raise Unsupported(f"the worker {worker.name} runs Quorate 0.1, which cannot do this: upgrade or drain it")
         call = Call(0, ADMIN, b"", 0, 0, seconds, msgspec.msgpack.encode(request))
         peer = await self._peers_for(worker.encrypted, checks_stamp).connect(worker.name, worker.route, call.seconds)

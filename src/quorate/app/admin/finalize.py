@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.receipts import Released, release_receipts
+from quorate.app.core import rules
 from quorate.app.placement.copies import check_store_owner
 from quorate.app.placement.formats import FormatGuard, markers_up_to
-from quorate.app.placement.table import ERASING_FORMAT
 from quorate.app.stores.binding import CLUSTER, StoreRecord, open_catalog, store_of
 
 __all__ = ["Finalized", "finalize"]
@@ -38,4 +38,5 @@ async def finalize(admin: Admin, url: str) -> Finalized:
         # Record the format in the database's catalog. Workers do that too, but perhaps no worker is running.
         if catalog is not None and (format := admin.table.finalized_format):
             await catalog.mark(record.cluster, markers_up_to(format))
-    return Finalized(older, None if admin.table.older_workers(ERASING_FORMAT) else await release_receipts(admin, url))
+    must_keep_receipts = admin.table.older_workers(rules.RELEASED_RECEIPTS.first_format)
+    return Finalized(older, None if must_keep_receipts else await release_receipts(admin, url))

@@ -13,10 +13,10 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.offline import known_programs
 from quorate.app.admin.state import Document
+from quorate.app.core import rules
 from quorate.app.core.names import list_names
 from quorate.app.database.offline import measure_outbox_at
 from quorate.app.health.status import describe_unreachable
-from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.stats.problems import find_unreachable, read_problems
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.tasks.counting.cache import QueueCounter
@@ -44,7 +44,7 @@ async def read_overview(admin: Admin, request: CountQueues, store: str, database
     table = admin.table
     if not (counters_of(table) or table.has_incoming or (await known_programs(admin)).tasks_by_queue()):
         return Overview(time.time(), 0.0, [], [])
-    if table.declarations and table.format < QUEUES_FORMAT:
+    if table.declarations and not rules.QUEUES.holds_in(table.format):
         note = f"tasks have no queues until all workers are upgraded, and you run `quorate app finalize {admin.name}`"
         return Overview(time.time(), 0.0, [], [note])
     for worker in counters_of(table)[:WORKERS_ASKED]:

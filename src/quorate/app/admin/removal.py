@@ -21,13 +21,13 @@ from quorate.app.admin.connection import Admin, listed
 from quorate.app.admin.requests import Write
 from quorate.app.admin.state import address_of
 from quorate.app.admin.stopped import StoppedApp
+from quorate.app.core import rules
 from quorate.app.core.records.head import decode_head
 from quorate.app.core.records.slots import Declaration, Offer
 from quorate.app.limits.records import PREFIX
 from quorate.app.placement.claims import find_lingering_owner
 from quorate.app.placement.copies import check_store_owner
 from quorate.app.placement.table import (
-    FORMAT,
     PLACES,
     PLANS,
     SCANS,
@@ -124,7 +124,7 @@ class Removal:
             )
 
     def _is_declared_by(self, worker: Worker) -> bool:
-        if self._job is not None and worker.format >= FORMAT:  # older workers do not name their jobs
+        if self._job is not None and rules.NAMED_JOBS.holds_in(worker.format):
             return self._job in worker.offers.get(JOBS, Offer()).jobs
         return self._component is None or self._component in worker.offers
 
@@ -184,7 +184,7 @@ class Removal:
         await self._commit(op.delete(SCANS + name), op.delete(PLANS + name), op.delete(component_key(name)))
 
     async def _declare(self, name: str, declaration: Declaration) -> None:
-        write = put_declaration(name, declaration, self._admin.table.marker_formats.get(name, 1))
+        write = put_declaration(name, declaration, self._admin.table.marker_formats.get(name, rules.OLDEST_FORMAT))
         self._fence = component_key(name), await self._commit(write)
 
     def _conditions(self) -> list[op.Condition]:

@@ -18,7 +18,8 @@ from quorate.app.admin.requests import ParseSignal
 from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import RunFilter
 from quorate.app.admin.run_search import Selection, select_runs
-from quorate.app.placement.table import RUNS_FORMAT, advise_worker
+from quorate.app.core import rules
+from quorate.app.placement.table import advise_worker
 from quorate.app.values.json import from_json, parse_word
 from quorate.app.workflows.journal.records import WorkflowStatus
 from quorate.app.workflows.operations.control import RunControl, StepReport
@@ -94,7 +95,11 @@ async def read_signal(admin: Admin, workflow: str, name: str, word: bytes) -> ms
     if not name.isidentifier():
         raise InvalidArgument(f"invalid signal {name!r}: expected the name of a q.Signal of the workflow")
     value = parse_word(word)
-    hosts = [worker.name for worker in admin.workers() if workflow in worker.offers and worker.format >= RUNS_FORMAT]
+    hosts = [
+        worker.name
+        for worker in admin.workers()
+        if workflow in worker.offers and rules.SIGNAL_PARSING.holds_in(worker.format)
+    ]
     if hosts:
         with contextlib.suppress(Unsupported):
             request = ParseSignal(workflow, name, word)

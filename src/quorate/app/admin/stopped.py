@@ -13,19 +13,17 @@ from msgspec.structs import replace
 
 from quorate.aio import Client
 from quorate.api import op
+from quorate.app.core import rules
 from quorate.app.core.batches import in_batches
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.claims import find_lingering_owner
 from quorate.app.placement.table import (
     COMPONENTS,
-    FINALIZE,
-    FORMAT,
     IMPORTED,
     PLANS,
     PROCESSES,
     RECEIPTS,
     RELEASED,
-    RUNS_FORMAT,
     SECRET,
     WORKERS,
     Table,
@@ -48,7 +46,7 @@ class StoppedApp:
         self.name = name
         self.components: dict[str, Declaration] = {}
         self.record = StoreRecord(identity="")
-        self.format = FORMAT
+        self.format = rules.MARKED_DECLARATIONS.first_format
         """The format written into the declarations. A copy raises it to the source's before :meth:`begin`."""
         self.releases_receipts = False
         """A copy inherits this from its source too."""
@@ -65,8 +63,8 @@ class StoppedApp:
         await app.check_stopped()
         for row in await app.client.range(prefix=COMPONENTS):
             table.put(row.key, row.value, row.create_revision, row.mod_revision, 0)
-        app.components, app.format = table.declarations, max(table.format, FORMAT)
-        for format, request in FINALIZE.items():
+        app.components, app.format = table.declarations, max(table.format, rules.MARKED_DECLARATIONS.first_format)
+        for format, request in rules.FINALIZE.items():
             # A request to finalize waits only for older workers to leave. A stopped app has none, so it takes effect.
             if await app.client.get(request) is not None:
                 app.format = max(app.format, format)
@@ -141,9 +139,9 @@ class StoppedApp:
         await commit_with_reserve(if_missing.then(op.put(SECRET, os.urandom(32))))
         if self.postpones_expiry:
             await self._write(op.put(IMPORTED, str(time.time()).encode()))
-        if self.format >= RUNS_FORMAT:
+        if rules.FINALIZING.holds_in(self.format):
             await self._write(*put_finalize_requests(self.format))
-        if self.releases_receipts or self.format >= RUNS_FORMAT:
+        if self.releases_receipts or rules.FINALIZING.holds_in(self.format):
             await self._write(op.put(RECEIPTS, RELEASED))
         await self.update(unfinished="", checksum="", **changes)
 

@@ -17,11 +17,12 @@ from quorate.app.admin.archive import Archive, Checksum, write_archive
 from quorate.app.admin.connection import listed
 from quorate.app.admin.incoming import dump_incoming, is_incoming, restore_incoming
 from quorate.app.admin.stopped import StoppedApp
+from quorate.app.core import rules
 from quorate.app.core._core import slot_of
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
 from quorate.app.placement.copies import check_store_owner, check_store_workers
-from quorate.app.placement.table import FORMAT, declarations_for_catalog, without_markers
+from quorate.app.placement.table import declarations_for_catalog, without_markers
 from quorate.app.state.store import BulkStore, Row
 from quorate.app.stores.binding import CLUSTER, StoreRecord
 from quorate.errors import ConfigError, InvalidArgument, Rejected, Unsupported
@@ -181,7 +182,7 @@ class Transfer:
             return expected.rows + await _copy_incoming(source, origin, app)
 
         registration = None if catalog is None else await catalog.register()
-        if catalog is not None and app.format > FORMAT:  # older tables have no place for index rows
+        if catalog is not None and rules.INDEXES.holds_in(app.format):  # older tables have no place for index rows
             await catalog.upgrade()
         await app.begin(
             "import" if origin is None else "migrate",

@@ -24,6 +24,7 @@ from quorate.app.calling.observed import ObservedCalls
 from quorate.app.calling.outage_wait import OutageWait, begin_outage_wait
 from quorate.app.calling.pacing import START_OF_EXECUTE, Pacer
 from quorate.app.calling.reference import Calls, Reference, add_reference, reference_class
+from quorate.app.core import rules
 from quorate.app.core._core import BaseCaller, Outgoing, StepContext
 from quorate.app.core.durations import CALL_TIMEOUT, DefaultTimeout
 from quorate.app.core.entropy import random_id
@@ -38,7 +39,7 @@ from quorate.app.model.extensions import Extensions
 from quorate.app.model.methods import RETENTION_SECONDS, Method
 from quorate.app.model.outages import SILENT_SECONDS
 from quorate.app.model.topics import matches
-from quorate.app.placement.table import FORMAT, NOT_DEDICATED, Table, advise_worker
+from quorate.app.placement.table import NOT_DEDICATED, Table, advise_worker
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.peers import Answer, Peer, Peers
 from quorate.app.transport.waiting import wait_for
@@ -332,7 +333,12 @@ class Caller(BaseCaller):
 
     def _check_format(self, call: Call, name: str) -> None:
         worker = self._table.workers.get(name)
-        if call.idempotency_key and not call.idempotency_key[1] and worker is not None and worker.format < FORMAT:
+        if (
+            call.idempotency_key
+            and not call.idempotency_key[1]
+            and worker is not None
+            and not rules.IDEMPOTENCY_KEYS.holds_in(worker.format)
+        ):
             raise Unsupported(f"idempotency_key= and messages need Quorate 0.2 in all workers: upgrade or stop {name}")
 
     async def forward(self, call: Call, method: Method) -> None:

@@ -21,12 +21,13 @@ from msgspec.structs import replace
 from quorate.aio import Client
 from quorate.app.cleanup.compaction import compact, may_be_compactable
 from quorate.app.cleanup.progress import Progress, read_progress, write_progress
+from quorate.app.core import rules
 from quorate.app.core._core import Changes, slot_of
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.core.repeats import Repeats
 from quorate.app.model.clock import MonotonicClock
 from quorate.app.model.definition import Definition
-from quorate.app.placement.table import ERASING_FORMAT, Table
+from quorate.app.placement.table import Table
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.runtime.timer_heap import TimerHeap
@@ -114,7 +115,7 @@ class ExpiryScan:
 
     async def _enable_expiry(self, definition: Definition) -> None:
         try:
-            await self._storage.formats.require("expire=", ERASING_FORMAT)
+            await self._storage.formats.require("expire=", rules.ERASING)
         except QuorateError as error:
             advice = "" if isinstance(error, Unsupported) else "; this is tried again"
             definition.warn_once(f"the keys of {definition.name} do not expire yet: {error}{advice}", about="expire")

@@ -20,6 +20,7 @@ from typing import Final, final
 import msgspec
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core import rules
 from quorate.app.core._core import Changes, calls_of_messages
 from quorate.app.core.records.messages import PAIR_BYTES, StoredMessage
 from quorate.app.core.records.slots import Claim, Slot
@@ -43,7 +44,7 @@ from quorate.app.delivery.work import (
 from quorate.app.model.definition import Definition, describe
 from quorate.app.model.retry import Retry
 from quorate.app.placement.signals import DeclaredSignals
-from quorate.app.placement.table import FORMAT, Table
+from quorate.app.placement.table import Table
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
 from quorate.app.stats.problems import Problems, describe_error
@@ -155,7 +156,7 @@ class Outbox(WorkKind):
         elif claim is None or worker is None or (isinstance(slot, str) and slot not in (worker.name, worker.node)):
             place = f" on {slot}" if isinstance(slot, str) else ""
             reason = f"no worker hosts {component}{place}: start one, or drop the messages with `quorate app messages`"
-        elif worker.format < FORMAT:
+        elif not rules.MESSAGES.holds_in(worker.format):
             reason = f"messages need Quorate 0.2 in all workers: upgrade or stop {worker.name}"
         elif offer is None or method not in offer.methods:
             reason = f"the worker {worker.name} does not have {component}.{method}(): upgrade or stop it"

@@ -16,6 +16,7 @@ from typing import Any, Final, final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core._core import ANSWER_SECONDS, MESSAGE_SECONDS, Line
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.wire import Call, SendAnswer
@@ -24,7 +25,7 @@ from quorate.app.delivery.reminders import begin_trial
 from quorate.app.delivery.work import Later
 from quorate.app.model.component import Component
 from quorate.app.model.methods import Method
-from quorate.app.placement.table import QUEUES_FORMAT, Table
+from quorate.app.placement.table import Table
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Refused
 from quorate.app.state.store import Entry
@@ -96,7 +97,8 @@ class StepCall(Incoming):
         except InvalidArgument:
             return _encode_verdict(DIFFERENT, self.id.difference.encode())
         creates_run = is_start and not state.key.latest.value
-        self.id.keeps_no_result = creates_run and state.key.slot.storage.formats.format >= QUEUES_FORMAT
+        formats = state.key.slot.storage.formats
+        self.id.keeps_no_result = creates_run and rules.STARTS_KEEP_NO_RESULT.holds_in(formats.format)
         return earlier
 
     async def _answer_repeated_start(self, state: StateView) -> msgspec.Raw:

@@ -18,6 +18,7 @@ from typing import Any, Final, TypeAlias, cast, final
 
 from msgspec.structs import replace
 
+from quorate.app.core import rules
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import SlotId
 from quorate.app.core.repeats import Repeats
@@ -232,7 +233,7 @@ class Builder:
     async def _step(self, builds: Builds) -> Builds:
         """Do the work that precedes the next change of the record, and return the changed record."""
         if (new := self._plan(builds, random_id(8))) != builds:
-            await self._shared.guard.require("q.Index", 3)
+            await self._shared.guard.require("q.Index", rules.INDEXES)
             return new
         return await (self._finish(builds) if builds.next is None else self._scan(builds, builds.next))
 

@@ -12,6 +12,7 @@ import time
 from datetime import datetime, timedelta, timezone
 from typing import Final
 
+from quorate.app.core import rules
 from quorate.app.core.records.slots import Declaration
 from quorate.app.jobs.record import Record, trigger
 from quorate.app.jobs.runner import Runner
@@ -70,7 +71,7 @@ class Jobs(Component[str]):
         if paused == record.paused:
             return
         try:
-            await self._activation.state.prepare("pausing a job")
+            await self._activation.state.prepare("pausing a job", rules.PAUSED_JOBS)
         except QuorateError as error:
             raise Refused(error) from None
         record.set_paused(paused, self._now())

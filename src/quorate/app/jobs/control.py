@@ -8,6 +8,7 @@ import time
 from typing import Any, Final, NoReturn, final
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core import rules
 from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.records.slots import Offer
 from quorate.app.jobs.component import define_jobs
@@ -15,7 +16,7 @@ from quorate.app.jobs.record import Record
 from quorate.app.jobs.schedule import Schedule, schedule_of
 from quorate.app.model.definition import Declarer, Definition
 from quorate.app.model.extensions import Extensions
-from quorate.app.placement.table import FORMAT, Table
+from quorate.app.placement.table import Table
 from quorate.errors import CallFailed, Unsupported
 
 __all__ = ["JobControl"]
@@ -54,7 +55,7 @@ class JobControl:
 
     async def set_paused(self, job: str, paused: bool) -> None:
         """Pause or resume a job."""
-        older = sorted(worker.name for worker in self._table.workers.values() if worker.format < FORMAT)
+        older = self._table.older_workers(rules.PAUSED_JOBS.first_format)
         if older:
             raise Unsupported(f"pausing a job needs Quorate 0.2 in all workers: upgrade or stop {', '.join(older)}")
         await self._call(job, "set_paused", paused)

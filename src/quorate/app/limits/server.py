@@ -37,6 +37,7 @@ from typing import Final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core._core import Batch, Changes, new_message_id
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.limits.client import HEARTBEAT_SECONDS, LimitClients
@@ -136,7 +137,7 @@ class LimitServer(Component[None]):
         """How many tasks with this limit waited in the backlog without a ticket when they were last counted."""
         while state.key.queue:  # wait for the last writes of an earlier instance
             await state.key.queue[-1].wait()
-        await state.prepare("a limit", format=3, is_message=True)
+        await state.prepare("a limit", rules.LIMIT_RECORDS, is_message=True)
         self._record = await state.get(LimitRecord, default=LimitRecord(VERSION))
         self._starts = Starts(self._record.starts)
         runs = []

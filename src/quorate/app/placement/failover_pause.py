@@ -17,8 +17,9 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, Protocol, cast, final
 
 from quorate.aio import Client, Session
+from quorate.app.core import rules
 from quorate.app.core.records.slots import CLAIMS
-from quorate.app.placement.table import HOSTING_FORMAT, SECRET
+from quorate.app.placement.table import SECRET
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import postgres_of
 
@@ -57,7 +58,7 @@ class FailoverPause:
     def _follow_table(self) -> None:
         table = self._watcher.table
         # A new app has no declarations yet, and starts finalized.
-        self._skips_pause = table.finalized_format >= HOSTING_FORMAT or not table.declarations
+        self._skips_pause = rules.ATTEMPTS_OUTLAST_SESSIONS.holds_in(table.finalized_format) or not table.declarations
 
     def applies_to(self, component: str) -> bool:
         """Return whether the claims of a component have to wait during a pause. Any thread may call this."""

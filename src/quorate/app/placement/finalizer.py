@@ -10,9 +10,9 @@ import logging
 import math
 from typing import Final, final
 
+from quorate.app.core import rules
 from quorate.app.core.repeats import Repeats
 from quorate.app.placement.formats import FormatGuard, markers_up_to
-from quorate.app.placement.table import NEWEST_FORMAT, RELEASES
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import Binding
 from quorate.errors import QuorateError
@@ -39,7 +39,7 @@ class Finalizer:
         self._repeats = Repeats()
         self._seen_worker_changes = -1
         self._format_in_store = 0
-        self._last_format = table.finalized_format if table.declarations else NEWEST_FORMAT
+        self._last_format = table.finalized_format if table.declarations else rules.NEWEST_FORMAT
         """The app's format at the last update. A new app starts at the newest format, so no switch is logged for it."""
         self._last_older_workers: list[str] = []
         """The workers of older releases at the last update. They are logged only when this list changes."""
@@ -63,7 +63,7 @@ class Finalizer:
                 _log.warning("cannot finish finalizing the app %s, and will try again: %s", app, error)
             return RETRY_SECONDS
         if format > self._last_format:
-            release = RELEASES[format - 1]
+            release = rules.RELEASES[format - 1]
             _log.warning("the app %s is now finalized: workers of Quorate %s and earlier cannot start", app, release)
         if older and older != self._last_older_workers:
             _log.info("the app %s will be finalized when these older workers have left: %s", app, ", ".join(older))

@@ -20,21 +20,15 @@ from typing import Final, final
 
 from quorate.aio import Client
 from quorate.api import op
+from quorate.app.core import rules
 from quorate.app.core._core import slot_of
 from quorate.app.core.batches import guarded_rows_max
 from quorate.app.core.records.slots import Slot
 from quorate.app.placement.table import (
-    ERASING_FORMAT,
-    FINALIZE,
-    FORMAT,
     MARKERS,
     NEW_APP,
-    NEWEST_FORMAT,
     RECEIPTS,
     RELEASED,
-    RELEASES,
-    RUNS_FORMAT,
-    TASKS_FORMAT,
     component_key,
     put_declaration,
     put_finalize_requests,
@@ -51,7 +45,7 @@ POLL_SECONDS: Final = 1.0
 
 def markers_up_to(format: int) -> list[str]:
     """Return the markers of a format and of all earlier ones, because an older release knows only its own marker."""
-    return [MARKERS[finalized] for finalized in FINALIZE if finalized <= format]
+    return [MARKERS[finalized] for finalized in rules.FINALIZE if finalized <= format]
 
 
 @final
@@ -74,10 +68,11 @@ class FormatGuard:
 
     @property
     def has_erasing_format(self) -> bool:
-        """Whether format 3 is enabled: the table has had its marker at a time when no older worker was running."""
-        if ERASING_FORMAT not in self._checked_changes and self._table.format >= ERASING_FORMAT:
-            self._find_blockers(ERASING_FORMAT)
-        return ERASING_FORMAT in self._checked_changes
+        """Whether ``rules.ERASING`` is enabled: the table has had its marker while no older worker was running."""
+        format = rules.ERASING.first_format
+        if format not in self._checked_changes and rules.ERASING.holds_in(self._table.format):
+            self._find_blockers(format)
+        return format in self._checked_changes
 
     @property
     def is_finalized(self) -> bool:
@@ -87,7 +82,7 @@ class FormatGuard:
         """
         if self._cached_changes != self._table.worker_changes:
             self._read_finalized_format()
-        return self._finalized_format >= RUNS_FORMAT
+        return rules.FINALIZING.holds_in(self._finalized_format)
 
     @property
     def format(self) -> int:
@@ -99,7 +94,7 @@ class FormatGuard:
     @property
     def may_omit_receipts(self) -> bool:
         """Whether a message needs no receipt if its method tolerates duplicates."""
-        return self.format >= TASKS_FORMAT
+        return rules.OPTIONAL_RECEIPTS.holds_in(self.format)
 
     def _read_finalized_format(self) -> None:
         self._finalized_format, self._cached_changes = self._table.finalized_format, self._table.worker_changes
@@ -113,7 +108,9 @@ class FormatGuard:
     def is_ready_for_messages(self) -> bool:
         """Whether a message can be stored without :meth:`prepare_message` and :meth:`require`."""
         table = self._table
-        return table.receipts != NEW_APP and self._checked_changes.get(FORMAT) == table.worker_changes
+        return (
+            table.receipts != NEW_APP and self._checked_changes.get(rules.MESSAGES.first_format) == table.worker_changes
+        )
 
     def locate(self, address: Address) -> Address:
         """Return a stored address with its current slot, which a migration may have changed."""
@@ -123,14 +120,18 @@ class FormatGuard:
             slot = slot_of(address.key, declaration.slots)
         return Address(address.component, slot, address.key)
 
-    async def require(self, feature: str, format: int = FORMAT) -> None:
-        """Return when no worker of a lower format runs or can start. Raises Unsupported while one runs."""
+    async def require(self, feature: str, rule: rules.Rule) -> None:
+        """Return when no worker that lacks a rule runs or can start. Raises Unsupported while one runs."""
+        if self._checked_changes.get(rule.first_format) != self._table.worker_changes:
+            await self._enable(feature, rule.first_format)
+
+    async def _enable(self, feature: str, format: int) -> None:
         while self._checked_changes.get(format) != self._table.worker_changes:
             async with self._write_lock:
                 older, unmarked = self._find_blockers(format)
                 if older:
                     raise Unsupported(
-                        f"{feature} needs Quorate {RELEASES[format]} in all workers of the app: upgrade or stop "
+                        f"{feature} needs Quorate {rules.RELEASES[format]} in all workers of the app: upgrade or stop "
                         f"{', '.join(older)}"
                     )
                 if unmarked:
@@ -172,7 +173,7 @@ class FormatGuard:
 
     async def release_receipts(self) -> None:
         """Keep older workers out, and let all workers release receipts. Raises Unsupported while an older one runs."""
-        await self.require("releasing receipts", ERASING_FORMAT)
+        await self.require("releasing receipts", rules.RELEASED_RECEIPTS)
         async with self._write_lock:
             if self._table.receipts != RELEASED:
                 await commit_with_reserve(self._client.transaction().then(op.put(RECEIPTS, RELEASED)))
@@ -182,42 +183,42 @@ class FormatGuard:
     # Finalizing
 
     async def require_finalized(self, feature: str) -> None:
-        """Raise Unsupported unless the app is finalized for format 4, or can be finalized now."""
+        """Raise Unsupported unless the app is finalized for any format, or can be finalized now."""
         if not self.is_finalized:
-            await self._finalize_if_requested(RUNS_FORMAT, f"{feature} needs a finalized app")
+            await self._finalize_if_requested(rules.FINALIZING.first_format, f"{feature} needs a finalized app")
 
-    async def require_format(self, feature: str, format: int) -> None:
-        """Raise Unsupported unless the app is finalized for a format, or can be finalized now."""
-        if self.format < format:
-            need = f"{feature} needs an app that is finalized for Quorate {RELEASES[format]}"
-            await self._finalize_if_requested(format, need)
+    async def require_format(self, feature: str, rule: rules.Rule) -> None:
+        """Raise Unsupported unless the app is finalized for a format with this rule, or can be finalized now."""
+        if not rule.holds_in(self.format):
+            need = f"{feature} needs an app that is finalized for Quorate {rules.RELEASES[rule.first_format]}"
+            await self._finalize_if_requested(rule.first_format, need)
 
     async def _finalize_if_requested(self, format: int, need: str) -> None:
         """Finalize the app if that was requested. Raises Unsupported if it was not, or while older workers run."""
         # The table may not show a request that has just been made.
-        if self._table.requested_format < format and await self._client.get(FINALIZE[format]) is None:
+        if self._table.requested_format < format and await self._client.get(rules.FINALIZE[format]) is None:
             raise Unsupported(
                 f"{need}: run `quorate app finalize {self._app}`, after which the app cannot go back to Quorate "
-                f"{RELEASES[NEWEST_FORMAT - 1]} or earlier"
+                f"{rules.RELEASES[rules.NEWEST_FORMAT - 1]} or earlier"
             )
         if older := await self._try_finalizing(format):
             raise Unsupported(
                 f"{need}, and {self._app} still waits for its older workers: upgrade or stop {', '.join(older)}"
             )
 
-    async def finalize(self, format: int = NEWEST_FORMAT) -> list[str]:
+    async def finalize(self, format: int = rules.NEWEST_FORMAT) -> list[str]:
         """Request that the app be finalized for ``format``, and finalize it now if no older worker runs.
 
         Returns the older workers, without waiting for them. When they have left, a worker finalizes the app.
         """
-        if FINALIZE[format] not in self._table.finalize_requests:
+        if rules.FINALIZE[format] not in self._table.finalize_requests:
             await commit_with_reserve(self._client.transaction().then(*put_finalize_requests(format)))
         return await self.finish_finalizing(format)
 
     async def finish_finalizing(self, format: int) -> list[str]:
         """Finalize the app as far as its workers allow. Returns the older workers that prevent reaching ``format``."""
         older = await self._try_finalizing(format)
-        if older and format > RUNS_FORMAT:  # those workers may not block the previous format
+        if older and rules.FINALIZING.holds_in(format - 1):  # those workers may not block the previous format
             await self.finish_finalizing(format - 1)
         return older
 
@@ -226,7 +227,7 @@ class FormatGuard:
         while table.requested_format < format:
             await self._watcher.change(POLL_SECONDS)
         try:
-            await self.require("finalizing", format)
+            await self._enable("finalizing", format)
             if not table.receipts:  # skip a new app, which begins to release receipts with its first message
                 await self.release_receipts()
         except Unsupported:

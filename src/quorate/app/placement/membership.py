@@ -21,6 +21,7 @@ import msgspec
 
 from quorate.aio import Client, Session
 from quorate.api import op
+from quorate.app.core import rules
 from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
@@ -31,11 +32,7 @@ from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.plan import Placer, PlanWrite, encode_plans, has_successor
 from quorate.app.placement.table import (
-    ERASING_FORMAT,
-    FINALIZE,
-    FORMAT,
     NEW_APP,
-    NEWEST_FORMAT,
     RECEIPTS,
     RELEASED,
     STAMPS,
@@ -83,7 +80,7 @@ DOUBTFUL_LEASE_SHARE: Final = 1 / 3
 
 With less, its renewals are late, so it suspects an outage that may have ended the sessions of other workers.
 """
-NEW_APP_FORMAT: Final = NEWEST_FORMAT
+NEW_APP_FORMAT: Final = rules.NEWEST_FORMAT
 """The storage format that a new app may use from its start. Tests lower it to imitate an earlier release."""
 
 AskToTakeOver: TypeAlias = Callable[[str, HandOver], Awaitable[Sequence[int]]]
@@ -278,7 +275,7 @@ class Membership:
         not declared. If this worker dies before that, the next one stores the rest.
         """
         key, table = WORKERS + worker.name, self._watcher.table
-        other_rows = 4 + len(FINALIZE)  # the worker's own rows, and the rows of a new app
+        other_rows = 4 + len(rules.FINALIZE)  # the worker's own rows, and the rows of a new app
         room = min(DECLARATIONS_MAX, self._client.capabilities.transaction_operations - other_rows)
         while True:
             self._check_declarations()
@@ -315,9 +312,11 @@ class Membership:
         """Return the writes that declare components. The first ones of an app also decide its format."""
         table = self._watcher.table
         writes: list[op.Operation[Any]] = []
-        format = max(table.format, table.finalized_format, FORMAT if self._excludes_older_workers else 1)
+        format = max(table.format, table.finalized_format)
+        if self._excludes_older_workers:
+            format = max(format, rules.EXTERNAL_STORES.first_format)
         if table.receipts == RELEASED:  # all marked components may have been removed
-            format = max(format, ERASING_FORMAT)
+            format = max(format, rules.RELEASED_RECEIPTS.first_format)
         if components and not (table.declarations or table.receipts):
             writes.append(op.put(RECEIPTS, NEW_APP))
             common_format = min([NEW_APP_FORMAT, *(other.format for other in table.workers.values())])

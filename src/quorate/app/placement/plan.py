@@ -20,11 +20,12 @@ from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from quorate.app.core import rules
 from quorate.app.core.batches import guarded_rows_max, in_batches
 from quorate.app.core.cached import cached_property
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
-from quorate.app.placement.table import HOSTING_FORMAT, PLANS, Candidates, Table, Worker
+from quorate.app.placement.table import PLANS, Candidates, Table, Worker
 from quorate.client.capabilities import QUORATE, Capabilities
 from quorate.ring import Member, Rendezvous, SlotMap
 
@@ -310,7 +311,7 @@ class Placer:
 
         While workers of Quorate 0.6 or earlier are running, a hand-over has to fit into one transaction.
         """
-        if self._service.service in HAND_OVER_MAX and not table.older_workers(HOSTING_FORMAT):
+        if self._service.service in HAND_OVER_MAX and not table.older_workers(rules.LARGE_HAND_OVERS.first_format):
             return HAND_OVER_MAX[self._service.service]
         return guarded_rows_max(self._service)
 

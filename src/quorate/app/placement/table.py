@@ -33,6 +33,7 @@ from typing import Any, Final, TypeAlias, final
 import msgspec
 
 from quorate.api import op
+from quorate.app.core import rules
 from quorate.app.core.records.processes import WorkerProcess
 from quorate.app.core.records.routes import join_route
 from quorate.app.core.records.slots import CLAIMS, Claim, Declaration, Offer, Slot
@@ -41,26 +42,11 @@ from quorate.ring import SlotMap
 
 __all__ = ["LIVE", "Candidates", "Table", "Worker", "component_key"]
 
-FORMAT: Final = 2
-"""The version of the format of stored state and calls. Messages, maps and operator requests need at least this one."""
-ERASING_FORMAT: Final = 3
-"""The format version that is needed for erasing, expiry, indexes and workflows."""
-RUNS_FORMAT: Final = 4
-"""The format of Quorate 0.4. It adds repairs of runs, the current rules for cancels, and attempts that outlast a move.
-
-An app uses it only after it has been *finalized*, that is, closed to workers of older releases.
-"""
-TASKS_FORMAT: Final = 5
-"""The format of Quorate 0.5. It adds transactional steps, and the current rules for clean-up and for children."""
-QUEUES_FORMAT: Final = 6
-"""The format of Quorate 0.6. It adds the backlog of tasks, and the rules of ``RunRecord.format``."""
-HOSTING_FORMAT: Final = 7
-"""The format of Quorate 0.7. It adds attempts that outlast sessions, starts without messages, and portless workers."""
-NEWEST_FORMAT: Final = HOSTING_FORMAT
-"""An app that an earlier release has finalized gets this format only when it is finalized again."""
-RELEASES: Final = {1: "0.1", 2: "0.2", 3: "0.3", 4: "0.4", 5: "0.5", 6: "0.6", 7: "0.7"}
-"""The first release with each format."""
-MARKERS: Final = {format: f", for Quorate {release} and later" for format, release in RELEASES.items() if format > 1}
+MARKERS: Final = {
+    format: f", for Quorate {release} and later"
+    for format, release in rules.RELEASES.items()
+    if rules.MARKED_DECLARATIONS.holds_in(format)
+}
 """For each format, the text that is appended to the ``kind`` in a component's stored declaration.
 
 An older worker then finds that the declaration differs from its own, and refuses to start; see formats.py.
@@ -92,16 +78,6 @@ STALL_MARKS: Final = "live/stalls/"
 HAS_INCOMING: Final = "live/incoming"
 CERTIFICATES: Final = "live/certificates/"
 IMPORTED: Final = "live/imported"
-FINALIZE: Final = {
-    RUNS_FORMAT: "live/finalize",
-    TASKS_FORMAT: "live/finalize-5",
-    QUEUES_FORMAT: "live/finalize-6",
-    HOSTING_FORMAT: "live/finalize-7",
-}
-"""For each format, the row that asks to finalize the app for it, that is, to shut out workers of lower formats.
-
-Each format has a row of its own, because commands of earlier releases overwrite the rows that they know.
-"""
 RECEIPTS: Final = "live/receipts"
 """The row that says whether the receipts of messages are released. An app that an older worker created may lack it."""
 NEW_APP: Final = b"new"
@@ -137,7 +113,7 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     It is updated while another worker is leaving."""
     joined: int = 0
     session: int = 0
-    format: int = 1
+    format: int = rules.OLDEST_FORMAT
     orders_messages: bool = False
     """Whether the worker understands ``Extra.after``, so that several messages of a pair may be in flight."""
     version: str = ""
@@ -270,7 +246,7 @@ def put_finalize_requests(format: int) -> list[op.Operation[Any]]:
 
     The rows of lower formats are written too, because an older release looks only at the rows that it knows.
     """
-    return [op.put(row, b"") for requested, row in FINALIZE.items() if requested <= format]
+    return [op.put(row, b"") for requested, row in rules.FINALIZE.items() if requested <= format]
 
 
 def declarations_for_catalog(components: Mapping[str, Declaration], format: int) -> dict[str, Declaration]:
@@ -278,13 +254,13 @@ def declarations_for_catalog(components: Mapping[str, Declaration], format: int)
 
     They carry a format marker only if the app is finalized. The command ``adopt`` reads that marker.
     """
-    format = format if format >= RUNS_FORMAT else 1
+    format = format if rules.FINALIZING.holds_in(format) else rules.OLDEST_FORMAT
     return {name: _with_marker(declaration, format) for name, declaration in components.items()}
 
 
 def without_markers(components: Mapping[str, Declaration]) -> tuple[dict[str, Declaration], int]:
     """Remove the format markers from stored declarations. Also return the highest format that the markers named."""
-    plain, highest = {}, 1
+    plain, highest = {}, rules.OLDEST_FORMAT
     for name, declaration in components.items():
         kind = declaration.kind
         for format, marker in MARKERS.items():  # a command of an older release appends its marker to a later one
@@ -296,7 +272,7 @@ def without_markers(components: Mapping[str, Declaration]) -> tuple[dict[str, De
 
 def _with_marker(declaration: Declaration, format: int) -> Declaration:
     # With these, the commands of earlier releases still show the app as finalized.
-    earlier = "".join(MARKERS[lower] for lower in FINALIZE if lower < format)
+    earlier = "".join(MARKERS[lower] for lower in rules.FINALIZE if lower < format)
     return Declaration(declaration.kind + earlier + MARKERS.get(format, ""), declaration.slots)
 
 
@@ -314,7 +290,7 @@ class Table:
         self.marker_formats: dict[str, int] = {}
         """For each component whose stored declaration has one of the ``MARKERS``, the format of that marker."""
         self.finalize_requests: set[str] = set()
-        """The rows of ``FINALIZE`` that exist."""
+        """The rows of ``rules.FINALIZE`` that exist."""
         self.receipts = b""
         """The value of the row ``RECEIPTS``, or empty if that row does not exist."""
         self.imported_at = 0.0
@@ -382,18 +358,19 @@ class Table:
     @property
     def format(self) -> int:
         """The highest format that the marker of any stored declaration names, or 1."""
-        return max(self.marker_formats.values(), default=1)
+        return max(self.marker_formats.values(), default=rules.OLDEST_FORMAT)
 
     @property
     def requested_format(self) -> int:
         """The highest format for which the app is finalized or will be, or 0.
 
         A marker on a declaration also counts as a request. That is because an older release, when it copies an app,
-        keeps the markers but leaves out the rows of ``FINALIZE``.
+        keeps the markers but leaves out the rows of ``rules.FINALIZE``.
         """
         marked = self.format
         return max(
-            (format for format, row in FINALIZE.items() if row in self.finalize_requests or format <= marked), default=0
+            (format for format, row in rules.FINALIZE.items() if row in self.finalize_requests or format <= marked),
+            default=0,
         )
 
     @property
@@ -404,7 +381,7 @@ class Table:
         which keeps older workers from starting.
         """
         if self._finalized_at != self.worker_changes:
-            requested = [format for format in FINALIZE if format <= self.requested_format]
+            requested = [format for format in rules.FINALIZE if format <= self.requested_format]
             in_effect = [format for format in requested if not (self.older_workers(format) or self.unmarked(format))]
             self._finalized_format, self._finalized_at = max(in_effect, default=0), self.worker_changes
         return self._finalized_format
@@ -412,7 +389,7 @@ class Table:
     @property
     def is_finalized(self) -> bool:
         """Whether no worker of Quorate 0.3 or earlier runs, or can start with one of these components."""
-        return self.finalized_format >= RUNS_FORMAT
+        return rules.FINALIZING.holds_in(self.finalized_format)
 
     @property
     def rolls_back_to(self) -> str | None:
@@ -420,8 +397,7 @@ class Table:
 
         A single declaration with the marker of a newer format prevents the rollback.
         """
-        format = max(self.format, self.finalized_format, ERASING_FORMAT)
-        return None if format == NEWEST_FORMAT else RELEASES[format]
+        return rules.rollback_release(max(self.format, self.finalized_format))
 
     def older_workers(self, format: int) -> list[str]:
         """Return the names of the workers that do not understand a format."""
@@ -429,7 +405,7 @@ class Table:
 
     def unmarked(self, format: int) -> list[str]:
         """Return the components with which a worker that does not understand a format could start."""
-        return [name for name in self.declarations if self.marker_formats.get(name, 1) < format]
+        return [name for name in self.declarations if self.marker_formats.get(name, rules.OLDEST_FORMAT) < format]
 
     def clear(self) -> None:
         """Remove everything, before all rows are read again."""
@@ -493,7 +469,7 @@ class Table:
             self.marker_formats.pop(component, None)
             if format in MARKERS:
                 self.marker_formats[component] = format
-        elif name in FINALIZE.values():
+        elif name in rules.FINALIZE.values():
             self.finalize_requests.add(name)
         elif name == RECEIPTS:
             self.receipts = value
@@ -546,7 +522,7 @@ class Table:
             self.declarations.pop(name[len(COMPONENTS) :], None)
             self.declaration_revisions.pop(name[len(COMPONENTS) :], None)
             self.marker_formats.pop(name[len(COMPONENTS) :], None)
-        elif name in FINALIZE.values():
+        elif name in rules.FINALIZE.values():
             self.finalize_requests.discard(name)
         elif name == RECEIPTS:
             self.receipts = b""
@@ -628,7 +604,7 @@ class Table:
         """
         if offer.task is None or worker.dedicated:
             return offer.is_standby
-        return self.finalized_format >= QUEUES_FORMAT
+        return rules.STANDBY_TASK_OWNERS.holds_in(self.finalized_format)
 
     def is_undeclared(self, component: str) -> bool:
         """Return whether a stored component is missing from the code of all workers. False while no worker runs."""

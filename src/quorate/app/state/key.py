@@ -17,6 +17,7 @@ from typing import Final, Protocol, TypeVar, final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core._core import BaseKeyState, Batch, Changes, TooLarge, Window, encode_head
 from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.head import EMPTY, Head, Result, decode_head
@@ -55,11 +56,7 @@ class Formats(Protocol):
 
     @property
     def has_erasing_format(self) -> bool:
-        """Whether heads of format 3 may be written."""
-
-    @property
-    def is_finalized(self) -> bool:
-        """Whether the app can no longer roll back to Quorate 0.3, so that format 4 may be written."""
+        """Whether heads may have the fields of ``rules.ERASING``."""
 
     @property
     def releases_receipts(self) -> bool:
@@ -72,8 +69,8 @@ class Formats(Protocol):
     def locate(self, address: Address) -> Address:
         """Return a stored address with its current slot."""
 
-    async def require(self, feature: str, format: int = 2) -> None:
-        """Enable a feature that workers of a lower format would misread, or raise Unsupported."""
+    async def require(self, feature: str, rule: rules.Rule) -> None:
+        """Enable a feature that workers without its rule would misread, or raise Unsupported."""
 
     @property
     def format(self) -> int:
@@ -83,8 +80,8 @@ class Formats(Protocol):
     def may_omit_receipts(self) -> bool:
         """Whether a message needs no receipt if its method tolerates duplicates."""
 
-    async def require_format(self, feature: str, format: int) -> None:
-        """Raise Unsupported unless the app is finalized for a format."""
+    async def require_format(self, feature: str, rule: rules.Rule) -> None:
+        """Raise Unsupported unless the app is finalized for a format with this rule."""
 
     async def require_finalized(self, feature: str) -> None:
         """Return if the app is finalized, and otherwise raise Unsupported with the command that finalizes it."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core._core import OVERHEAD_BYTES, Changes, find_in_head
 from quorate.app.core.records.call_id import CallId
 from quorate.app.core.records.head import Head, Result
@@ -22,7 +23,7 @@ async def find_result(state: KeyState, call_id: CallId) -> msgspec.Raw | None:
     """Return the result of a call of a loaded key, from its head or its entry, or None if the call has to run."""
     head = state.latest
     if not call_id.number:
-        await state.slot.storage.formats.require("idempotency_key=")
+        await state.slot.storage.formats.require("idempotency_key=", rules.IDEMPOTENCY_KEYS)
     result = find_in_head(head, call_id) if call_id.number else None
     if result is None and (not call_id.number or head.spilled_until):
         entry = await state.get("result", _name(call_id))
@@ -86,7 +87,7 @@ def result_entry(result: Result) -> Entry:
 
 async def _can_spill(state: KeyState) -> bool:
     try:
-        await state.slot.storage.formats.require("keeping this many results")
+        await state.slot.storage.formats.require("keeping this many results", rules.SPILLED_RESULTS)
     except Unsupported:  # an older worker looks for results only in the head
         return False
     return True

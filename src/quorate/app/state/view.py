@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar, final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core._core import MUST_WAIT, BaseInvocation, BaseStateView, Changes
 from quorate.app.core.records.call_id import CallId, fingerprint
 from quorate.app.core.records.failures import ENCODING_ERRORS
@@ -125,7 +126,7 @@ class StateView(BaseStateView, State):
             raise ConfigError(f"all daemons of {definition.name} share their state: use delete() and clear()")
         has_rows = not self._is_in_memory() or definition.cls.on_reminder is not Component.on_reminder
         if has_rows:
-            await self.prepare("state.erase()", format=3)
+            await self.prepare("state.erase()", rules.ERASING)
         changes = self.edit()
         self.eraser, self.reminding, self._memory, self._read_as = (current.get(),), None, (), False
         self._replace_instance()
@@ -183,7 +184,7 @@ class StateView(BaseStateView, State):
         """Add a message to the outbox. Raises Overloaded if it is full."""
         key = self.key
         if not (key.is_loaded and key.slot.storage.formats.is_ready_for_messages):
-            await self.prepare("self.send()", is_message=True)
+            await self.prepare("self.send()", rules.MESSAGES, is_message=True)
         changes = self.edit()
         self.add_message(changes, message)
         if changes is not self._changes:
@@ -212,14 +213,14 @@ class StateView(BaseStateView, State):
     # Writing in the current context: prepare(), edit(), save()
 
     async def prepare(
-        self, feature: str = "", *, format: int = 2, value_bytes: int = 0, is_message: bool = False
+        self, feature: str = "", rule: rules.Rule | None = None, *, value_bytes: int = 0, is_message: bool = False
     ) -> None:
-        """Load the key for a write, enable the feature that it needs, and make room for a large value."""
+        """Load the key for a write, enable the rule that its ``feature`` needs, and make room for a large value."""
         try:
             if is_message:
                 await self.key.slot.storage.formats.prepare_message()
-            if feature:
-                await self.key.slot.storage.formats.require(feature, format)
+            if rule is not None:
+                await self.key.slot.storage.formats.require(feature, rule)
             await self.key.load()
             if value_bytes:
                 await make_room(self.key, value_bytes)
@@ -287,7 +288,7 @@ class StateView(BaseStateView, State):
             result, conflict = None, error
         if result is None:
             result = await self._find_unless_erased(scoped)
-        if result is None and self.key.slot.storage.formats.is_finalized:
+        if result is None and rules.SCOPED_SIGNAL_KEYS.holds_in(self.key.slot.storage.formats.format):
             call_id.caller = scoped.caller
         elif result is None and conflict is not None:
             command = f"quorate app finalize {self.definition.app.name}"

@@ -12,11 +12,12 @@ from quorate.aio import Client
 from quorate.api import op
 from quorate.app.calling.caller import Caller
 from quorate.app.calling.outage_wait import begin_outage_wait
+from quorate.app.core import rules
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.names import list_names
 from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.model.context import current
-from quorate.app.placement.table import PAUSES, QUEUES_FORMAT, Table
+from quorate.app.placement.table import PAUSES, Table
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.binding import VARIABLE
 from quorate.app.stores.reserve import commit_with_reserve
@@ -154,7 +155,7 @@ def parse_behind(behind: Duration) -> float:
 
 def check_finalized(table: Table, app: str, queue: str) -> None:
     """Raise Unsupported if an app has run, and has no queues yet."""
-    if table.declarations and table.format < QUEUES_FORMAT:
+    if table.declarations and not rules.QUEUES.holds_in(table.format):
         raise Unsupported(
             f"the queue {queue} needs an app that is finalized for Quorate 0.6: upgrade all workers, and run "
             f"`quorate app finalize {app}`"

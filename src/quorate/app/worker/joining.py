@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from quorate.app.core.records.processes import WorkerProcess, process_id
+from quorate.app.core.rules import NEWEST_FORMAT
 from quorate.app.indexes.writer import IndexWriter
 from quorate.app.jobs.scheduler import JobScheduler
 from quorate.app.model.threads import ThreadPool
@@ -15,7 +16,7 @@ from quorate.app.placement.copies import ListedWorker, keep_listed_in_store
 from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.membership import Membership
 from quorate.app.placement.own_process import OwnProcess
-from quorate.app.placement.table import NEWEST_FORMAT, Worker
+from quorate.app.placement.table import Worker
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.runs import WorkerRuns

@@ -4,16 +4,11 @@ from __future__ import annotations
 
 from typing import Final, final
 
+from quorate.app.core import rules
 from quorate.app.placement.copies import check_store_workers
 from quorate.app.placement.finalizer import Finalizer
 from quorate.app.placement.formats import FormatGuard
-from quorate.app.placement.table import (
-    HOSTING_FORMAT,
-    QUEUES_FORMAT,
-    RUNS_FORMAT,
-    TASKS_FORMAT,
-    declarations_for_catalog,
-)
+from quorate.app.placement.table import declarations_for_catalog
 from quorate.app.runtime.tasks import Tasks
 from quorate.app.stores.binding import Binding, open_store
 from quorate.app.stores.cluster import ClusterStore
@@ -38,13 +33,13 @@ class WorkerStorage:
         """Shut out the releases that lack a feature of this app, and follow later requests to finalize it."""
         app, finalizer = self._setup.app, self._finalizer
         if not has_port:  # workers of earlier releases could not reach this worker
-            await self.guard.finalize(HOSTING_FORMAT)
+            await self.guard.finalize(rules.PORTLESS_WORKERS.first_format)
         elif any(queue.concurrency for queue in app.queues.values()):
-            await self.guard.finalize(QUEUES_FORMAT)
+            await self.guard.finalize(rules.QUEUES.first_format)
         elif app.databases:  # shut out workers of Quorate 0.4, which would repeat a committed step
-            await self.guard.finalize(TASKS_FORMAT)
+            await self.guard.finalize(rules.TRANSACTIONAL_STEPS.first_format)
         elif app.limits or app._schedules or any(program.outputs for program in self._setup.programs):
-            await self.guard.finalize(RUNS_FORMAT)
+            await self.guard.finalize(rules.FINALIZING.first_format)
         pause_seconds = await finalizer.update()
         self._setup.cancel_at_stop(tasks.repeat(finalizer.update, after=pause_seconds, wake=finalizer.changed))
 
@@ -62,5 +57,5 @@ async def open_storage(setup: WorkerSetup) -> WorkerStorage:
     )
     storage = WorkerStorage(setup, await setup.stack.enter_async_context(opening))
     if storage.is_external:
-        await storage.guard.require("store=")
+        await storage.guard.require("store=", rules.EXTERNAL_STORES)
     return storage

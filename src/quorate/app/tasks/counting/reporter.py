@@ -11,8 +11,9 @@ from typing import Any, Final, final
 import msgspec
 
 from quorate.aio import Client
+from quorate.app.core import rules
 from quorate.app.health.status import QueueLoad, WorkCount
-from quorate.app.placement.table import QUEUES_FORMAT, Worker
+from quorate.app.placement.table import Worker
 from quorate.app.tasks.counting.cache import QueueCounter
 from quorate.app.tasks.counting.census import MeasureOutbox, SearchableStore, take_census
 from quorate.app.tasks.counting.figures import (
@@ -66,7 +67,7 @@ class WorkerCounts:
 
     async def read_loads(self) -> list[QueueLoad]:
         """Return the queues for the metrics. Only the worker that counts gets their tasks. Raises a call's errors."""
-        if self._table.format < QUEUES_FORMAT or not (counters := counters_of(self._table)):
+        if not rules.QUEUES.holds_in(self._table.format) or not (counters := counters_of(self._table)):
             return []
         if counters[0].name == self._engine.worker_name():
             overview = await self._counter.answer(CountQueues())

@@ -11,10 +11,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, final
 
 from quorate.aio import Client, Session
+from quorate.app.core import rules
 from quorate.app.core.records.slots import TaskOffer
 from quorate.app.limits.client import LimitClients, PermitClient
 from quorate.app.model.threads import StepThreads
-from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.store import Entry, IndexStore
 from quorate.app.stores.cluster import ClusterStore
@@ -144,9 +144,9 @@ class WorkerQueues:
             return
         self._seen_changes = table.roster_changes
         self._stall_marks.follow_table()
-        if table.format < QUEUES_FORMAT:
+        if not rules.QUEUES.holds_in(table.format):
             return
-        self.was_finalized |= table.finalized_format >= QUEUES_FORMAT
+        self.was_finalized |= rules.QUEUES.holds_in(table.finalized_format)
         roster = self._roster = Roster(table)
         worker = table.workers.get(self._engine.worker_name())
         self._admission.allow(

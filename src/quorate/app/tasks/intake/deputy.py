@@ -20,12 +20,12 @@ import time
 from typing import Final, cast, final
 
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
+from quorate.app.core import rules
 from quorate.app.core.records.slots import Claim
 from quorate.app.delivery.relay_state import RelayState
 from quorate.app.delivery.row_starts import RowSources
 from quorate.app.delivery.start_sender import RelayedRow, StartSender
 from quorate.app.placement.clock_offsets import owner_of
-from quorate.app.placement.table import HOSTING_FORMAT
 from quorate.app.tasks.dispatch.pings import CHECK_SECONDS, Pings
 from quorate.app.tasks.dispatch.roster import Roster
 from quorate.app.tasks.intake.listing import peek_rows, unwatch_rows
@@ -80,7 +80,7 @@ class RelayDeputy:
             return
         self._seen_table = state
         is_deputy = claim is not None and Roster(table).deputy_of(claim.worker) == self._engine.worker_name()
-        self._set_claim(claim if is_deputy and table.finalized_format >= HOSTING_FORMAT else None)
+        self._set_claim(claim if is_deputy and rules.RELAY_DEPUTIES.holds_in(table.finalized_format) else None)
 
     def _set_claim(self, claim: Claim | None) -> None:
         if claim != self._claim:

@@ -19,6 +19,7 @@ import msgspec
 from quorate.aio import Client
 from quorate.api import op
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
+from quorate.app.core import rules
 from quorate.app.core.batches import in_batches
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.slots import Declaration, claim_key
@@ -29,7 +30,7 @@ from quorate.app.delivery.start_sender import RelayedRow
 from quorate.app.health.status import Backlog
 from quorate.app.model.clock import Clock
 from quorate.app.model.definition import Declarer, Definition
-from quorate.app.placement.table import HOSTING_FORMAT, Table
+from quorate.app.placement.table import Table
 from quorate.app.stats.problems import first_line
 from quorate.app.tasks.intake.listing import name_cache_of, unwatch_rows
 from quorate.app.tasks.intake.lookups import count_enqueued
@@ -185,7 +186,7 @@ class IncomingRelay(Relay):
         """See :class:`RowFilter`."""
         if obstacle := self.incoming.find_obstacle(task):
             self._found_obstacles[task] = obstacle
-        needs_messages = self._key.slot.storage.formats.format < HOSTING_FORMAT
+        needs_messages = not rules.DIRECT_STARTS.holds_in(self._key.slot.storage.formats.format)
         is_full = needs_messages and self._in_flight.totals[task] >= TASK_MESSAGES_MAX
         return not (obstacle or is_full or self._is_saturated(task))
 
@@ -221,7 +222,7 @@ class IncomingRelay(Relay):
             if row.message.error or counts[row.message.component] < TASK_MESSAGES_MAX:
                 counts[row.message.component] += not row.message.error
                 fitting.append(row)
-            elif self._key.slot.storage.formats.format >= HOSTING_FORMAT:
+            elif rules.DIRECT_STARTS.holds_in(self._key.slot.storage.formats.format):
                 self._skipped_rows.add(cast(bytes, row.id))
         await super()._store_messages(fitting)
 

@@ -26,10 +26,11 @@ import xxhash
 
 from quorate.api import op
 from quorate.api.core import Core
+from quorate.app.core import rules
 from quorate.app.core._core import run_value_max
 from quorate.app.delivery.relay import OVERHEAD_BYTES_MAX
 from quorate.app.limits.records import PRIORITY_MAX
-from quorate.app.placement.table import COMPONENTS, HAS_INCOMING, QUEUES_FORMAT, SECRET, WORKERS, Table
+from quorate.app.placement.table import COMPONENTS, HAS_INCOMING, SECRET, WORKERS, Table
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
@@ -185,7 +186,7 @@ def _allow_incoming_rows(core: Core, task: str, timeout: float | None) -> Flow[N
     for prefix in (COMPONENTS, WORKERS):
         for row in (yield from core.range("", "", prefix, 1, "linearizable", timeout)):
             table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
-    if table.declarations and table.format < QUEUES_FORMAT:
+    if table.declarations and not rules.QUEUES.holds_in(table.format):
         raise Unsupported(
             f"{task}.enqueue() needs an app that is finalized for Quorate 0.6: upgrade all workers, and run "
             f"`quorate app finalize {app}`"

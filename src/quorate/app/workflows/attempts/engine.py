@@ -9,6 +9,7 @@ from collections.abc import Callable, Container, Coroutine, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from quorate.app.calling.caller import Caller
+from quorate.app.core import rules
 from quorate.app.core._core import new_message_id, start_eagerly
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.failures import RecentCalls
@@ -23,7 +24,6 @@ from quorate.app.model.resources import Resources
 from quorate.app.model.threads import StepThreads
 from quorate.app.placement.absences import Absences
 from quorate.app.placement.clock_offsets import owner_of
-from quorate.app.placement.table import HOSTING_FORMAT, QUEUES_FORMAT, RUNS_FORMAT
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
 from quorate.app.workflows.attempts.admission import PermitSource
@@ -143,11 +143,6 @@ class Engine:
             program.check_types()
 
     @property
-    def is_finalized(self) -> bool:
-        """Whether the app has ruled out a return to Quorate 0.3, so that runs may store data that 0.3 cannot read."""
-        return self.formats.is_finalized
-
-    @property
     def format(self) -> int:
         """The format for which the app is finalized, or 0. Runs must not store anything that needs a later one."""
         return self.formats.format
@@ -155,7 +150,7 @@ class Engine:
     @property
     def has_queues(self) -> bool:
         """Whether tasks wait in the backlog."""
-        return self.queues is not None and (self.queues.was_finalized or self.formats.format >= QUEUES_FORMAT)
+        return self.queues is not None and (self.queues.was_finalized or rules.QUEUES.holds_in(self.formats.format))
 
     def new_ticket(self) -> int:
         """Return a rising number. It follows the system's clock, so it orders tasks while a test's clock stands."""
@@ -164,7 +159,7 @@ class Engine:
 
     def new_holder(self) -> Holder | None:
         """See :class:`Surroundings`."""
-        if not self.process or self.formats.format < HOSTING_FORMAT:
+        if not self.process or not rules.ATTEMPTS_OUTLAST_SESSIONS.holds_in(self.formats.format):
             return None
         self._last_holder_number += 1
         return self.process, self._last_holder_number
@@ -215,11 +210,14 @@ class Engine:
     def can_hand_over(self) -> bool:
         """Whether an attempt may continue here after its run moves. Every worker must be able to fetch its result."""
         workers = self.table.workers
-        return self.worker_name() in workers and all(worker.format >= RUNS_FORMAT for worker in workers.values())
+        return self.worker_name() in workers and all(
+            rules.ATTEMPTS_OUTLAST_MOVES.holds_in(worker.format) for worker in workers.values()
+        )
 
     def new_token(self, holder: Holder | None = None, step: str = "") -> AttemptToken:
         """Return a token for an attempt in this worker. If it has a holder, pass that and its step's key."""
-        name, outlasts_session = self.worker_name(), holder is not None or self.formats.format >= HOSTING_FORMAT
+        name = self.worker_name()
+        outlasts_session = holder is not None or rules.ATTEMPTS_OUTLAST_SESSIONS.holds_in(self.formats.format)
         session = self.table.workers[name].session if name in self.table.workers else 0
         token = random_id(12) if holder is None else token_of(holder, step)
         return AttemptToken(name, session, token, self.process if outlasts_session else "")

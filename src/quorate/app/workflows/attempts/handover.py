@@ -21,10 +21,10 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core.cancel_scope import CancelScope
 from quorate.app.core.records.runs import AttemptToken, JournalEntry
 from quorate.app.core.records.wire import ADMIN, Call, Reply
-from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.workflows.attempts.detached import Collect, Collected, Forget, ListKept, token_of
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.machine.decision import CollectAttempt, FindKeptAttempts
@@ -181,7 +181,7 @@ async def _send_tokens_to_forget(engine: Engine, name: str) -> None:
     tokens = engine.detached.tokens_to_forget[name]
     try:
         while tokens and (worker := engine.table.workers.get(name)) is not None:
-            count = FORGOTTEN_AT_ONCE if worker.format >= QUEUES_FORMAT else 1
+            count = FORGOTTEN_AT_ONCE if rules.BATCHED_FORGET.holds_in(worker.format) else 1
             first, *others = tokens[:count]
             del tokens[:count]
             with contextlib.suppress(QuorateError):  # that worker then drops them after RESULT_RETENTION_SECONDS

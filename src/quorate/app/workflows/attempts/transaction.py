@@ -18,6 +18,7 @@ import functools
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, Protocol, final
 
+from quorate.app.core import rules
 from quorate.app.core._core import Step
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.limits.client import Ticket
@@ -25,7 +26,6 @@ from quorate.app.model.context import current
 from quorate.app.model.introspection import read_signature
 from quorate.app.model.methods import call, without_parameters
 from quorate.app.model.retry import GiveUp, RetryAfter
-from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.values.forwarding import forwarded_result
 from quorate.errors import ConfigError, QuorateError
 
@@ -182,7 +182,7 @@ class StepTransaction:
         """Note in the step's journal entry that it has a row in ``quorate_marks``. Return "", or why that failed."""
         site, attempt = self._site, self._attempt
         try:
-            await site.engine.formats.require_format("transaction=", TASKS_FORMAT)
+            await site.engine.formats.require_format("transaction=", rules.TRANSACTIONAL_STEPS)
         except QuorateError as error:
             return str(error)
         if not attempt.is_interrupted:

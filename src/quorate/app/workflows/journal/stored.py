@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core._core import BaseStoredRun, Batch, Changes, new_message_id, pack_entry
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.core.records.runs import END, INPUT, JOURNAL, VERSION, JournalEntry, RunRecord
 from quorate.app.model.clock import Clock
-from quorate.app.placement.table import HOSTING_FORMAT
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.app.workflows.journal import short_journal
@@ -152,7 +152,7 @@ class StoredRun(BaseStoredRun):
         """
         key = self.state.key
         if commit.messages:
-            await self.state.prepare("self.send()", is_message=True)
+            await self.state.prepare("self.send()", rules.MESSAGES, is_message=True)
         # Clearing the journal adds a counter to the key's main row. If that row is already large, check that it fits.
         if commit.clears_journal and key.size > key.slot.storage.store.value_max // 2:
             await self.state.prepare(value_bytes=sum(map(len, key.latest.value)) + len(JOURNAL))
@@ -217,7 +217,7 @@ class StoredRun(BaseStoredRun):
     def _may_keep_open_entry(self, changes: Changes) -> bool:
         key = self.state.key
         has_rows = has_journal_rows(key.latest, self.record) or JOURNAL in changes.generations
-        return not has_rows and key.slot.storage.formats.format >= HOSTING_FORMAT
+        return not has_rows and rules.OPEN_ENTRY_IN_HEAD.holds_in(key.slot.storage.formats.format)
 
     def _update_backlog(self, changes: Changes, old: tuple[bytes, ...], new: tuple[bytes, ...]) -> None:
         for name in (*old, *new):

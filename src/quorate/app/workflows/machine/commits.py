@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core._core import Ending
 from quorate.app.core.records.runs import END, INPUT, AttemptToken, Error, FirstAttempt, JournalEntry, Stage
 from quorate.app.limits.records import PREFIX, join_run_name
-from quorate.app.placement.table import QUEUES_FORMAT, TASKS_FORMAT
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, ReadRows, RunCommit
 from quorate.app.workflows.journal.earlier import keep_earlier_outcomes
 from quorate.app.workflows.journal.records import STEPS_MAX, Parent, identity_of
@@ -87,7 +87,9 @@ def commit_turn(run: RunState, replay: Replay, turn: Turn) -> None:
     if replay.fault is not None and run.is_task and _follow_executor(run, replay, turn.rows):
         return
     if replay.fault is not None and not (
-        is_cancel_due(run, replay) and run.surroundings.is_finalized and replay.can_cancel_bug()
+        is_cancel_due(run, replay)
+        and rules.CANCEL_DESPITE_BUG.holds_in(run.surroundings.format)
+        and replay.can_cancel_bug()
     ):
         become_stuck(run, replay.fault)
         return
@@ -167,7 +169,7 @@ def store_cancel(run: RunState, replay: Replay, *, is_code_behind: bool = False)
     if not run.record.cancel:  # the deadline caused the cancel; delete its reminder, which would cancel again
         run.change(is_cancel_by_deadline=True).reminders += ((DEADLINE, None),)
     run.change(cancel="raised")
-    entry = replay.cancel_entry(run.now, cancels_tasks=run.surroundings.is_finalized)
+    entry = replay.cancel_entry(run.now, cancels_tasks=rules.CANCEL_REACHES_TASKS.holds_in(run.surroundings.format))
     entry.shares_commit = is_code_behind
     _add_outcome(run, "cancel", entry)
 
@@ -181,7 +183,8 @@ def _store_events(run: RunState, replay: Replay, rows: ReadRows) -> None:
     if is_cancel_due(run, replay):
         store_cancel(run, replay)
     elif run.waits is not None:
-        size_max, count_max = run.value_max // 2, run.entries_max // 2 if run.surroundings.is_finalized else 1
+        size_max = run.value_max // 2
+        count_max = run.entries_max // 2 if rules.BATCHED_WAITS.holds_in(run.surroundings.format) else 1
         outcomes, signal = run.waits.take_events(run.record, rows, run.now, count_max, size_max)
         for key, entry in outcomes:
             _add_outcome(run, key, entry)
@@ -370,7 +373,11 @@ def note_first_attempt(run: RunState, runner: AttemptToken | None) -> None:
 
     A run that began before format 6 may have had attempts, and an earlier release may still read it.
     """
-    if run.program.task_step.encode_first is not None and run.record.format and run.record.first_attempt is None:
+    if (
+        run.program.task_step.encode_first is not None
+        and rules.FIRST_ATTEMPT_IN_RUN.holds_in(run.record.format)
+        and run.record.first_attempt is None
+    ):
         worker = run.surroundings.worker_name() if runner is None else runner.worker
         run.change(first_attempt=FirstAttempt(worker, run.now))
 
@@ -444,7 +451,8 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
         known_patches=run.program.patches, cancel="requested" if record.cancel == "requested" else "", timer=None,
         waits=(), reason="", line="", traceback="", patch_marks={}, generation=0, repairs=(), left_limit_at=None,
         has_ignored_cancel=record.has_ignored_cancel or record.cancel == "raised",
-        waits_for_clean_up=format >= TASKS_FORMAT, format=format if format > TASKS_FORMAT else 0,
+        waits_for_clean_up=rules.AWAITED_CLEAN_UP.holds_in(format),
+        format=format if rules.FORMAT_IN_RUN.holds_in(format) else 0,
         holder=run.surroundings.new_holder(),
     )  # fmt: skip
     commit.clears_journal = True
@@ -455,7 +463,7 @@ def _restart(run: RunState, input: bytes, rows: ReadRows) -> None:
     run.is_past_deadline = False  # if run() caught the deadline's cancel and restarted, do not cancel it again
     if (
         (record.admitted or record.left_limit_at is not None)
-        and run.surroundings.format >= TASKS_FORMAT
+        and rules.RESTART_QUEUES_AGAIN.holds_in(run.surroundings.format)
         and must_queue(run)
     ):
         enqueue(run, run.now)
@@ -557,7 +565,7 @@ def notify_parents(run: RunState, parents: Sequence[tuple[str, Parent]], outcome
 
 def send_outcome(run: RunState, parent: Parent, outcome: JournalEntry) -> None:
     """Send the outcome to a parent. A result is final, so the parent needs no receipt to recognize its duplicates."""
-    is_final = outcome.error is None and run.surroundings.format >= QUEUES_FORMAT
+    is_final = outcome.error is None and rules.FINAL_OUTCOMES.holds_in(run.surroundings.format)
     arguments, headers = (
         (parent.incarnation, parent.step, outcome),
         None if run.phase == "absent" else run.record.headers,
@@ -577,7 +585,7 @@ def must_queue(run: RunState) -> bool:
 
     A run with a pending cancel need not queue.
     """
-    is_exempt = run.record.cancel == "requested" and run.surroundings.format >= TASKS_FORMAT
+    is_exempt = run.record.cancel == "requested" and rules.CANCEL_SKIPS_QUEUE.holds_in(run.surroundings.format)
     return run.program.limit is not None and not run.record.limit and not is_exempt
 
 
@@ -594,7 +602,11 @@ def enqueue(run: RunState, since: float) -> None:
 
 def must_leave_limit(run: RunState, replay: Replay) -> bool:
     """Return whether ``run()`` has called ``leave_limit()``, and the run still has its permit."""
-    return replay.left_limit_at is not None and bool(run.record.limit) and run.surroundings.format >= TASKS_FORMAT
+    return (
+        replay.left_limit_at is not None
+        and bool(run.record.limit)
+        and rules.LEAVE_LIMIT.holds_in(run.surroundings.format)
+    )
 
 
 def leave_limit(run: RunState) -> None:

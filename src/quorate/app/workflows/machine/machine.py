@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.app.placement.table import TASKS_FORMAT
+from quorate.app.core import rules
 from quorate.app.workflows.journal.commit import WantedRows
 from quorate.app.workflows.machine import happenings, requests  # noqa: F401  # importing them fills DECISIONS
 from quorate.app.workflows.machine.advancing import waits_of
@@ -50,7 +50,7 @@ def wanted_rows(run: RunState) -> WantedRows | None:
     if replay.ending is not None and replay.ending.is_restart:
         return (
             WantedRows(children_bytes=max(run.value_max - replay.ending.size, 0))
-            if run.surroundings.format >= TASKS_FORMAT
+            if rules.OUTCOMES_OUTLAST_RESTART.holds_in(run.surroundings.format)
             else None
         )
     if replay.ending is not None:

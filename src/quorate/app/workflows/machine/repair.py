@@ -13,8 +13,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core.records.runs import END, INPUT, JournalEntry, RunRecord
-from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.values.shapes import has_varying
 from quorate.app.workflows.journal.kept import KEPT, SAVED, find_unused_outcomes, save_outcome
 from quorate.app.workflows.journal.records import (
@@ -101,7 +101,7 @@ def find_repair_position(run_name: str, entries: Entries, from_step: int | None,
         entry.position
         for key, entry in outcomes
         if entry.error and entry.error.kind == error.kind
-        and (format >= TASKS_FORMAT if is_child_failure(key, entry) else error.kind == "StepFailed")
+        and (rules.CHILD_REPAIRS.holds_in(format) if is_child_failure(key, entry) else error.kind == "StepFailed")
         and (entry.position == error.position or (not error.position and shorten(entry.error.message) == error.message))
     ]  # fmt: skip
     if not failure_positions:
@@ -140,8 +140,8 @@ def find_journal_changes(
             if entry.position >= position or (entry.kind in KINDS_WITH_ATTEMPTS and not entry.position)
         }
         return Retries(set(), forgotten | set(find_unused_outcomes(entries)), {}, set())
-    retries = find_retries(entries, position, create_trial, has_children=format >= TASKS_FORMAT)
-    if retries is not None and format >= TASKS_FORMAT:
+    retries = find_retries(entries, position, create_trial, has_children=rules.CHILD_REPAIRS.holds_in(format))
+    if retries is not None and rules.KEPT_DISPLACED_STEPS.holds_in(format):
         return retries
     if retries is not None and len(retries.displaced) <= DISPLACED_STEPS_MAX:
         return retries._replace(forgotten=retries.forgotten | retries.displaced.keys(), displaced={})
@@ -181,7 +181,11 @@ def plan_repair(
     repair = record.repairs[-1]
     retries = find_journal_changes(entries, repair.from_step, repair.position, create_trial, format=format)
     changed_keys = retries.reopened | retries.forgotten | retries.displaced.keys()
-    starts = find_repeated_starts(entries, retries.forgotten, repair.from_step) if format >= TASKS_FORMAT else []
+    starts = (
+        find_repeated_starts(entries, retries.forgotten, repair.from_step)
+        if rules.CHILD_RENEWALS.holds_in(format)
+        else []
+    )
     first_batch = RepairBatch(record_changes={"renewals": record.renewals + 1} if starts else {})
     position = min([repair.position, *(entries[key].position for key in changed_keys if entries[key].position)])
     if position < repair.position:
@@ -192,7 +196,7 @@ def plan_repair(
         first_batch.record_changes["patch_marks"] = {
             name: anchor for name, anchor in record.patch_marks.items() if anchor.position < position
         }
-    if repair.from_step is None or format < TASKS_FORMAT:
+    if repair.from_step is None or not rules.CHILD_REPAIRS.holds_in(format):
         children = retries.children
     else:
         # A failed child may have been resumed meanwhile. So ask again for the outcome of each child, except for the

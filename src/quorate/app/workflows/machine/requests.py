@@ -11,10 +11,10 @@ from typing import Final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core._core import TooLarge
 from quorate.app.core.records.runs import END, INPUT, VERSION, Error, JournalEntry, Repair, RunRecord
 from quorate.app.limits.records import PREFIX, join_run_name
-from quorate.app.placement.table import QUEUES_FORMAT, TASKS_FORMAT
 from quorate.app.workflows.journal.commit import DEADLINE, PARENTS, SIGNALS, START, Message, RunCommit
 from quorate.app.workflows.journal.earlier import earlier_map_names, keep_earlier_outcomes
 from quorate.app.workflows.journal.records import (
@@ -202,12 +202,14 @@ def _start(run: RunState, event: Start) -> None:
     _check_size(run, event.input, "the input")
     surroundings, program, now = run.surroundings, run.program, run.now
     format = surroundings.format
+    creator = event.parent if rules.CHILD_RENEWALS.holds_in(format) else None
     run.record = RunRecord(
-        surroundings.new_id(12), version=VERSION if surroundings.is_finalized else 1, status="running", started=now,
-        digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches, shape=event.shape,
-        waits_for_clean_up=format >= TASKS_FORMAT, format=format if format > TASKS_FORMAT else 0,
+        surroundings.new_id(12), version=VERSION if rules.SHORT_JOURNALS.holds_in(format) else 1, status="running",
+        started=now, digest=event.digest, epoch=run.epoch, headers=event.headers, known_patches=program.patches,
+        shape=event.shape, waits_for_clean_up=rules.AWAITED_CLEAN_UP.holds_in(format),
+        format=format if rules.FORMAT_IN_RUN.holds_in(format) else 0,
         stage="executing" if event.has_permit else None, holder=surroundings.new_holder(),
-        creator=identify_start(event.parent) if event.parent is not None and format >= TASKS_FORMAT else None,
+        creator=None if creator is None else identify_start(creator),
         enqueued=event.options.enqueued if isinstance(event.options, RelayedOptions) else None,
         row=event.options.row if isinstance(event.options, RelayedOptions) else b"",
     )  # fmt: skip
@@ -368,7 +370,7 @@ def _cancel_queued(run: RunState, event: CancelRequest | DeadlinePassed) -> None
     finalized, it ends at once instead.
     """
     has_begun = run.record.admitted or run.record.repairs
-    if has_begun and run.surroundings.format >= TASKS_FORMAT:
+    if has_begun and rules.CANCEL_SKIPS_QUEUE.holds_in(run.surroundings.format):
         # Only the first cancel lets the run skip the queue. Otherwise a run that catches cancels could bypass its
         # limit.
         if not run.record.cancel:
@@ -490,7 +492,7 @@ def _add_parent(run: RunState, event: Follow) -> None:
 
 def _subscribe(run: RunState, parent: Parent) -> None:
     count, subscription = run.record.parents, (parent.workflow, parent.key, parent.incarnation, parent.step)
-    if not count and run.record.format >= QUEUES_FORMAT:
+    if not count and rules.FIRST_PARENT_IN_RUN.holds_in(run.record.format):
         run.change(parents=1, first_parent=subscription)
     else:
         run.change(parents=count + 1).rows += ((PARENTS, f"{count:05}", Parent(*subscription)),)
@@ -518,7 +520,7 @@ def _store_outcome_of_child(run: RunState, event: ChildEnded) -> None:
         # The subscription is from before a restart(), or from an erased run with this id. In the first case, store the
         # outcome outside the journal, because the restarted run may ask for it after the child has been erased.
         has_restarted = identity_of(event.incarnation) == identity_of(record.incarnation)
-        if has_restarted and run.surroundings.format >= TASKS_FORMAT:
+        if has_restarted and rules.OUTCOMES_OUTLAST_RESTART.holds_in(run.surroundings.format):
             run.change(earlier=keep_earlier_outcomes(run.write(), record.earlier, {event.subscription: event.outcome}))
         return
     key, renewals = split_subscription(event.subscription)

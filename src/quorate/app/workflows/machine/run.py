@@ -55,6 +55,7 @@ from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core.records.runs import Holder, JournalEntry, RunRecord
 from quorate.app.stats.problems import FailingStep
 from quorate.app.workflows.journal.commit import RunCommit
@@ -149,10 +150,6 @@ def phase_of(record: RunRecord | None) -> Phase:
 
 class Surroundings(Protocol):
     """What a run's state machine may ask about its worker, app and store. Nothing here waits or has a side effect."""
-
-    @property
-    def is_finalized(self) -> bool:
-        """Whether the app's upgrade from Quorate 0.3 is final, so runs may store data that 0.3 cannot read."""
 
     @property
     def format(self) -> int:
@@ -311,7 +308,7 @@ class RunState:
         return replay
 
     def _must_not_complete(self) -> bool:
-        return self.surroundings.is_finalized and self.has_pending_cancel(self.now)
+        return rules.CANCEL_BEFORE_RESULT.holds_in(self.surroundings.format) and self.has_pending_cancel(self.now)
 
     def load(self, *, is_in_request: bool = False) -> None:
         """Begin to load the run.

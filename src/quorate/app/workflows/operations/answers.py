@@ -16,13 +16,13 @@ from typing import Final, final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core._core import Deadlines, divert_answer
 from quorate.app.core.records.failures import encode_error
 from quorate.app.core.records.head import Head
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.core.records.wire import Message, Reply
 from quorate.app.core.transient import is_transient
-from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation
@@ -60,7 +60,7 @@ def add_run_identity(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
     """
     # A worker older than Quorate 0.5 changes the identity at restart(), which would make the same run look like a new
     # run. So add nothing while the app may have such workers.
-    if stored.state.key.slot.storage.formats.format < TASKS_FORMAT:
+    if not rules.STABLE_RUN_IDENTITY.holds_in(stored.state.key.slot.storage.formats.format):
         return answer
     return msgspec.structs.replace(answer, line=identity_of(stored.record.incarnation), digest=stored.record.digest)
 

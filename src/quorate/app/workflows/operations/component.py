@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core.records.runs import INPUT, SCHEMA, Holder, JournalEntry, RunRecord
 from quorate.app.core.transient import is_transient
 from quorate.app.delivery.row_starts import ENQUEUE_SOURCE, ROW_HEADER, RowStart
@@ -21,7 +22,6 @@ from quorate.app.model.context import current
 from quorate.app.model.index import Index
 from quorate.app.model.methods import call, read, stream, tolerates_duplicates
 from quorate.app.model.retry import Retry
-from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
@@ -195,8 +195,8 @@ class Runs(Component[str]):
             if options is not None or program.limit is not None:  # Quorate 0.3 would ignore options and limit
                 feature = f"the limit of {program.name}" if program.limit else _START_OPTIONS_FEATURE
                 await stored.state.key.slot.storage.formats.require_finalized(feature)
-            if not engine.is_finalized:
-                await stored.state.prepare("a workflow", format=3)
+            if not rules.FINALIZING.holds_in(engine.format):
+                await stored.state.prepare("a workflow", rules.WORKFLOWS)
             queues = engine.queues if program.queued is not None and engine.has_queues else None
             if (
                 queues is not None
@@ -583,7 +583,7 @@ class Runs(Component[str]):
         """Resume a run with a new deadline, in seconds from now. Added in Quorate 0.5."""
         formats = (await self._load()).stored.state.key.slot.storage.formats
         with _forward_refusals():
-            await formats.require_format("resume(deadline=)", TASKS_FORMAT)
+            await formats.require_format("resume(deadline=)", rules.RESUME_WITH_DEADLINE)
         await self._resume(from_step, deadline)
 
     @read

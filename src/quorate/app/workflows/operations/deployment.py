@@ -28,11 +28,12 @@ from typing import Final, final
 import msgspec
 
 from quorate.aio import Client
+from quorate.app.core import rules
 from quorate.app.core._core import slot_of
 from quorate.app.core.records.runs import BACKLOG, RunRecord
 from quorate.app.core.records.slots import SlotId
 from quorate.app.health.status import Forecast, StuckGroup
-from quorate.app.placement.table import QUEUES_FORMAT, Table
+from quorate.app.placement.table import Table
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.scan import scan_keys
@@ -237,7 +238,7 @@ class _WorkflowCheck:
 
     async def _read_keys(self, start: bytes, limit: int) -> list[bytes]:
         """Return the next runs to check. Of a task's backlog, which can have any size, they are a sample."""
-        store, has_queues = self._store, self._host.storage.formats.format >= QUEUES_FORMAT
+        store, has_queues = self._store, rules.QUEUES.holds_in(self._host.storage.formats.format)
         if not (self._checker.program.queued and has_queues and isinstance(store, IndexStore)):
             return await store.keys(self._name, start, limit)
         if start:

@@ -18,9 +18,9 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from quorate.app.core import rules
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.transient import is_transient
-from quorate.app.placement.table import TASKS_FORMAT
 from quorate.app.runtime.invocation import Refused
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import CHILD, Parent, find_child, identity_of
@@ -149,7 +149,7 @@ async def preview_repair(driver: Driver, engine: Engine, from_step: int | None) 
     start_keys = [
         key
         for key in find_repeated_starts(entries, changes.forgotten, from_step)
-        if format >= TASKS_FORMAT and key in entries
+        if rules.CHILD_RENEWALS.holds_in(format) and key in entries
     ]
     record_after_resume = msgspec.structs.replace(stored.record, renewals=stored.record.renewals + 1)
 

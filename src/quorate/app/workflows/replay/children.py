@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, final
 import msgspec
 
 from quorate.app.calling.reference import Reference
+from quorate.app.core import rules
 from quorate.app.core.records.runs import RunRecord
-from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.workflows.journal.records import Parent, StartOptions, subscription_name
 from quorate.app.workflows.replay.steps import Step, address_of
 from quorate.errors import RequestTimeout
@@ -91,5 +91,9 @@ class Children:
 
     def _end_subscription(self, child: str, source: str) -> None:
         """Let the next ``result()`` ask again, unless this run has started the child. Its id may get a new run."""
-        if self._record.format >= QUEUES_FORMAT and ".follow@" in source and self._subscriptions.get(child) == source:
+        if (
+            rules.RESULT_ASKS_AGAIN.holds_in(self._record.format)
+            and ".follow@" in source
+            and self._subscriptions.get(child) == source
+        ):
             del self._subscriptions[child]

@@ -25,13 +25,13 @@ from typing import Any, Final, NoReturn, final
 import msgspec
 
 from quorate.app.calling.reference import Calls, Reference
+from quorate.app.core import rules
 from quorate.app.core._core import BaseReplay, target_of
 from quorate.app.core.cached import cached_property
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current
 from quorate.app.model.methods import Method
-from quorate.app.placement.table import QUEUES_FORMAT
 from quorate.app.workflows.journal.records import STEPS_MAX, StartOptions, restore_error, shorten, to_stored_error
 from quorate.app.workflows.replay.bugs import CanceledBug, describe_bug, find_waiting_line, report_unawaited
 from quorate.app.workflows.replay.cancellation import (
@@ -741,7 +741,7 @@ class Replay(BaseReplay):
         except asyncio.CancelledError as cancel:
             self._abandon(step)
             is_transaction = step.kind == "step" and step.policy.transaction is not None and step.key in self.steps
-            must_wait = isinstance(cancel, Canceled) or self._record.format >= QUEUES_FORMAT
+            must_wait = isinstance(cancel, Canceled) or rules.CANCEL_AWAITS_SQL.holds_in(self._record.format)
             if is_transaction and must_wait and not self.is_unloaded:
                 return await self._await_transaction(step, cancel)
             raise
@@ -753,7 +753,7 @@ class Replay(BaseReplay):
         cancel now.
         """
         count = count_cancels(asyncio.current_task(self.loop))
-        if self._record.format >= QUEUES_FORMAT:
+        if rules.CANCEL_AWAITS_SQL.holds_in(self._record.format):
             result, cancel = await await_despite_cancels(
                 self.loop, step, cancel, lambda: step.key in self.steps and not self.is_unloaded
             )
