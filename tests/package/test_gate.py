@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -18,7 +19,7 @@ TREE = Path(__file__).parents[2]
 SCRIPT = (TREE / ".ci/run").read_text(encoding="utf-8")
 NOXFILE = (TREE / "noxfile.py").read_text(encoding="utf-8")
 SCHEDULE = (TREE / "tests/nightly/schedule.toml").read_text(encoding="utf-8")
-STAGES = " ".join(re.findall(r"^(?:gate|pythons|nightly)='(.*?)'", SCRIPT, re.M)).split()
+STAGES = " ".join(re.findall(r"^(?:gate|pythons|nightly)\+?='(.*?)'", SCRIPT, re.M)).split()
 
 
 def test_every_stage_is_defined_once_and_runs_in_the_gate_or_at_night() -> None:
@@ -41,14 +42,16 @@ def test_every_release_is_in_the_index_and_finds_the_shared_scripts() -> None:
     assert set(versions[1:]) <= set(index.values()) <= set(versions)  # a commit cannot list itself
 
 
-def start_gate(folder: Path, sessions: str) -> subprocess.Popen[str]:
+def start_gate(folder: Path, sessions: str, script: str = ".ci/run") -> subprocess.Popen[str]:
     """Start .ci/run with some signals ignored. It installs nothing, and its sessions are the branches of a `case`."""
     (folder / "nox").write_text(f'#!/bin/bash\ncase $3 in\n{sessions}\nesac\necho "gate: ran $3"\n')
     setup = 'machine() { :; }; git() { :; }; copy() { install -D nox "$work/tools/bin/nox"; }\n'
-    (folder / ".ci").mkdir()
+    (folder / ".ci").mkdir(exist_ok=True)
+    shutil.copy(TREE / ".ci/nightly", folder / ".ci")
     (folder / ".ci/run").write_text(SCRIPT.replace("trap stop EXIT", f"{setup}trap stop EXIT"))
-    environment = {**os.environ, "XDG_CACHE_HOME": str(folder), "CI_STAGES": ""}
-    command = ["bash", "-c", "trap '' HUP INT; exec bash .ci/run"]
+    (folder / ".ci/run").chmod(0o755)
+    environment = {**os.environ, "XDG_CACHE_HOME": str(folder), "CI_STAGES": "", "CI_QUICK": ""}
+    command = ["bash", "-c", f"trap '' HUP INT; exec bash {script}"]
     return subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True)
 
 
@@ -75,6 +78,22 @@ def test_interrupted_gate_ends_its_stages(tmp_path: Path) -> None:
     assert gate.returncode == 130
     assert "main was interrupted" in output
     assert "ran micro" not in output
+
+
+def test_nightly_tier_resumes_with_the_stages_that_have_not_passed(tmp_path: Path) -> None:
+    def run(option: str, sessions: str = "") -> tuple[int, set[str], list[str]]:
+        night = start_gate(tmp_path, sessions, f".ci/nightly {option}")
+        output = night.communicate()[0]
+        ran = set(re.findall(r"ran (\w+)", output)) - {"tools", "install"}
+        return night.returncode, ran, re.findall(r"^(\w+) +has not passed", output, re.M)
+
+    nightly = set(STAGES[STAGES.index("py310") :])
+    assert run("", "py312 | etcd) exit 1 ;;") == (1, nightly - {"py312", "etcd"}, ["py312", "etcd"])
+    assert run("--status") == (0, set(), ["py312", "etcd"])
+    assert run("--resume") == (0, {"py312", "etcd"}, [])
+    assert run("--resume") == (0, set(), [])
+    assert run("--resum") == (2, set(), [])
+    assert run("") == (0, nightly, [])
 
 
 def test_unknown_stage_is_refused() -> None:
