@@ -12,8 +12,8 @@ from quorate import ConfigError, InvalidArgument
 from quorate.api import op
 from quorate.app.django.options import parse_options
 from quorate.app.model.methods import RETENTION_SECONDS
-from quorate.app.workflows.attempts.engine import programs_of
 from quorate.app.workflows.definition import parse_retentions
+from quorate.app.workflows.replay.program import programs_of
 from quorate.ring import Jump, Member, Ring, hash64
 from quorate.testing import run_app_sync
 

@@ -86,7 +86,7 @@ class Running:
         self.lifespans = app.lifespans
         self.used: dict[Any, None] | None = None
         """In a test, collects the component instances that were created or invoked. Otherwise None."""
-        self.on_engine: Callable[[Engine], None] | None = None
+        self.on_engine: Callable[[Running], None] | None = None
         """Lets a test set up the engine of workflows before the worker gets its first run."""
         self.reconnect: Callable[[], Running] | None = None
         """Returns a new ``Running`` for a forked child process, which cannot use this one."""
@@ -225,7 +225,7 @@ class Running:
         runs.open(listener, self.limit_clients, self.databases)
         self.engine, self.queues = runs.engine, runs.queues
         if self.engine is not None and self.on_engine is not None:
-            self.on_engine(self.engine)
+            self.on_engine(self)
         components.check()
 
         # 2. Connections from other processes. They stay open until the worker has left the app.
@@ -238,7 +238,7 @@ class Running:
 
         # 3. Membership. Its stop hands the slots over and waits for attempts, for which it needs all of the above.
         worker = describe_worker(setup, listener, runs, self.scheduler)
-        self.membership = await new_membership(setup, worker, storage, components, listener, self.engine, self.indexes)
+        self.membership = await new_membership(setup, worker, storage, components, listener, runs, self.indexes)
         await join(setup, self.membership, listener, runs)
         components.start(self.membership, self.limit_clients)
         publish_problems(components, self.membership)
@@ -249,7 +249,7 @@ class Running:
         runs.start(self.membership, self.incoming)
         listener.start_background_work()
         start_checks(setup, components, self.monitor, self.membership)
-        watch_history(setup, self.monitor, self.engine)
+        watch_history(setup, self.monitor)
         await storage.finalize_format(components.tasks, has_port=listener.has_port)
         await runs.store_offers(worker)
         await components.start_expiry()

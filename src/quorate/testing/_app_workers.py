@@ -21,7 +21,6 @@ from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
 from quorate.app.stores.binding import CLUSTER
 from quorate.app.transport.waiting import wait_for
-from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.journal.records import compute_step_id
 from quorate.app.workflows.replay.program import StepContext
 from quorate.errors import QuorateError, RequestTimeout
@@ -71,7 +70,7 @@ def find_work(running: Running, workers: Sequence[Running]) -> str:
         return "a reminder or a message"
     if scheduler is not None and not (scheduler.is_waiting or _all_jobs_wait_for_limits(running, scheduler)):
         return "a job"
-    if running.engine is not None and not _all_steps_wait_for_limits(workers, running.engine):
+    if not _all_steps_wait_for_limits(workers, running):
         return "a step of a workflow"
     if running.queues is not None and not running.queues.is_idle:
         return "a queue of tasks"
@@ -86,8 +85,10 @@ def find_work(running: Running, workers: Sequence[Running]) -> str:
     return "a cast to a slot that moves" if host._forwarding or any(host._parked.values()) else ""
 
 
-def _all_steps_wait_for_limits(workers: Sequence[Running], engine: Engine) -> bool:
+def _all_steps_wait_for_limits(workers: Sequence[Running], running: Running) -> bool:
     """Return whether the running steps wait in ``acquire()``, which may need the clock to advance."""
+    if (engine := running.engine) is None:
+        return True
     contexts = [one for worker in workers if worker.limit_clients for one in worker.limit_clients.waiting_contexts]
     waiting = {compute_step_id(*context.step) for context in contexts if isinstance(context, StepContext)}
     return all(run.waits_only_for(waiting) for run in engine.busy)

@@ -29,7 +29,6 @@ from quorate.app.running import rigs
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.state.store import StateStore
-from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.operations.control import export_journal
 from quorate.app.workflows.operations.driver import Probe
 from quorate.client.urls import is_postgres
@@ -329,8 +328,9 @@ class AppRig:
         self.running = worker
         return worker
 
-    def _set_up_engine(self, engine: Engine) -> None:
-        engine.replays_always, engine.probe = self._always_replays, self._probe
+    def _set_up_engine(self, worker: Running) -> None:
+        assert worker.engine is not None, "only a worker with workflows calls this"
+        worker.engine.replays_always, worker.engine.probe = self._always_replays, self._probe
 
     async def _replace_workers(self, workers: list[Running]) -> None:
         """Start a successor for each of these workers, and let them hand their slots over, as a deployment does."""

@@ -111,14 +111,14 @@ def test_placer_decides_as_if_it_planned_each_component_after_each_change(change
 @in_event_loop
 async def test_large_fleet_pings_a_slow_worker_less_often(size, expected):
     loop = Mock(create_future=asyncio.Future)  # its timers ring only when this test says so
-    engine = Mock(table=settled(size)[0], tasks=Mock(loop=loop, start=asyncio.create_task))
-    engine.caller.ping, pings = AsyncMock(return_value=True), Pings(engine)
+    caller = Mock(ping=AsyncMock(return_value=True))
+    pings = Pings(Mock(loop=loop, start=asyncio.create_task), settled(size)[0], caller)
 
     async def count_pings(checks):
         for _ in range(checks):
             assert not pings.is_overdue("w0")
             await asyncio.sleep(0)
-        return engine.caller.ping.call_count
+        return caller.ping.call_count
 
     assert await count_pings(5) == expected
     _, ring, *arguments = loop.call_later.call_args.args

@@ -12,7 +12,7 @@ from quorate import ConfigError, InvalidArgument
 from quorate.app.core.records.runs import JournalEntry
 from quorate.app.model.methods import Method
 from quorate.app.values import annotations
-from quorate.app.workflows.attempts.engine import programs_of
+from quorate.app.workflows.replay.program import programs_of
 from quorate.testing import run_app
 
 

@@ -46,7 +46,6 @@ from quorate.app.tasks.dispatch.messages import Nudge, Poll
 from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.transport.waiting import gather_all
 from quorate.app.workflows.attempts.detached import Collect, DetachedAttempts, Forget, ListKept
-from quorate.app.workflows.attempts.engine import Engine
 from quorate.errors import Indeterminate, InvalidArgument, Moved, QuorateError, Rejected, Unsupported
 
 __all__ = ["RequestHandler", "erase_key", "parse_key"]
@@ -62,14 +61,15 @@ class RequestHandler:
     """Answers the requests in :mod:`quorate.app.admin.requests`."""
 
     def __init__(
-        self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter, engine: Engine | None,
-        queues: WorkerQueues | None, counts: WorkerCounts | None, clocks: ClockComparison,
+        self, host: Host, dispatcher: Dispatcher, monitor: HealthMonitor, indexes: IndexWriter,
+        detached: DetachedAttempts, eraser: RunEraser | None, queues: WorkerQueues | None,
+        counts: WorkerCounts | None, clocks: ClockComparison,
     ) -> None:  # fmt: skip
         self._queues = queues
         self._counts = counts
         self._clocks = clocks
-        self._detached = DetachedAttempts(host.environment.deadlines) if engine is None else engine.detached
-        self._eraser = None if engine is None else RunEraser(host, engine.retention)
+        self._detached = detached
+        self._eraser = eraser
         self._dispatcher = dispatcher
         self._indexes = indexes
         self._host = host

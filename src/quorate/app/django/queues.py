@@ -50,7 +50,7 @@ def define_queue(
             if (interruption := history.attempt.interruption) is not None:
                 raise interruption
         except BaseException as error:
-            if isinstance(error, concurrent.futures.CancelledError) and history.attempt.site.engine.is_stopping:
+            if isinstance(error, concurrent.futures.CancelledError) and history.attempt.site.is_worker_stopping:
                 raise  # the worker is exiting
             if history.attempt.is_stopped:
                 history.report_if_ended(caller)
@@ -149,7 +149,7 @@ class _History:
             raise q.RetryAfter(1.0) from None
         if first is not None and earlier == [_record_of(first)]:
             self._implied = earlier
-        record = AttemptRecord(len(earlier) + 1, self.attempt.site.engine.worker_name(), q.now().timestamp())
+        record = AttemptRecord(len(earlier) + 1, self.attempt.site.worker_name, q.now().timestamp())
         self.state = self.state._replace(attempts=[*earlier, record])
         await self._store(record)
 
@@ -176,7 +176,7 @@ class _History:
         Only the run's owner knows why the attempt was stopped. The owner may be waiting for this attempt to end, so the
         request is sent in the background.
         """
-        engine, context = self.attempt.site.engine, current.get()
+        site, context = self.attempt.site, current.get()
 
         async def report() -> None:
             try:
@@ -190,11 +190,11 @@ class _History:
                 await call_function(caller.send_failure, state, q.Canceled(reason))
 
         def start() -> None:
-            if not engine.is_stopping:
-                engine.tasks.start(report())
+            if not site.is_worker_stopping:
+                site.worker_tasks.start(report())
 
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            engine.tasks.loop.call_soon_threadsafe(start)
+            site.worker_tasks.loop.call_soon_threadsafe(start)
 
     async def _store(self, *records: AttemptRecord) -> None:
         implied, self._implied = self._implied, []

@@ -10,18 +10,20 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, final
 
 from quorate.aio import Client
+from quorate.app.calling.caller import Caller
 from quorate.app.core.repeats import Repeats
 from quorate.app.history.figures import RUN_KEYS
 from quorate.app.history.oldest import OldestRuns
 from quorate.app.history.requests import EraseRuns, split_by_slot
+from quorate.app.model.clock import Clock
+from quorate.app.placement.watcher import TableWatcher
 from quorate.app.state.store import IndexStore
 from quorate.app.stores.reserve import StoreUsage, client_name, read_usage
 from quorate.app.tasks.dispatch.messenger import ask_worker
-from quorate.app.workflows.attempts.engine import Engine
 from quorate.errors import Moved, QuorateError
 from quorate.store.views import Limit
 
@@ -53,8 +55,13 @@ _log = logging.getLogger("quorate.app")
 class EarlyErasure:
     """One worker's part in early erasure. ``min_retentions`` maps workflows to their ``min_retention`` in seconds."""
 
-    def __init__(self, engine: Engine, client: Client, store: IndexStore, min_retentions: Mapping[str, float]) -> None:
-        self._engine = engine
+    def __init__(
+        self, watcher: TableWatcher, caller: Caller, worker_name: Callable[[], str], clock: Clock, client: Client,
+        store: IndexStore, min_retentions: Mapping[str, float],
+    ) -> None:  # fmt: skip
+        self._watcher, self._table = watcher, watcher.table
+        self._caller, self._worker_name = caller, worker_name
+        self._clock = clock
         self._client = client
         self._store = store
         self._min_retentions = min_retentions
@@ -73,7 +80,7 @@ class EarlyErasure:
         if time.monotonic() >= self._scan_expires_at:
             self._scan = None
         if not self._workflows:
-            await self._engine.watcher.change(PAUSE_SECONDS_MAX)
+            await self._watcher.change(PAUSE_SECONDS_MAX)
             return PAUSE_SECONDS_MIN
         try:
             if not (usage := await read_usage(self._client)):
@@ -92,10 +99,10 @@ class EarlyErasure:
         Workers with different grants select independently, because a client can read only its own use of
         ``CLIENT_BYTES``.
         """
-        table = self._engine.table
+        table = self._table
         if self._worker_changes == table.worker_changes:
             return
-        self._worker_changes, own = table.worker_changes, table.workers.get(self._engine.worker_name())
+        self._worker_changes, own = table.worker_changes, table.workers.get(self._worker_name())
         workflows, client = [] if own is None else list(self._min_retentions), client_name(self._client)
         for worker in table.workers.values():
             if own is not None and worker.joined > own.joined:
@@ -108,7 +115,7 @@ class EarlyErasure:
             self._workflows, self._scan = workflows, None
 
     async def _erase_batch(self, usage: Mapping[Limit, StoreUsage]) -> float:
-        began, now = time.monotonic(), self._engine.clock.now()
+        began, now = time.monotonic(), self._clock.now()
         is_new_scan = self._scan is None
         if self._scan is None:
             self._scan = OldestRuns(self._store, {name: now - self._min_retentions[name] for name in self._workflows})
@@ -119,7 +126,7 @@ class EarlyErasure:
         if runs and not self._has_announced:
             self._has_announced = True
             _log.info("the cluster's store is above 80% of a limit, so ended runs are erased after their min_retention")
-        requests = split_by_slot(self._engine.table, runs, is_early=True)
+        requests = split_by_slot(self._table, runs, is_early=True)
         erased = sum(await asyncio.gather(*map(self._send, requests)))
         if len(runs) < self._batch_runs:
             self._scan = None
@@ -132,11 +139,11 @@ class EarlyErasure:
 
     async def _send(self, request: EraseRuns) -> int:
         """Send a request to the owner of its slot, and return the number of erased runs."""
-        engine, workflow, deadline = self._engine, request.address.component, time.monotonic() + OWNER_WAIT_SECONDS
+        workflow, deadline = request.address.component, time.monotonic() + OWNER_WAIT_SECONDS
         while time.monotonic() < deadline:
-            if (claim := engine.table.claim(workflow, request.address.slot)) is not None:
+            if (claim := self._table.claim(workflow, request.address.slot)) is not None:
                 try:
-                    spared = await ask_worker(engine.caller, claim.worker, request, dict, REQUEST_SECONDS)
+                    spared = await ask_worker(self._caller, claim.worker, request, dict, REQUEST_SECONDS)
                     return len(request.ends) - len(spared)
                 except Moved:
                     pass

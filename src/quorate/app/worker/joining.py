@@ -21,9 +21,7 @@ from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.runs import WorkerRuns
 from quorate.app.worker.setup import WorkerSetup
-from quorate.app.worker.stopping import UnfinishedAttempts
 from quorate.app.worker.storage import WorkerStorage
-from quorate.app.workflows.attempts.engine import Engine
 
 __all__ = ["describe_worker", "join", "new_membership"]
 
@@ -52,7 +50,7 @@ def describe_worker(
         format=NEWEST_FORMAT,
         orders_messages=True,
         heeds_stalls=True,
-        process="" if runs.engine is None else runs.engine.process,
+        process=runs.process,
         id=process_id(listener.stamper.id),
         machine="" if setup.peers.tunnel is None else listener.signs.machine,
     )
@@ -64,23 +62,22 @@ async def new_membership(
     storage: WorkerStorage,
     components: WorkerComponents,
     listener: WorkerListener,
-    engine: Engine | None,
+    runs: WorkerRuns,
     indexes: IndexWriter,
 ) -> Membership:
     """List the worker in the app's store, and return its membership, which has not started yet."""
 
     def on_lost(worker: Worker) -> Worker:
-        if engine is not None:
-            engine.detached.lose_session()
+        runs.detached.lose_session()
         return components.poison.testify(worker, was_blocked=listener.watchdog.was_blocked())
 
     listed_worker = ListedWorker(listener.stamper.id, worker.address, worker.encrypted)
     await setup.stack.enter_async_context(keep_listed_in_store(storage.binding, listed_worker))
     ttl, frozen_seconds, own_process = _choose_ttl(setup), setup.options.frozen_seconds, None
-    if engine is not None and worker.process:
+    if worker.process:
         machine = listener.signs.machine
         process = WorkerProcess(worker.process, "", worker.address, ttl, frozen_seconds, worker.encrypted, machine)
-        own_process = OwnProcess(setup.client, process, engine.detached.forget_all)
+        own_process = OwnProcess(setup.client, process, runs.detached.forget_all)
         setup.stack.push_async_callback(own_process.delete)  # in case the start fails, or the stop is canceled
     membership = Membership(
         setup.client,
@@ -94,7 +91,7 @@ async def new_membership(
         excludes_older=storage.is_external,
         check=indexes.join,
         on_lost=on_lost,
-        work=None if engine is None else UnfinishedAttempts(engine),
+        work=runs.unfinished,
         process=own_process,
     )
     storage.binding.on_went_back(functools.partial(indexes.went_back, membership.rejoin))

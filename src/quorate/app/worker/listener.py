@@ -26,7 +26,7 @@ from quorate.app.transport.stamps import Stamper
 from quorate.app.tunnel.signs import CombinedLifeSigns
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.setup import Blueprint, WorkerSetup
-from quorate.app.workflows.attempts.engine import programs_of
+from quorate.app.workflows.replay.program import programs_of
 from quorate.errors import SessionLost
 
 __all__ = ["WorkerListener"]

@@ -28,7 +28,6 @@ from quorate.app.tasks.intake.relay import RELAY, IncomingTasks
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.runs import WorkerRuns
 from quorate.app.worker.setup import WorkerSetup
-from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.operations.stuck import count_stuck_runs
 
 __all__ = ["new_monitor", "open_request_handler", "publish_problems", "start_checks", "watch_history"]
@@ -55,7 +54,9 @@ def open_request_handler(
     host, dispatcher = components.host, components.dispatcher
     clocks = ClockComparison(host.environment, setup.caller, setup.watcher, setup.get_name)
     setup.cancel_at_stop(components.tasks.repeat(clocks.update, wake=clocks.wake))
-    handler = RequestHandler(host, dispatcher, monitor, indexes, runs.engine, runs.queues, runs.counts, clocks)
+    handler = RequestHandler(
+        host, dispatcher, monitor, indexes, runs.detached, runs.eraser, runs.queues, runs.counts, clocks
+    )
     setup.stack.callback(handler.close)
     return handler
 
@@ -92,7 +93,7 @@ def start_checks(
         setup.cancel_at_stop(task)
 
 
-def watch_history(setup: WorkerSetup, monitor: HealthMonitor, engine: Engine | None) -> None:
+def watch_history(setup: WorkerSetup, monitor: HealthMonitor) -> None:
     """Report on ended runs and on the room in the cluster's store, and erase runs early if that is allowed."""
     store, table, tasks = monitor.host.storage.store, setup.watcher.table, monitor.host.environment.tasks
     if isinstance(store, IndexStore):
@@ -103,5 +104,7 @@ def watch_history(setup: WorkerSetup, monitor: HealthMonitor, engine: Engine | N
     monitor.growth = growth.StoreGrowth(setup.client, store, erases_early=bool(min_retentions))
     monitor.extra_counters.append(functools.partial(add_history_sizes, table, store, monitor.growth))
     setup.cancel_at_stop(tasks.repeat(monitor.growth.sample, after=growth.SAMPLE_SECONDS))
-    if engine is not None and min_retentions:
-        setup.cancel_at_stop(tasks.repeat(EarlyErasure(engine, setup.client, store, min_retentions).update))
+    if min_retentions:
+        clock = monitor.host.environment.runtime.clock
+        erasure = EarlyErasure(setup.watcher, setup.caller, setup.get_name, clock, setup.client, store, min_retentions)
+        setup.cancel_at_stop(tasks.repeat(erasure.update))

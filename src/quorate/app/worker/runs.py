@@ -1,4 +1,7 @@
-"""The subsystem of a worker that executes workflows and tasks."""
+"""The subsystem of a worker that executes workflows and tasks.
+
+This file creates the ``Engine``, and gives each part outside ``workflows/`` only what it uses of it.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,7 @@ from quorate.app.core.records.processes import process_id
 from quorate.app.core.records.slots import Offer
 from quorate.app.database.relay import Databases
 from quorate.app.health.monitor import HealthMonitor
+from quorate.app.history.eraser import RunEraser
 from quorate.app.history.figures import count_erasable_runs
 from quorate.app.limits.client import LimitClients
 from quorate.app.model.outages import OutageSources
@@ -22,8 +26,10 @@ from quorate.app.placement.table import Worker
 from quorate.app.state.store import Address, IndexStore
 from quorate.app.stores.reserve import client_name
 from quorate.app.tasks.children.pool import Processes, TaskChildren
+from quorate.app.tasks.counting.activity import OwnActivity
 from quorate.app.tasks.counting.census import SearchableStore
 from quorate.app.tasks.counting.reporter import WorkerCounts
+from quorate.app.tasks.dispatch.execution import AttemptFactory
 from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.tasks.intake.deputy import RelayDeputy
 from quorate.app.tasks.intake.enqueuing import store_with_client
@@ -34,8 +40,11 @@ from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.setup import WorkerSetup
 from quorate.app.workflows.attempts.awaited import find_awaited_workers
+from quorate.app.workflows.attempts.detached import DetachedAttempts
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.inquiries import Inquiries
+from quorate.app.workflows.attempts.running import LeasedRun
+from quorate.app.workflows.attempts.stopping import UnfinishedAttempts
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.replay.program import Program
@@ -67,6 +76,11 @@ class WorkerRuns:
         self._store = components.host.storage.store
         self._processes = processes
         self.engine: Engine | None = None
+        self.process = ""
+        """The id of this worker's process, or empty if it has no attempts that outlast its session."""
+        self.detached = DetachedAttempts(components.host.environment.deadlines)
+        self.unfinished: UnfinishedAttempts | None = None
+        self.eraser: RunEraser | None = None
         self.queues: WorkerQueues | None = None
         self.deployment: DeploymentCheck | None = None
         self.counts: WorkerCounts | None = None
@@ -76,7 +90,7 @@ class WorkerRuns:
         setup, components = self._setup, self._components
         if not setup.programs:
             return
-        own_id = process_id(listener.stamper.id) if setup.options.frozen_seconds else ""
+        self.process = process_id(listener.stamper.id) if setup.options.frozen_seconds else ""
         self.engine = engine = Engine(
             components.host,
             components.dispatcher,
@@ -87,13 +101,16 @@ class WorkerRuns:
             setup.get_name,
             limits,
             {} if databases is None else databases.marks,
-            Absences(setup.client, setup.watcher, own_id, listener.combine_life_signs(), self._read_store),
-            own_id,
+            self.detached,
+            Absences(setup.client, setup.watcher, self.process, listener.combine_life_signs(), self._read_store),
+            self.process,
         )
         engine.app_version = setup.options.worker.version
+        self.unfinished, self.eraser = UnfinishedAttempts(engine), RunEraser(components.host, engine.retention)
         if self._processes is not None:
             for program in filter(_runs_in_child, setup.programs):
-                engine.step_pools[program] = TaskChildren(self._processes, program.name, engine)
+                definition = setup.definitions[program.name]
+                engine.step_pools[program] = TaskChildren(self._processes, definition, engine.require_session)
         self._open_queues(engine, limits)
         setup.resources.add({Engine: engine})
 
@@ -107,25 +124,43 @@ class WorkerRuns:
             return
         pending = PendingStarts(setup.client, self._components.row_sources, setup.watcher.table)
         count_erasable = functools.partial(count_erasable_runs, store, setup.programs, engine.clock.now)
-        self.queues = WorkerQueues(engine, programs, store, limits, setup.options.threads, pending, count_erasable)
-        setup.stack.callback(self.queues.close)
+        factory = AttemptFactory(engine.new_token, engine.new_replay, functools.partial(LeasedRun, engine))
+        engine.queues = self.queues = queues = WorkerQueues(
+            self._components.host, setup.watcher, setup.caller, setup.get_name, programs, store, limits,
+            threads=setup.options.threads, step_pools=engine.step_pools, detached=self.detached, factory=factory,
+            pending=pending, count_erasable=count_erasable,
+        )  # fmt: skip
+        scheduler = self._components.dispatcher.scheduler
+        scheduler.on_backlog_row, scheduler.on_new_slots = queues.note_row, queues.note_new_slots
+
+        def close() -> None:
+            engine.queues = None
+            queues.close()
+
+        setup.stack.callback(close)
 
     def report_to(self, monitor: HealthMonitor, databases: Databases | None) -> None:
         """Add runs and queues to the worker's health report."""
-        setup, engine = self._setup, self.engine
+        setup, engine, table = self._setup, self.engine, self._setup.watcher.table
         monitor.child_obstacles = {} if self._processes is None else self._processes.obstacles
         monitor.task_queues = {one.name: one.task_step.queue.name for one in setup.programs if one.queued}
         if engine is None:
             return
         monitor.recent_failures = engine.recent_failures
-        monitor.find_awaited_workers = functools.partial(find_awaited_workers, engine)
+        monitor.find_awaited_workers = functools.partial(find_awaited_workers, engine.absences, engine.busy)
         monitor.find_deadlocks = functools.partial(find_deadlocks, engine)
         if version := setup.options.worker.version:
-            self.deployment = DeploymentCheck(monitor.host, engine, setup.client, setup.watcher.table, version)
+            self.deployment = DeploymentCheck(
+                monitor.host, engine.runtime, engine.resources, setup.client, table, version
+            )
             monitor.forecasts = self.deployment.forecasts
         if self.queues is not None:
             measure_outbox = None if databases is None else databases.measure_outbox
-            self.counts = WorkerCounts(engine, setup.client, cast(SearchableStore, self._store), measure_outbox)
+            activity = OwnActivity(table, setup.get_name, engine.busy, engine.run_failures)
+            self.counts = WorkerCounts(
+                monitor.host.environment, table, setup.caller, setup.get_name, setup.client,
+                cast(SearchableStore, self._store), activity.report, measure_outbox,
+            )  # fmt: skip
             setup.stack.callback(self.counts.close)
             monitor.read_queues = self.counts.read_loads
 
@@ -162,22 +197,24 @@ class WorkerRuns:
         if self.engine is None:
             return
         # A thread may outlive the worker. Unless its attempt is stopped, it would try forever to store its outputs.
-        self._setup.stack.callback(self.engine.detached.forget_all)
-        ask_owners, wake = Inquiries(self.engine).ask_owners, self.engine.detached.has_new_doubts
+        self._setup.stack.callback(self.detached.forget_all)
+        ask_owners, wake = Inquiries(self.engine).ask_owners, self.detached.has_new_doubts
         self._setup.cancel_at_stop(self._components.tasks.repeat(ask_owners, after=math.inf, wake=wake))
 
     def start(self, membership: Membership, incoming: IncomingTasks | None) -> None:
         """Take new work, and check the waiting runs against this code."""
-        stack = self._setup.stack
+        setup, stack = self._setup, self._setup.stack
         if self.queues is not None:
-            self.queues.start(self._setup.client, membership.get_session)
+            self.queues.start(setup.client, membership.get_session)
             stack.callback(self.queues.stop)
-        if self.engine is not None and self.queues is not None and incoming is not None:
-            stack.callback(RelayDeputy(self.engine, self.queues.pings, incoming, self._components.row_sources).close)
+        if self.queues is not None and incoming is not None:
+            tasks, pings, sources = self._components.tasks, self.queues.pings, self._components.row_sources
+            deputy = RelayDeputy(tasks, setup.watcher, setup.caller, setup.get_name, pings, incoming, sources)
+            stack.callback(deputy.close)
         if self.engine is not None:
             stack.callback(self.engine.stop)
         if self.deployment is not None:
-            self.deployment.start(self._setup.get_name())
+            self.deployment.start(setup.get_name())
             stack.push_async_callback(self.deployment.stop)
 
     async def store_offers(self, worker: Worker) -> None:

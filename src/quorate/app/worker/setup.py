@@ -27,7 +27,7 @@ from quorate.app.state.store import StateStore
 from quorate.app.tasks.intake.relay import find_missing_relay
 from quorate.app.tasks.queue import TaskQueue
 from quorate.app.transport.peers import Peers
-from quorate.app.workflows.attempts.engine import programs_of
+from quorate.app.workflows.replay.program import programs_of
 
 __all__ = ["Blueprint", "Target", "WorkerOptions", "WorkerSetup"]
 

@@ -33,6 +33,7 @@ import msgspec
 from quorate._system import count_cores
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.variables import current, current_headers
+from quorate.app.model.definition import Definition
 from quorate.app.model.retry import GiveUp, RetryAfter, backoff, mark_retried
 from quorate.app.stats.problems import first_line
 from quorate.app.stats.sentry import add_to_sentry_scope
@@ -52,7 +53,6 @@ from quorate.app.transport.waiting import wait_for
 from quorate.app.values.exceptions import PreventedInChild
 from quorate.app.values.forwarding import forwarded_result
 from quorate.app.values.tracebacks import ChildTraceback
-from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.transaction import Obstacle
 from quorate.errors import CallFailed, ConfigError
 
@@ -448,10 +448,10 @@ class _Reservation:
 class TaskChildren:
     """Reserves children for the attempts at one task. It implements ``StepPool``."""
 
-    def __init__(self, processes: Processes, task: str, engine: Engine) -> None:
+    def __init__(self, processes: Processes, definition: Definition, require_session: Callable[[], None]) -> None:
         self.processes: Final = processes
-        self._task = task
-        self._engine = engine
+        self._definition, self._task = definition, definition.name
+        self._require_session = require_session
 
     async def acquire(self, step: str) -> None:
         """Wait until a child is ready, which does not count toward the task's timeout. Raises Obstacle."""
@@ -473,14 +473,14 @@ class TaskChildren:
         """Make an attempt in the reserved child. Raises ProcessDied and Obstacle."""
         reservation = _reservation.get()
         reservation.child = reservation.child or await self.processes.take(self._task)  # middleware may call twice
-        self._engine.require_session()
+        self._require_session()
         child, reservation.child = reservation.child, None
         try:
             outcome = await self.processes.run(child, request, grace_seconds, deadline)
             if outcome.kind == "obstacle":
                 raise Obstacle(f"the code on disk does not fit this task ({outcome.value}): {_ADVICE}")
         except Obstacle as obstacle:
-            self._engine.definitions[self._task].warn_once(f"will repeat an attempt: {obstacle}", about="child")
+            self._definition.warn_once(f"will repeat an attempt: {obstacle}", about="child")
             raise
         return outcome
 

@@ -8,8 +8,8 @@
      │  ▼
     limited: waits at the task's limit, without room in this worker
 
-The token is known to ``engine.detached`` before it is sent, and that is where the owner asks for the result. So if this
-worker does not know a token, the attempt has not begun and never will.
+The token is known to ``DetachedAttempts`` before it is sent, and that is where the owner asks for the result. So if
+this worker does not know a token, the attempt has not begun and never will.
 """
 
 from __future__ import annotations
@@ -19,30 +19,32 @@ import contextlib
 import functools
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, Literal, NamedTuple, final
 
 import msgspec
 
-from quorate.app.core.records.runs import INPUT, JournalEntry
+from quorate.app.core.records.runs import INPUT, AttemptToken, JournalEntry, RunRecord
 from quorate.app.core.records.setbacks import AnySetback, PreventedAttempt
 from quorate.app.core.transient import is_transient
 from quorate.app.limits.client import PermitClient, Ticket
+from quorate.app.model.clock import Clock
+from quorate.app.model.definition import Definition
 from quorate.app.placement.table import Worker
+from quorate.app.runtime.tasks import Tasks
 from quorate.app.tasks.dispatch.admission import Admission, TaskPermit
 from quorate.app.tasks.dispatch.messages import TaskRow
 from quorate.app.tasks.dispatch.messenger import Messenger
 from quorate.app.workflows.attempts.admission import Lease
 from quorate.app.workflows.attempts.attempt import Attempt
-from quorate.app.workflows.attempts.detached import Origin
-from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.detached import DetachedAttempts, Origin
 from quorate.app.workflows.attempts.running import LeasedRun
 from quorate.app.workflows.journal.backlog import lane_of, split_lane, time_of
 from quorate.app.workflows.replay.program import Program
-from quorate.app.workflows.replay.replay import Fault
+from quorate.app.workflows.replay.replay import Fault, Replay
 from quorate.errors import QuorateError, Rejected
 
-__all__ = ["Execution", "ExecutorParts", "SparePlaces"]
+__all__ = ["AttemptFactory", "Execution", "ExecutorParts", "SparePlaces"]
 
 GRANT_SECONDS: Final = 0.02
 GRANT_SECONDS_MAX: Final = 1.0
@@ -83,10 +85,23 @@ class SparePlaces:
         permit.release()
 
 
+class AttemptFactory(NamedTuple):
+    """Creates the objects of ``workflows/`` with which a worker makes an attempt at another owner's run."""
+
+    new_token: Callable[[], AttemptToken]
+    new_replay: Callable[[Program, str, RunRecord], Replay]
+    new_site: Callable[[Program, Lease, int, Callable[[JournalEntry], Awaitable[None]]], LeasedRun]
+
+
 class ExecutorParts(NamedTuple):
     """What the executions of one worker share."""
 
-    engine: Engine
+    tasks: Tasks
+    clock: Clock
+    has_session: Callable[[], bool]
+    definitions: Mapping[str, Definition]
+    detached: DetachedAttempts
+    factory: AttemptFactory
     admission: Admission
     messenger: Messenger
     programs: dict[str, Program]
@@ -110,16 +125,16 @@ class Execution:
         self.entry: JournalEntry | None = None
         self.fault: Fault | None = None
         self.setback: AnySetback | None = None
-        self._parts, self._engine = parts, parts.engine
+        self._parts = parts
         self._worker = worker
         self._row = row
         self._permit: TaskPermit | None = permit
         self._on_answer = on_answer
         self._attempt: Attempt | None = None
-        self._runner = parts.engine.new_token()
+        self._runner = parts.factory.new_token()
         self._is_wanted = True
         self._changed = asyncio.Event()
-        self.task = parts.engine.tasks.start(self._run(expects_grant))
+        self.task = parts.tasks.start(self._run(expects_grant))
 
     @property
     def has_result(self) -> bool:
@@ -162,14 +177,14 @@ class Execution:
     async def _run(self, expects_grant: bool) -> None:
         try:
             lease = await self._take(expects_grant)
-            if lease is not None and self._is_wanted and self._engine.poison.is_alive():
+            if lease is not None and self._is_wanted and self._parts.has_session():
                 self.state = "executing"
                 await self._make_attempt(lease)
         finally:
             self.state, self._attempt = "ended", None
             self._release_permit()
             if self.entry is None and self.fault is None:
-                self._engine.detached.forget(self._runner.token)
+                self._parts.detached.forget(self._runner.token)
 
     # Taking the task
 
@@ -180,13 +195,13 @@ class Execution:
                 await self._wait_for_limit(client, expects_grant)
             if self._is_wanted and self._permit is not None and self._permit.is_valid:
                 step = self._parts.programs[self._row.task].task_key
-                self._engine.detached.add(self, Origin(self._row.task, self._row.key, step, self._runner))
+                self._parts.detached.add(self, Origin(self._row.task, self._row.key, step, self._runner))
                 lease, is_gone = await self._parts.messenger.take(self._row, self._runner), True
         except QuorateError as error:
             if not (is_transient(error) or type(error) is Rejected):
-                definition = self._engine.definitions[self._row.task]
+                definition = self._parts.definitions[self._row.task]
                 definition.warn_once(f"cannot take a waiting task, and will try again: {error}", about="take")
-            self._engine.detached.forget(self._runner.token)
+            self._parts.detached.forget(self._runner.token)
             if (silence := self._parts.messenger.find_silence(self._row)) is not None:
                 self.state = "stalled"
             self._release_permit()
@@ -228,32 +243,32 @@ class Execution:
         self._changed.clear()
         with contextlib.ExitStack() as stack:
             if seconds is not None:
-                stack.callback(self._engine.tasks.loop.call_later(seconds, self._changed.set).cancel)
+                stack.callback(self._parts.tasks.loop.call_later(seconds, self._changed.set).cancel)
             await self._changed.wait()
 
     # The attempt
 
     async def _make_attempt(self, lease: Lease) -> None:
-        engine, program, record = self._engine, self._parts.programs[self._row.task], lease.record
+        parts, program, record = self._parts, self._parts.programs[self._row.task], lease.record
         if record.lost_at:
-            lost_at = record.lost_at - self._parts.messenger.clock_offset(self._row)
+            lost_at = record.lost_at - parts.messenger.clock_offset(self._row)
             lease = msgspec.structs.replace(lease, record=msgspec.structs.replace(record, lost_at=lost_at))
-        replay, key = engine.new_replay(program, self._row.key.decode(), record), program.task_key
+        replay, key = parts.factory.new_replay(program, self._row.key.decode(), record), program.task_key
         entry = msgspec.structs.replace(lease.entry, runner=None)
         try:
             replay.begin_with({INPUT: lease.input, key: entry})
             if replay.fault is not None:
                 # This worker's version may be too old for the task. If the owner's is too, the run becomes stuck.
                 text = f"prevented: {replay.fault.reason}"
-                self.setback = PreventedAttempt(text=text, at=engine.now(), worker=self._worker.name)
+                self.setback = PreventedAttempt(text=text, at=parts.clock.now(), worker=self._worker.name)
                 warning = f"cannot execute a task, and leaves it to other workers: {replay.fault.reason}"
-                engine.definitions[program.name].warn_once(warning, about="execute")
+                parts.definitions[program.name].warn_once(warning, about="execute")
                 self.entry = entry
                 return
             assert self._permit is not None, "only a run of this worker gets the permit"
-            send_entry = functools.partial(self._parts.messenger.store_entry, self._row, self._runner)
+            send_entry = functools.partial(parts.messenger.store_entry, self._row, self._runner)
             attempt = self._attempt = Attempt(
-                LeasedRun(engine, program, lease, self._worker.joined, send_entry), record, replay.instance,
+                parts.factory.new_site(program, lease, self._worker.joined, send_entry), record, replay.instance,
                 replay.steps[key], entry, bool(record.lost_at), self._permit.tickets, self._permit,
             )  # fmt: skip
             attempt.task = self.task

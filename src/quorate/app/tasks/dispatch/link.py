@@ -143,8 +143,8 @@ class QueueLink:
         if exists:
             self.note_waiting([row.task] if row.name.startswith(WAITING) else ())
         elif self._removal_timer is None:
-            seconds = 0.0 if self._parts.engine.clock.is_manual else REMOVAL_SECONDS
-            self._removal_timer = self._parts.engine.tasks.loop.call_later(seconds, self._wake.set)
+            seconds = 0.0 if self._parts.clock.is_manual else REMOVAL_SECONDS
+            self._removal_timer = self._parts.tasks.loop.call_later(seconds, self._wake.set)
 
     def _on_answer(self, row: TaskRow, is_gone: bool) -> None:
         del self._held[row]
@@ -165,7 +165,7 @@ class QueueLink:
     # A dispatcher that does not answer
 
     def _check_for_stall_later(self) -> None:
-        self._stall_timer = self._parts.engine.tasks.loop.call_later(CHECK_SECONDS, self._check_for_stall)
+        self._stall_timer = self._parts.tasks.loop.call_later(CHECK_SECONDS, self._check_for_stall)
 
     def _check_for_stall(self) -> None:
         self._stall_marks.check(self._dispatcher[0])
@@ -179,7 +179,7 @@ class QueueLink:
     # Polling
 
     def _start_polling(self) -> asyncio.Task[None]:
-        return self._parts.engine.tasks.repeat(self._poll_once, after=math.inf, wake=self._wake)
+        return self._parts.tasks.repeat(self._poll_once, after=math.inf, wake=self._wake)
 
     async def _poll_once(self) -> float:
         """Poll, and return the seconds until the next poll is due without a further reason."""

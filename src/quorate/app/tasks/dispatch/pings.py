@@ -12,7 +12,9 @@ import contextlib
 import time
 from typing import Final, final
 
-from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.calling.caller import Caller
+from quorate.app.placement.table import Table
+from quorate.app.runtime.tasks import Tasks
 from quorate.errors import QuorateError
 
 __all__ = ["CHECK_SECONDS", "Pings"]
@@ -37,8 +39,8 @@ and their pings would otherwise be most of the work of one that is already slow.
 class Pings:
     """The pings of one worker. It sends them only when it is asked about a worker, and one at a time to each."""
 
-    def __init__(self, engine: Engine) -> None:
-        self._engine = engine
+    def __init__(self, tasks: Tasks, table: Table, caller: Caller) -> None:
+        self._tasks, self._table, self._caller = tasks, table, caller
         self._verdicts: dict[str, asyncio.Future[bool]] = {}
         """For each worker with a ping under way, whether the answer has come in time."""
         self._trusted: set[str] = set()
@@ -57,29 +59,29 @@ class Pings:
 
     def _verdict_on(self, worker: str) -> asyncio.Future[bool]:
         if worker not in self._verdicts:
-            verdict = self._verdicts[worker] = self._engine.tasks.loop.create_future()
-            self._count_down(verdict, DIRECT_TICKS if self._engine.caller.has_reached_port(worker) else INDIRECT_TICKS)
-            self._engine.tasks.start(self._ping(worker))
+            verdict = self._verdicts[worker] = self._tasks.loop.create_future()
+            self._count_down(verdict, DIRECT_TICKS if self._caller.has_reached_port(worker) else INDIRECT_TICKS)
+            self._tasks.start(self._ping(worker))
         return self._verdicts[worker]
 
     def _count_down(self, verdict: asyncio.Future[bool], ticks: int) -> None:
         if verdict.done():
             return
         if ticks:
-            self._engine.tasks.loop.call_later(TICK_SECONDS, self._count_down, verdict, ticks - 1)
+            self._tasks.loop.call_later(TICK_SECONDS, self._count_down, verdict, ticks - 1)
         else:
             verdict.set_result(False)
 
     async def _ping(self, worker: str) -> None:
         deadline, has_answered = time.monotonic() + PING_SECONDS, False
-        while worker in self._engine.table.workers and (time.monotonic() < deadline or not self.is_overdue(worker)):
+        while worker in self._table.workers and (time.monotonic() < deadline or not self.is_overdue(worker)):
             with contextlib.suppress(QuorateError):
-                if has_answered := await self._engine.caller.ping(worker, PING_SECONDS):
+                if has_answered := await self._caller.ping(worker, PING_SECONDS):
                     break
             await asyncio.sleep(RETRY_SECONDS)
         if not (verdict := self._verdicts.pop(worker)).done():
             verdict.set_result(has_answered)
-        seconds = CHECK_SECONDS * (len(self._engine.table.workers) / SMALL_FLEET - 1)
+        seconds = CHECK_SECONDS * (len(self._table.workers) / SMALL_FLEET - 1)
         if has_answered and seconds > 0:
             self._trusted.add(worker)
-            self._engine.tasks.loop.call_later(min(seconds, TRUST_SECONDS_MAX), self._trusted.discard, worker)
+            self._tasks.loop.call_later(min(seconds, TRUST_SECONDS_MAX), self._trusted.discard, worker)

@@ -23,10 +23,11 @@ from typing import Final, final
 from quorate.aio import Client, Session
 from quorate.api import op
 from quorate.app.placement.table import STALL_MARKS, WORKERS
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.runtime.tasks import Tasks
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.tasks.dispatch.pings import Pings
 from quorate.app.tasks.dispatch.roster import Roster
-from quorate.app.workflows.attempts.engine import Engine
 from quorate.errors import QuorateError
 
 __all__ = ["StallMarks"]
@@ -44,8 +45,12 @@ _log = logging.getLogger("quorate.app")
 class StallMarks:
     """The marks of one author. ``get_session`` returns the worker's session, or None while it has none."""
 
-    def __init__(self, engine: Engine, pings: Pings, client: Client, get_session: Callable[[], Session | None]) -> None:
-        self._engine, self._table = engine, engine.table
+    def __init__(
+        self, tasks: Tasks, watcher: TableWatcher, worker_name: Callable[[], str], pings: Pings, client: Client,
+        get_session: Callable[[], Session | None],
+    ) -> None:  # fmt: skip
+        self._tasks, self._worker_name = tasks, worker_name
+        self._watcher, self._table = watcher, watcher.table
         self._pings = pings
         self._client, self._get_session = client, get_session
         self._marking: asyncio.Task[None] | None = None
@@ -54,10 +59,10 @@ class StallMarks:
     def check(self, worker: str) -> None:
         """Mark a worker if it has stalled. Call this repeatedly while it fails to answer a request."""
         if self._pings.is_overdue(worker) and (self._marking is None or self._marking.done()):
-            self._marking = self._engine.tasks.start(self._mark(worker))
+            self._marking = self._tasks.start(self._mark(worker))
 
     async def _mark(self, worker: str) -> None:
-        author, roster = self._engine.worker_name(), Roster(self._table)
+        author, roster = self._worker_name(), Roster(self._table)
         others = [other.name for other in roster.members if other.name not in (author, worker)]
         if roster.may_mark(author, worker) and (not others or await self._reaches_any(others[:WITNESSES_MAX])):
             if not self._pings.is_overdue(worker):
@@ -82,19 +87,19 @@ class StallMarks:
 
     def follow_table(self) -> None:
         """Plan the removal of this author's marks. The table also shows those whose writes had an unknown outcome."""
-        own = [worker for worker, author in self._table.stall_marks.items() if author == self._engine.worker_name()]
+        own = [worker for worker, author in self._table.stall_marks.items() if author == self._worker_name()]
         for worker in [worker for worker in self._removals if worker not in own]:
             self._removals.pop(worker).cancel()
         for worker in own:
             if worker not in self._removals:
-                self._removals[worker] = self._engine.tasks.start(self._remove_later(worker))
+                self._removals[worker] = self._tasks.start(self._remove_later(worker))
 
     async def _remove_later(self, worker: str) -> None:
         key, deadline = STALL_MARKS + worker, time.monotonic() + MARK_SECONDS
         while worker in self._table.workers and (seconds := deadline - time.monotonic()) > 0:
-            await self._engine.watcher.change(seconds)
+            await self._watcher.change(seconds)
         while True:  # until follow_table() finds that the mark is gone
-            if_own = self._client.transaction().when(op.value(key) == self._engine.worker_name().encode())
+            if_own = self._client.transaction().when(op.value(key) == self._worker_name().encode())
             with contextlib.suppress(QuorateError):
                 await if_own.then(op.delete(key)).commit(session=self._get_session())
             await asyncio.sleep(RETRY_SECONDS)

@@ -8,20 +8,23 @@ import logging
 import operator
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, final
+from typing import Final, Literal, final
 
 from quorate.aio import Client, Session
+from quorate.app.calling.caller import Caller
 from quorate.app.core import rules
 from quorate.app.core.records.slots import TaskOffer
 from quorate.app.limits.client import LimitClients, PermitClient
 from quorate.app.model.threads import StepThreads
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.store import Entry, IndexStore
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.tasks.children.pool import Processes, TaskChildren
 from quorate.app.tasks.dispatch.admission import CHILDREN, THREADS, Admission, TaskPermit
 from quorate.app.tasks.dispatch.dispatcher import QueueDispatcher
-from quorate.app.tasks.dispatch.execution import Execution, ExecutorParts, SparePlaces
+from quorate.app.tasks.dispatch.execution import AttemptFactory, Execution, ExecutorParts, SparePlaces
 from quorate.app.tasks.dispatch.link import QueueLink
 from quorate.app.tasks.dispatch.messages import Nudge, Offers, QueueRequest, TaskRow
 from quorate.app.tasks.dispatch.messenger import Messenger
@@ -31,8 +34,8 @@ from quorate.app.tasks.dispatch.roster import Roster, explain_wait, find_pause, 
 from quorate.app.tasks.dispatch.stall_marks import StallMarks
 from quorate.app.tasks.intake.brake import StartBrake
 from quorate.app.tasks.intake.headroom import Headroom
-from quorate.app.workflows.attempts.admission import StartWaiter
-from quorate.app.workflows.attempts.engine import Engine
+from quorate.app.workflows.attempts.admission import StartWaiter, StepPool
+from quorate.app.workflows.attempts.detached import DetachedAttempts
 from quorate.app.workflows.journal.backlog import WAITING
 from quorate.app.workflows.replay.program import Program
 from quorate.errors import Moved, QuorateError
@@ -49,24 +52,33 @@ _log = logging.getLogger("quorate.app")
 
 @final
 class WorkerQueues:
-    """The queues of a worker with these tasks. It implements ``PermitSource``. ``threads`` is that of ``app.run()``."""
+    """The queues of a worker with these tasks. It implements ``PermitSource``.
+
+    ``threads`` is that of ``app.run()``. A task whose queue bounds its threads gets a new entry in ``step_pools``.
+    """
 
     def __init__(
-        self, engine: Engine, tasks: Sequence[Program], store: IndexStore, clients: LimitClients, threads: int | None,
+        self, host: Host, watcher: TableWatcher, caller: Caller, worker_name: Callable[[], str],
+        tasks: Sequence[Program], store: IndexStore, clients: LimitClients, *, threads: int | None,
+        step_pools: dict[Program, StepPool], detached: DetachedAttempts, factory: AttemptFactory,
         pending: StartWaiter, count_erasable: Callable[[], Awaitable[int]],
     ) -> None:  # fmt: skip
+        environment = self._environment = host.environment
         self.pending = pending
         self.offers: Final = {program.name: _describe_task(program) for program in tasks}
         self.was_finalized = False
-        self.pings: Final = Pings(engine)
-        self._engine, self._table = engine, engine.table
+        self.pings: Final = Pings(environment.tasks, watcher.table, caller)
+        self._state: Literal["open", "stopping", "closed"] = "open"
+        self._watcher, self._table = watcher, watcher.table
+        self._worker_name = worker_name
+        self._step_pools = step_pools
         self._reader = BacklogReader(store)
         self._headroom: Headroom | None = None
         self._brake: StartBrake | None = None
         if isinstance(store, ClusterStore):
             if any(task.min_retention is not None for task in tasks):
-                self._brake = StartBrake(engine.tasks, engine.table, store.read_usage, count_erasable)
-            self._headroom = Headroom(engine.environment, store.read_usage, self._count_open_tasks, count_erasable)
+                self._brake = StartBrake(environment.tasks, self._table, store.read_usage, count_erasable)
+            self._headroom = Headroom(environment, store.read_usage, self._count_open_tasks, count_erasable)
         self._processes: Processes | None = None
         self._admission = Admission({task.name: self._set_up_bounds(task, threads) for task in tasks}, self._on_room)
         limits: dict[str, PermitClient] = {
@@ -75,9 +87,12 @@ class WorkerQueues:
             for limit in task.step_limits.values()
         }
         programs = {program.name: program for program in tasks}
-        spares = SparePlaces(self._admission, engine.tasks.loop)
-        messenger = Messenger(engine, self.pings, self.serve)
-        self._parts = ExecutorParts(engine, self._admission, messenger, programs, limits, spares)
+        spares = SparePlaces(self._admission, environment.tasks.loop)
+        messenger = Messenger(environment, watcher, caller, worker_name, host.definitions, self.pings, self.serve)
+        self._parts = ExecutorParts(
+            environment.tasks, environment.runtime.clock, host.is_alive, host.definitions, detached, factory,
+            self._admission, messenger, programs, limits, spares,
+        )  # fmt: skip
         self._stall_marks: StallMarks | None = None
         self._roster = Roster(self._table)
         self._links: dict[str, QueueLink] = {}
@@ -85,16 +100,14 @@ class WorkerQueues:
         self._shared_room = asyncio.Lock()
         self._seen_changes: object = None
         self._may_advise = any(program.task_step.queue.concurrency is None for program in tasks)
-        engine.queues, clients.count_waiting_tasks = self, self._count_at_limit
-        engine.runtime.threads.on_lent = self._admission.note_lent_thread
-        engine.dispatcher.scheduler.on_backlog_row = self._on_row
-        engine.dispatcher.scheduler.on_new_slots = self._on_new_slots
+        clients.count_waiting_tasks = self._count_at_limit
+        environment.runtime.threads.on_lent = self._admission.note_lent_thread
 
     def _set_up_bounds(self, program: Program, threads: int | None) -> dict[str, int]:
         """Return the bounds of a task, and let it have as many threads as they allow."""
-        task, pool = program.task_step, self._engine.runtime.threads
+        task, pool = program.task_step, self._environment.runtime.threads
         bounds = {f"queue {task.queue.name}": task.queue.concurrency, f"task {program.name}": task.policy.concurrency}
-        if isinstance(children := self._engine.step_pools[program], TaskChildren):
+        if isinstance(children := self._step_pools[program], TaskChildren):
             self._processes = children.processes
             self._processes.on_blocked = self._reconsider_tasks
             bounds[CHILDREN] = self._processes.count
@@ -103,7 +116,7 @@ class WorkerQueues:
             if task.queue.concurrency is None:
                 bounds[f"threads {program.name}"] = pool.component_max
             else:
-                self._engine.step_pools[program] = StepThreads(pool, program.name, task.queue.concurrency)
+                self._step_pools[program] = StepThreads(pool, program.name, task.queue.concurrency)
         return {name: size for name, size in bounds.items() if size is not None}
 
     @property
@@ -120,17 +133,20 @@ class WorkerQueues:
 
     def start(self, client: Client, get_session: Callable[[], Session | None]) -> None:
         """Begin to poll and to dispatch. Call this once the worker has joined the app."""
-        self._stall_marks = StallMarks(self._engine, self.pings, client, get_session)
-        self._engine.watcher.listen(self._follow_table)
+        self._stall_marks = StallMarks(
+            self._environment.tasks, self._watcher, self._worker_name, self.pings, client, get_session
+        )
+        self._watcher.listen(self._follow_table)
         self._follow_table()
 
     def stop(self) -> None:
-        """Take no more tasks, because the engine is stopping."""
+        """Take no more tasks, because the worker is stopping."""
+        self._state = "stopping"
         self._reconsider_tasks()
 
     def close(self) -> None:
         """Stop polling and dispatching."""
-        self._engine.queues = None
+        self._state = "closed"
         self._admission.allow(())
         self._keep_only((), ())
 
@@ -140,7 +156,7 @@ class WorkerQueues:
 
     def _follow_table(self) -> None:
         table = self._table
-        if self._seen_changes == table.roster_changes or self._engine.queues is None or self._stall_marks is None:
+        if self._seen_changes == table.roster_changes or self._state == "closed" or self._stall_marks is None:
             return
         self._seen_changes = table.roster_changes
         self._stall_marks.follow_table()
@@ -148,11 +164,11 @@ class WorkerQueues:
             return
         self.was_finalized |= rules.QUEUES.holds_in(table.finalized_format)
         roster = self._roster = Roster(table)
-        worker = table.workers.get(self._engine.worker_name())
+        worker = table.workers.get(self._worker_name())
         self._admission.allow(
             task
             for task, offer in self.offers.items()
-            if worker is not None and not self._engine.is_stopping
+            if worker is not None and self._state == "open"
             if self._processes is None or task not in self._processes.blocked
             if may_execute(table, worker, task) and not (table.pauses and find_pause(table, offer.queue, task))
         )
@@ -160,7 +176,7 @@ class WorkerQueues:
         self._keep_only(list(roster.tasks), dispatched)
         for queue in dispatched:
             if queue not in self._dispatchers:
-                environment, messenger = self._engine.environment, self._parts.messenger
+                environment, messenger = self._environment, self._parts.messenger
                 self._dispatchers[queue] = QueueDispatcher(queue, environment, self._reader, messenger)
             self._dispatchers[queue].set_roster(roster)
         for queue in roster.tasks:
@@ -179,13 +195,15 @@ class WorkerQueues:
     def _links_of(self, task: str) -> list[QueueLink]:
         return [self._links[queue] for queue in self._roster.queues.get(task, ()) if queue in self._links]
 
-    def _on_row(self, task: str, key: bytes, entry: Entry) -> None:
+    def note_row(self, task: str, key: bytes, entry: Entry) -> None:
+        """Tell the dispatchers that this worker has written or deleted a row of the backlog."""
         for link in self._links_of(task):
             link.note_row(TaskRow(task, entry.name, key), entry.value is not None)
 
-    def _on_new_slots(self, slots: list[OwnedSlot]) -> None:
+    def note_new_slots(self, slots: list[OwnedSlot]) -> None:
+        """Tell the dispatchers that this worker has become the owner of slots."""
         if slots := [owned for owned in slots if owned.slot_id[0] in self.offers]:
-            self._engine.tasks.start(self._report_new_slots(slots))
+            self._environment.tasks.start(self._report_new_slots(slots))
 
     async def _report_new_slots(self, slots: list[OwnedSlot]) -> None:
         """Have the tasks of new slots read again, because the former owner may not have reported its last rows."""
@@ -226,14 +244,14 @@ class WorkerQueues:
 
     def adopt(self, token: str) -> TaskPermit | None:
         """See :class:`PermitSource`."""
-        execution = self._engine.detached.attempts.get(token)
+        execution = self._parts.detached.attempts.get(token)
         return execution.give_permit() if isinstance(execution, Execution) else None
 
     def explain_wait(self, task: str) -> str:
         """See :class:`PermitSource`."""
         reason = explain_wait(self._table, self.offers[task].queue, task)
         if not reason and self._processes is not None and task in self._processes.blocked:
-            return f"no child process of {self._engine.worker_name()} can execute it: {self._processes.obstacles[task]}"
+            return f"no child process of {self._worker_name()} can execute it: {self._processes.obstacles[task]}"
         return reason
 
     # As an executor

@@ -17,22 +17,26 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+from collections.abc import Callable
 from typing import Final, cast, final
 
 from quorate.api.watch import POLL_SECONDS, WatchedHistory
+from quorate.app.calling.caller import Caller
 from quorate.app.core import rules
 from quorate.app.core.records.slots import Claim
 from quorate.app.delivery.relay_state import RelayState
 from quorate.app.delivery.row_starts import RowSources
 from quorate.app.delivery.start_sender import RelayedRow, StartSender
 from quorate.app.placement.clock_offsets import owner_of
+from quorate.app.placement.table import Table
+from quorate.app.placement.watcher import TableWatcher
+from quorate.app.runtime.tasks import Tasks
 from quorate.app.tasks.dispatch.pings import CHECK_SECONDS, Pings
 from quorate.app.tasks.dispatch.roster import Roster
 from quorate.app.tasks.intake.listing import peek_rows, unwatch_rows
 from quorate.app.tasks.intake.relay import RELAY, IncomingTasks, group_by_run
 from quorate.app.tasks.intake.rows import INCOMING
 from quorate.app.tasks.intake.turns import FairRowReader, in_fair_order
-from quorate.app.workflows.attempts.engine import Engine
 from quorate.errors import QuorateError
 from quorate.store import KeyValue
 
@@ -58,14 +62,19 @@ _log = logging.getLogger("quorate.app")
 class RelayDeputy:
     """Does the deputy's work whenever the table gives this worker that role, until it is closed."""
 
-    def __init__(self, engine: Engine, pings: Pings, incoming: IncomingTasks, sources: RowSources) -> None:
-        self._engine, self._pings, self._incoming, self._sources = engine, pings, incoming, sources
+    def __init__(
+        self, tasks: Tasks, watcher: TableWatcher, caller: Caller, worker_name: Callable[[], str], pings: Pings,
+        incoming: IncomingTasks, sources: RowSources,
+    ) -> None:  # fmt: skip
+        self._tasks, self._table = tasks, watcher.table
+        self._caller, self._worker_name = caller, worker_name
+        self._pings, self._incoming, self._sources = pings, incoming, sources
         self._seen_table: object = None
         self._claim: Claim | None = None
         """The claim of the relay, while this worker is its deputy."""
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
-        engine.watcher.listen(self._follow_table)
+        watcher.listen(self._follow_table)
         self._follow_table()
 
     def close(self) -> None:
@@ -74,12 +83,12 @@ class RelayDeputy:
         self._set_claim(None)
 
     def _follow_table(self) -> None:
-        table = self._engine.table
+        table = self._table
         claim = table.claim(RELAY, 0)
         if self._is_closed or self._seen_table == (state := (claim, table.roster_changes)):
             return
         self._seen_table = state
-        is_deputy = claim is not None and Roster(table).deputy_of(claim.worker) == self._engine.worker_name()
+        is_deputy = claim is not None and Roster(table).deputy_of(claim.worker) == self._worker_name()
         self._set_claim(claim if is_deputy and rules.RELAY_DEPUTIES.holds_in(table.finalized_format) else None)
 
     def _set_claim(self, claim: Claim | None) -> None:
@@ -87,14 +96,14 @@ class RelayDeputy:
             if self._task is not None:
                 self._task.cancel()
             self._claim = claim
-            self._task = None if claim is None else self._engine.tasks.repeat(lambda: self._stand_by(claim.worker))
+            self._task = None if claim is None else self._tasks.repeat(lambda: self._stand_by(claim.worker))
 
     async def _stand_by(self, worker: str) -> float:
         try:
             await self._wait_for_row()
             until = time.monotonic() + ALERT_SECONDS
             while time.monotonic() < until:
-                is_direct = self._engine.caller.has_reached_port(worker)
+                is_direct = self._caller.has_reached_port(worker)
                 await asyncio.sleep(CHECK_SECONDS if is_direct else TUNNEL_CHECK_SECONDS)
                 if not await self._pings.answers(worker):
                     await self._cover_for(worker)
@@ -116,7 +125,7 @@ class RelayDeputy:
             unwatch_rows(client)
 
     async def _cover_for(self, worker: str) -> None:
-        cover = _Cover(self._engine, self._incoming, self._sources, worker)
+        cover = _Cover(self._tasks, self._table, self._incoming, self._sources, worker)
         while not await self._pings.answers(worker):
             began = time.monotonic()
             has_rows = await cover.send_next_rows()
@@ -128,9 +137,9 @@ class RelayDeputy:
 class _Cover:
     """The deputy's work during one stall of the worker ``stalled``. It implements ``RowFilter``."""
 
-    def __init__(self, engine: Engine, incoming: IncomingTasks, sources: RowSources, stalled: str) -> None:
-        self._engine, self._incoming, self._sources, self._stalled = engine, incoming, sources, stalled
-        self._starts = StartSender(incoming.outbox, engine.tasks, lambda: None)
+    def __init__(self, tasks: Tasks, table: Table, incoming: IncomingTasks, sources: RowSources, stalled: str) -> None:
+        self._table, self._incoming, self._sources, self._stalled = table, incoming, sources, stalled
+        self._starts = StartSender(incoming.outbox, tasks, lambda: None)
         self._seen_rows: set[bytes] = set()
         self._seen_runs: set[tuple[str, bytes]] = set()
         self._seen_bytes = 0
@@ -147,7 +156,7 @@ class _Cover:
         starts = {
             run: first
             for run, (first, *_) in by_run.items()
-            if first.start and run not in self._seen_runs and owner_of(self._engine.table, *run) != self._stalled
+            if first.start and run not in self._seen_runs and owner_of(self._table, *run) != self._stalled
         }
         self._seen_runs.update(by_run)
         if starts and (batches := self._starts.send(await self._choose_rows(starts))):

@@ -1,4 +1,4 @@
-"""What the run of a task needs from the queues of its worker. The package ``tasks/`` implements it."""
+"""What the run of a task needs from the queues and pools of its worker. The package ``tasks/`` implements it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from quorate.app.calling.arrival import RunWaitResult
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.client import Ticket
 
-__all__ = ["AttemptPermit", "Lease", "PermitSource"]
+__all__ = ["AttemptPermit", "Lease", "PermitSource", "StepPool"]
 
 
 class AttemptPermit(Protocol):
@@ -25,6 +25,13 @@ class AttemptPermit(Protocol):
 
     def release(self) -> None:
         """Give the room and the tickets back. Further calls do nothing."""
+
+
+class StepPool(Protocol):
+    """Threads or child processes. An attempt reserves one before its timeout begins, or gets an Obstacle."""
+
+    async def acquire(self, step: str) -> None: ...
+    def release(self) -> None: ...
 
 
 class StartWaiter(Protocol):

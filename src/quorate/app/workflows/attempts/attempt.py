@@ -33,6 +33,7 @@ from quorate.app.model.functions import KEEP_LATE, resolve
 from quorate.app.model.retry import GiveUp, Retry, RetryAfter, draw_jitter
 from quorate.app.placement.signals import refused_signal
 from quorate.app.runtime.activation import Activation
+from quorate.app.runtime.tasks import Tasks
 from quorate.app.state.runs import HOLD_SECONDS, caller_of
 from quorate.app.stats.run_errors import log_run_error
 from quorate.app.values.exceptions import free_locals, is_from_stop_signal, is_outage_or_refusal
@@ -82,6 +83,21 @@ class Site:
         self.activation = activation
         self.stored: StoredRun = stored  # type: ignore[assignment]
         self.value_max = value_max
+
+    @property
+    def worker_name(self) -> str:
+        """The name of the worker that makes the attempts."""
+        return self.engine.worker_name()
+
+    @property
+    def is_worker_stopping(self) -> bool:
+        """Whether that worker starts no more attempts."""
+        return self.engine.is_stopping
+
+    @property
+    def worker_tasks(self) -> Tasks:
+        """That worker's asyncio tasks, for work that outlasts an attempt."""
+        return self.engine.tasks
 
     def prepare_trial(self, step_id: str, note: TrialNote) -> Trial:
         """Return the trial of an attempt that is watched for a crash."""

@@ -19,14 +19,13 @@ from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.limits.client import LimitClients
 from quorate.app.model.clock import Clock
-from quorate.app.model.definition import Definition
 from quorate.app.model.resources import Resources
 from quorate.app.model.threads import StepThreads
 from quorate.app.placement.absences import Absences
 from quorate.app.placement.clock_offsets import owner_of
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.host import Host
-from quorate.app.workflows.attempts.admission import PermitSource
+from quorate.app.workflows.attempts.admission import PermitSource, StepPool
 from quorate.app.workflows.attempts.detached import DetachedAttempts, Origin, token_of
 from quorate.app.workflows.attempts.failing import Failures
 from quorate.app.workflows.attempts.permits import Parking
@@ -37,7 +36,7 @@ from quorate.app.workflows.replay.program import Program
 from quorate.app.workflows.replay.replay import Replay, runtime_for_runs
 from quorate.app.workflows.replay.trial import TrialReplay
 
-__all__ = ["Engine", "programs_of"]
+__all__ = ["Engine"]
 
 LOADING_RUNS_MAX: Final = 32
 """How many runs one worker reads and replays at a time."""
@@ -56,19 +55,6 @@ class BusyRun(Protocol):
     def has_attempts(self) -> bool: ...
 
 
-class StepPool(Protocol):
-    """Threads or child processes. An attempt reserves one before its timeout begins, or gets an Obstacle."""
-
-    async def acquire(self, step: str) -> None: ...
-    def release(self) -> None: ...
-
-
-def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
-    """Return the workflows among the components of an app."""
-    programs = (getattr(definition.cls, "__quorate_program__", None) for definition in definitions.values())
-    return [program for program in programs if program is not None]
-
-
 class Engine:
     """What the runs in one worker share. It implements the protocol ``Surroundings`` of ``machine/run.py``.
 
@@ -78,7 +64,7 @@ class Engine:
     def __init__(
         self, host: Host, dispatcher: Dispatcher, caller: Caller, watcher: TableWatcher, programs: Sequence[Program],
         resources: Resources, worker_name: Callable[[], str], limit_clients: LimitClients | None,
-        mark_tables_by_database: Mapping[str, Marks], absences: Absences, process: str,
+        mark_tables_by_database: Mapping[str, Marks], detached: DetachedAttempts, absences: Absences, process: str,
     ) -> None:  # fmt: skip
         self.environment: Final = host.environment
         self.clock: Final = host.environment.runtime.clock
@@ -112,7 +98,7 @@ class Engine:
         self.reading_budget: Final = ReadingBudget()
         self.retention: Final = Retention(host)
         self.app_version = ""
-        self.detached: Final = DetachedAttempts(host.environment.deadlines)
+        self.detached: Final = detached
         self.absences: Final = absences
         self.process: Final = process
         """The id of this worker's process, or empty if its attempts end with its session."""

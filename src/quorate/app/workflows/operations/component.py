@@ -287,7 +287,9 @@ class Runs(Component[str]):
         """Return why no worker takes a waiting task, or which absent worker the run awaits, or an empty string."""
         if (queues := self.engine.queues) is not None and record.stage == "waiting":
             return queues.explain_wait(self.__quorate_program__.name)
-        return explain_awaited_worker(self.engine, self._driver.run, self._driver.awaited_processes())
+        return explain_awaited_worker(
+            self.engine.absences, self.engine.table, self._driver.run, self._driver.awaited_processes()
+        )
 
     def _describe_overdue_thread(self) -> str:
         """Describe a thread of this run that is still running past its time limit, or return an empty string."""

@@ -33,14 +33,15 @@ from quorate.app.core._core import slot_of
 from quorate.app.core.records.runs import BACKLOG, RunRecord
 from quorate.app.core.records.slots import SlotId
 from quorate.app.health.status import Forecast, StuckGroup
+from quorate.app.model.context import Runtime
 from quorate.app.placement.table import Table
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.scan import scan_keys
 from quorate.app.state.store import Address, IndexRange, IndexStore
 from quorate.app.stats.problems import first_line
-from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.operations.checking import BATCH_RUNS, Checker, read_head
+from quorate.app.workflows.replay.program import Program
 from quorate.client.keys import prefix_end
 from quorate.errors import QuorateError, SessionLost
 
@@ -77,11 +78,14 @@ class DeploymentCheck:
     A worker has this check only if the app has workflows and an ``App(version=)``.
     """
 
-    def __init__(self, host: Host, engine: Engine, client: Client, table: Table, version: str) -> None:
+    def __init__(
+        self, host: Host, runtime: Runtime, resources_by_program: Mapping[Program, dict[str, object]],
+        client: Client, table: Table, version: str,
+    ) -> None:  # fmt: skip
         self._host = host
         self._checks = {
-            program.name: _WorkflowCheck(host, Checker(program, engine.runtime, resources), client, table, version)
-            for program, resources in engine.resources.items()
+            program.name: _WorkflowCheck(host, Checker(program, runtime, resources), client, table, version)
+            for program, resources in resources_by_program.items()
         }
         self._wake = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []

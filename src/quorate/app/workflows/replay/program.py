@@ -9,7 +9,7 @@ import inspect
 import itertools
 import os
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import FrameType, FunctionType
 from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, final
 
@@ -39,7 +39,7 @@ from quorate.mapping import models
 
 __all__ = [
     "POLICY", "STORED_BYTES_MAX", "Isolation", "Program", "QueuedStep", "StepContext", "StepPolicy",
-    "TransactionPolicy", "Transactions",
+    "TransactionPolicy", "Transactions", "programs_of",
 ]  # fmt: skip
 
 POLICY: Final = "__quorate_step__"
@@ -423,3 +423,9 @@ def _patches_in_code(code: Any) -> Iterator[str]:
                 yield second.argval
     for constant in filter(inspect.iscode, code.co_consts):
         yield from _patches_in_code(constant)
+
+
+def programs_of(definitions: Mapping[str, Definition]) -> list[Program]:
+    """Return the workflows among the components of an app."""
+    programs = (getattr(definition.cls, "__quorate_program__", None) for definition in definitions.values())
+    return [program for program in programs if program is not None]

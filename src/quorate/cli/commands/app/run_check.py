@@ -61,7 +61,7 @@ def check(program: str, replay_timeout: float, store: str, as_json: bool, **targ
     from quorate.app.admin.readers import open_reader
     from quorate.app.admin.run_check import RunCheck
     from quorate.app.admin.runs import to_document
-    from quorate.app.workflows.attempts.engine import programs_of
+    from quorate.app.workflows.replay.program import programs_of
     from quorate.cli.commands.app.loading import load
 
     async def replay_all() -> CheckReport:
