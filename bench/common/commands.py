@@ -62,6 +62,7 @@ SUBJECTS = {
     },
     "Other systems": {
         "peers": ("peers.harness.runner:main", "a cluster next to etcd, ZooKeeper, Consul, Redis and PySyncObj"),
+        "elections": ("peers.harness.elections:main", "failover of those systems, with default and equal timeouts"),
         "through": ("peers.through:main", "Quorate over ZooKeeper, etcd or Consul, next to their own clients"),
         "stored-state": ("peers.stored_state:main", "stored increments, hot keys, messages and maps, next to Restate"),
         "http": ("peers.http_routes:main", "stored calls through the router, next to a route by hand and Restate"),

@@ -232,21 +232,3 @@ def contend_with_threads(make_lock: Callable[[], Any], contenders: int, seconds:
     if errors:
         raise errors[0]
     return hand_overs.samples()
-
-
-async def contend_with_tasks(make_lock: Callable[[], Any], contenders: int, seconds: float) -> Samples:
-    """Time the hand-overs between asyncio tasks, each of which has its own lock object."""
-    hand_overs = _HandOvers(seconds)
-
-    async def work(contender: int) -> None:
-        lock = make_lock()
-        while not hand_overs.is_over():
-            await lock.acquire()
-            await asyncio.sleep(hand_overs.acquired(contender))
-            hand_overs.releasing()
-            await lock.release()
-            while hand_overs.holder == contender and not hand_overs.is_over():
-                await asyncio.sleep(0.002)  # at most one task polls here
-
-    await asyncio.wait_for(asyncio.gather(*map(work, range(contenders))), seconds + TIMEOUT)
-    return hand_overs.samples()

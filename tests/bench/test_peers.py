@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -160,6 +161,33 @@ def test_ratios_and_the_other_build_are_printed_but_not_on_the_page(tmp_path):
     assert "| `with lock:` and `background_release` over Redis | – | 0.80 |" in printed
     assert "| lock and release in threads, p99 over p50 | 2.0 | 2.0 |" in printed
     assert "| put, over sockets | 400 µs (400–400) | 300 µs (300–300) | 0.75 |" in printed
+
+
+def test_failover_waits_for_no_earlier_write_and_gives_none_up(tmp_path):
+    program = """
+import threading
+from peers.harness.worker import first_success
+
+elected = threading.Event()
+
+def refuse():
+    elected.set()
+    raise ConnectionError
+
+# The first write is never answered, and only the second one succeeds, after a later one was refused.
+writes = iter([threading.Event().wait, elected.wait])
+first_success(lambda: next(writes, refuse)())
+assert elected.is_set()
+"""
+    subprocess.run([sys.executable, "-c", program], cwd=MAIN.parent, env=environment(tmp_path), check=True)
+
+
+@pytest.mark.slow
+def test_cluster_recovers_between_the_rounds_of_elections():
+    command = [sys.executable, MAIN, "elections", "--peers=quorate-1s", "--rounds=3", "--seconds=0"]
+    page = subprocess.check_output(command, encoding="utf-8")
+    assert re.search(r"^\| Quorate, 1 s( \| [\d,]+ ms \(\S+\)){2} \|$", page, re.M), page
+    assert "left out" not in page
 
 
 @pytest.mark.slow

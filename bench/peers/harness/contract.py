@@ -6,21 +6,24 @@ system as an application would. Both get a `Layout`, which is all that the two p
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
 import shutil
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from common.workloads import Samples, contend_with_threads, lock_with_threads
+from common.workloads import Samples, lock_with_threads
 
 LEASE_SECONDS = 2.0
 """The lease of a lock, in the systems that allow one this short."""
-ATTEMPT_SECONDS = 0.5
-"""How long a client waits for a member before it tries the next one, if its library leaves that to the caller."""
+ASK_SECONDS = 0.02
+"""How often a live member is asked for a write after its leader has failed."""
+
+Put = Callable[[str, bytes], object]
 
 
 @dataclass(frozen=True)
@@ -66,6 +69,13 @@ class Client(ABC):
     def flood(self, window: int, seconds: float) -> Samples:
         """Keep ``window`` puts outstanding, in the fastest way that the library offers."""
 
+    def create_keys(self) -> None:  # noqa: B027 - in most systems, a put creates its key
+        """Create the keys of `common.workloads`."""
+
+    def put_at(self, member: int) -> contextlib.AbstractContextManager[Put]:
+        """Connect to one member, for puts from many threads. An embedded member is only asked for itself."""
+        raise NotImplementedError
+
     def read(self, key: str) -> None:
         """Read linearizably."""
         raise NotImplementedError
@@ -76,6 +86,10 @@ class Client(ABC):
 
     def lock(self, name: str) -> Lock:
         raise NotImplementedError
+
+    def expiring_lock(self, name: str) -> Lock:
+        """Return a lock for a holder that will be killed. Its lease is as close to LEASE_SECONDS as possible."""
+        return self.lock(name)
 
     def background_lock(self, name: str) -> Lock:
         """Return a lock whose ``with`` block ends without waiting for the release."""
@@ -88,10 +102,6 @@ class Client(ABC):
     def flood_locks(self, tasks: int, seconds: float) -> Samples:
         """Create, acquire and release locks with ever new names: in tasks, or else in as many threads."""
         return lock_with_threads(lambda name: self.lock(name).enter_and_exit(), tasks, seconds)
-
-    def contend(self, name: str, contenders: int, seconds: float) -> Samples:
-        """Time the hand-overs of a lock between threads, or between tasks if the library needs asyncio."""
-        return contend_with_threads(lambda: self.lock(name), contenders, seconds)
 
     def leader(self) -> int | None:
         """Return the leader as the embedded member sees it."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import os
 import random
 import signal
 import statistics
@@ -81,10 +82,13 @@ def _kill_holder(deployment: Deployment, seconds: float) -> Figures | None:
 def _signal_leader(number: signal.Signals) -> Measure:
     def measure(deployment: Deployment, seconds: float) -> Figures | None:
         leader = deployment.stable_leader()
-        client = deployment.extra_client(leader)
-        samples = client.call("signal_leader", leader=leader, pid=deployment.pid(leader), signal_number=number)
+        survivor = random.choice([member for member in range(deployment.peer.members) if member != leader])
+        client = deployment.embedded.get(survivor, deployment.main)
+        samples = client.call("signal_leader", survivor=survivor, pid=deployment.pid(leader), signal_number=number)
         if number == signal.SIGKILL:
             deployment.restart(leader)
+        else:
+            os.kill(deployment.pid(leader), signal.SIGCONT)
         return _figures(samples)
 
     return measure
@@ -122,7 +126,6 @@ ROWS = [
     Row("rest", READS, "all members idle: % of a core, MiB", _idle, "rest", Phase.IDLE, "percent"),
     Row("inherited", FAILURES, "lock holder killed → next holder", _kill_holder, "inherited", Phase.FAILURE),
     Row("killed", FAILURES, "leader killed → next put", _signal_leader(signal.SIGKILL), "killed", Phase.FAILURE),
-    # This row comes last, because it leaves the leader paused.
     Row("paused", FAILURES, "leader paused → next put", _signal_leader(signal.SIGSTOP), "paused", Phase.FAILURE),
 ]
 # fmt: on

@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import json
 import os
+import queue
+import random
 import signal
 import sys
 import threading
 import time
 import traceback
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from common.workloads import TIMEOUT, VALUE, Samples, key, repeat_for
-from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock
-from peers.systems import PEERS
+from common.workloads import TIMEOUT, VALUE, Samples, contend_with_threads, key, repeat_for
+from peers.harness.contract import ASK_SECONDS, LEASE_SECONDS, Client, Layout, Lock
+from peers.systems import CONFIGURATIONS
 
 WARM_KEYS = 64
 """The warm-up writes this many keys, and the reads use them."""
@@ -30,8 +34,10 @@ class Worker:
         self.client = client
 
     def warm(self, seconds: float) -> None:
+        self.client.create_keys()
         self.put(seconds / 4)
         self.client.flood(WARM_KEYS, seconds)
+        self.lock(seconds / 4)
 
     def put(self, seconds: float, size: int = len(VALUE)) -> Samples:
         value = bytes(size)
@@ -59,14 +65,14 @@ class Worker:
         return self.client.flood_locks(tasks, seconds)
 
     def contend(self, contenders: int, seconds: float) -> Samples:
-        return self.client.contend(f"contended-{contenders}", contenders, seconds)
+        return contend_with_threads(lambda: self.client.lock(f"contended-{contenders}"), contenders, seconds)
 
     def leader(self) -> int | None:
         return self.client.leader()
 
     def hold(self, name: str) -> None:
         """Acquire a lock and keep it until this process is killed."""
-        lock = self.client.lock(name)
+        lock = self.client.expiring_lock(name)
         lock.acquire()
 
         def refresh() -> None:
@@ -95,22 +101,44 @@ class Worker:
         os.kill(pid, signal.SIGKILL)
         return Samples([waiter.result(2 * TIMEOUT) - start])
 
-    def signal_leader(self, leader: int, pid: int, signal_number: int) -> Samples:
-        """Send a signal to the leader, and time how long it takes until a put is acknowledged."""
-        self.put(0.2)
-        with contextlib.suppress(NotImplementedError):
-            if self.client.leader() != leader:
-                raise RuntimeError("the leader changed before the signal")
-        start = time.perf_counter()
-        os.kill(pid, signal_number)
-        while True:
-            try:
-                self.client.put("after", VALUE)
-                return Samples([time.perf_counter() - start])
-            except Exception:  # noqa: PERF203
-                if time.perf_counter() > start + 2 * TIMEOUT:
-                    raise
+    def signal_leader(self, survivor: int, pid: int, signal_number: int) -> Samples:
+        """Send a signal to the leader, and time how long it takes until another member acknowledges a put."""
+        with self.client.put_at(survivor) as put:
+            write = functools.partial(put, key(0), VALUE)
+            repeat_for(lambda _: write(), random.uniform(0.1, 0.2))  # ends anywhere between two ticks of the members
+            start = time.perf_counter()
+            os.kill(pid, signal_number)
+            while signal_number == signal.SIGSTOP and not _is_stopped(pid):  # until then, it could still commit
                 time.sleep(0.001)
+            return Samples([first_success(write) - start])
+
+
+def first_success(write: Callable[[], object]) -> float:
+    """Start a write every ASK_SECONDS, and return the time at which the first one succeeds.
+
+    A member may forward a write to the failed leader, and never answer it. So no write waits for an earlier one, and
+    none is given up: either would put a timeout of this client into the figure.
+    """
+    successes: queue.SimpleQueue[float] = queue.SimpleQueue()
+    errors: list[Exception] = []
+
+    def attempt() -> None:
+        try:
+            write()
+        except Exception as error:
+            errors.append(error)
+        else:
+            successes.put(time.perf_counter())
+
+    for _ in range(round(2 * TIMEOUT / ASK_SECONDS)):
+        threading.Thread(target=attempt, daemon=True).start()
+        with contextlib.suppress(queue.Empty):
+            return successes.get(timeout=ASK_SECONDS)
+    raise TimeoutError(f"no write succeeded within {2 * TIMEOUT:g} s; the last errors were {errors[-3:]}")
+
+
+def _is_stopped(pid: int) -> bool:
+    return "State:\tT" in Path(f"/proc/{pid}/status").read_text("utf-8")
 
 
 def _use_uncontended(lock: Lock, seconds: float) -> Samples:
@@ -136,7 +164,7 @@ def main() -> None:
     os.dup2(2, 1)  # libraries may print, and that must not end up among the replies
     try:
         setup = json.loads(sys.stdin.readline())
-        peer = next(peer for peer in PEERS if peer.name == setup["peer"])
+        peer = CONFIGURATIONS[setup["peer"]]
         worker = Worker(peer.client(Layout(Path(setup["folder"]), setup["ports"], setup["leader"], setup["member"])))
         print(json.dumps({"result": None}), file=replies, flush=True)
         for line in sys.stdin:

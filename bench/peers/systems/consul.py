@@ -1,7 +1,7 @@
 """Consul through its HTTP API and the standard library: three servers.
 
 The lock follows Consul's documentation: try to acquire a key with a session, wait for the key to change, and try again.
-The lock delay keeps its default of 15 s, and 10 s is the shortest session that Consul allows.
+The lock delay is off, because no other system has one, and 10 s is the shortest session that Consul allows.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_with_threads
-from peers.harness.contract import ATTEMPT_SECONDS, Client, Layout, Lock, Peer, find_program, missing_program
+from peers.harness.contract import Client, Layout, Lock, Peer, Put, find_program, missing_program
 
 SERVER = "consul-1.8"
 SESSION_SECONDS = 10.0
@@ -58,27 +58,31 @@ class Http:
             raise ConsulError(f"{response.status} {content[:200]!r}")
         return json.loads(content), int(response.headers.get("X-Consul-Index", 0))
 
+    def put(self, key: str, value: bytes) -> None:
+        if not self.request("PUT", f"/v1/kv/{key}", value)[0]:
+            raise ConsulError("the put was refused")
+
 
 class ConsulLock(Lock):
     def __init__(self, client: ConsulClient, name: str) -> None:
-        self.http = Http(client.ports[0], 2 * TIMEOUT)
+        self.http = Http(client.server.port, 2 * TIMEOUT)
         self.path = f"/v1/kv/locks/{name}"
-        options = json.dumps({"TTL": f"{SESSION_SECONDS:g}s", "Behavior": "release"}).encode()
+        options = json.dumps({"TTL": f"{SESSION_SECONDS:g}s", "Behavior": "release", "LockDelay": "0s"}).encode()
         self.session = self.http.request("PUT", "/v1/session/create", options)[0]["ID"]
+        self.renewed_at = time.monotonic()
 
     def acquire(self) -> None:
-        was_free, renewed_at = False, time.monotonic()
         while not self.http.request("PUT", f"{self.path}?acquire={self.session}")[0]:
-            rows, index = self.http.request("GET", f"{self.path}?consistent", missing=True)
-            is_free = rows is None or not rows[0].get("Session")
-            if not is_free:
-                self.http.request("GET", f"{self.path}?index={index}&wait=1s", missing=True)
-            elif was_free:
-                time.sleep(0.05)  # refused twice although it is free, so the lock delay is running
-            was_free = is_free
-            if time.monotonic() > renewed_at + SESSION_SECONDS / 3:  # a wait may last longer than the session
+            self._wait_until_free()
+
+    def _wait_until_free(self) -> None:
+        index = 0
+        while True:
+            rows, index = self.http.request("GET", f"{self.path}?index={index}&wait=1s", missing=True)
+            if time.monotonic() > self.renewed_at + SESSION_SECONDS / 3:  # a wait may last longer than the session
                 self.refresh()
-                renewed_at = time.monotonic()
+            if rows is None or not rows[0].get("Session"):
+                return
 
     def release(self) -> None:
         if not self.http.request("PUT", f"{self.path}?release={self.session}")[0]:
@@ -86,31 +90,30 @@ class ConsulLock(Lock):
 
     def refresh(self) -> None:
         self.http.request("PUT", f"/v1/session/renew/{self.session}")
+        self.renewed_at = time.monotonic()
 
 
 class ConsulClient(Client):
     def __init__(self, layout: Layout) -> None:
-        self.ports = layout.leader_first()
-        self.servers = [Http(port, ATTEMPT_SECONDS) for port in self.ports]
+        self.layout = layout
+        self.server = Http(layout.ports[layout.leader][HTTP], TIMEOUT)
 
     def put(self, key: str, value: bytes) -> None:
-        try:
-            if not self.servers[0].request("PUT", f"/v1/kv/{key}", value)[0]:
-                raise ConsulError("the put was refused")
-        except (OSError, http.client.HTTPException, ConsulError):
-            self.servers.append(self.servers.pop(0))
-            raise
+        self.server.put(key, value)
+
+    def put_at(self, member: int) -> contextlib.AbstractContextManager[Put]:
+        return contextlib.nullcontext(Http(self.layout.ports[member][HTTP], TIMEOUT).put)
 
     def read(self, key: str) -> None:
-        base64.b64decode(self.servers[0].request("GET", f"/v1/kv/{key}?consistent")[0][0]["Value"])
+        base64.b64decode(self.server.request("GET", f"/v1/kv/{key}?consistent")[0][0]["Value"])
 
     def read_local(self, key: str) -> None:
-        base64.b64decode(self.servers[0].request("GET", f"/v1/kv/{key}?stale")[0][0]["Value"])
+        base64.b64decode(self.server.request("GET", f"/v1/kv/{key}?stale")[0][0]["Value"])
 
     def flood(self, window: int, seconds: float) -> Samples:
         async def run() -> Samples:
             idle: asyncio.LifoQueue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.LifoQueue()
-            connections = [await asyncio.open_connection("127.0.0.1", self.ports[0]) for _ in range(window)]
+            connections = [await asyncio.open_connection("127.0.0.1", self.server.port) for _ in range(window)]
             for connection in connections:
                 idle.put_nowait(connection)
 
@@ -152,7 +155,9 @@ class Consul(Peer):
     name = "consul"
     title = "Consul"
     fsync = "fsync on a majority"
-    via = f"HTTP, raft_multiplier 1; session of {SESSION_SECONDS:g} s, lock delay 15 s"
+    via = f"HTTP, raft_multiplier 1; session of {SESSION_SECONDS:g} s, no lock delay"
+    raft_multiplier = 1
+    """The election timeout in seconds. Consul recommends this value for production, and allows no lower one."""
     ports_per_member = 4
     without: Mapping[str, str] = {"lock-aio": "no asyncio lock"}
 
@@ -186,7 +191,8 @@ class Consul(Peer):
                 "retry_join": [f"127.0.0.1:{other[SERF_LAN]}" for other in layout.ports if other != ports],
                 "retry_interval": "200ms",
                 "limits": {"http_max_conns_per_client": 4096},
-                "performance": {"raft_multiplier": 1},
+                "performance": {"raft_multiplier": self.raft_multiplier},
+                "autopilot": {"cleanup_dead_servers": False},  # a failed member returns, and keeps its vote
                 "disable_update_check": True,
                 "log_level": "ERROR",
             }
@@ -203,8 +209,17 @@ class Consul(Peer):
             if len(leaders) == 1 and (leader := leaders.pop()) in addresses:
                 # Consul names a leader before it accepts sessions, which need a passing health check of their node.
                 checks = servers[0].request("GET", "/v1/health/state/passing?consistent")[0]
-                return addresses.index(leader) if len(checks) == self.members else None
+                # A member that is still catching up could not win the next election.
+                states = [server.request("GET", "/v1/agent/self")[0]["Stats"]["raft"] for server in servers]
+                if len(checks) == self.members and len({state["last_log_index"] for state in states}) == 1:
+                    return addresses.index(leader)
         return None
 
     def client(self, layout: Layout) -> Client:
         return ConsulClient(layout)
+
+
+class DefaultConsul(Consul):
+    name = "consul-5s"
+    via = "HTTP, raft_multiplier 5"
+    raft_multiplier = 5

@@ -7,15 +7,18 @@ is off by default and never synced.
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Mapping
 from importlib import metadata
 from typing import Any
 
 from common.workloads import TIMEOUT, Samples, flood_with_callbacks
-from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer, missing_module
+from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer, Put, missing_module
 
 POLL_SECONDS = 0.005
+RECONNECT_SECONDS = 0.1
+"""With the default of 5 s, two followers might not yet be connected when their leader fails."""
 SKIPPED = "two of its settings skip some rows"
 
 
@@ -49,10 +52,14 @@ class SyncClient(Client):
         self.keys = ReplDict()
         self.locks = ReplLockManager(autoUnlockTime=LEASE_SECONDS, selfID=f"{own_address}-{time.time_ns()}")
         others = [address for address in self.addresses if address != own_address]
-        self.node = SyncObj(own_address, others, consumers=[self.keys, self.locks], conf=SyncObjConf(**settings))
+        conf = SyncObjConf(connectionRetryTime=RECONNECT_SECONDS, **settings)
+        self.node = SyncObj(own_address, others, consumers=[self.keys, self.locks], conf=conf)
 
     def put(self, key: str, value: bytes) -> None:
-        self.keys.set(key, value, sync=True, timeout=2.0)
+        self.keys.set(key, value, sync=True, timeout=TIMEOUT)
+
+    def put_at(self, member: int) -> contextlib.AbstractContextManager[Put]:
+        return contextlib.nullcontext(self.put)
 
     def read_local(self, key: str) -> None:
         self.keys.get(key)
@@ -96,14 +103,29 @@ class PySyncObj(Peer):
         return SyncClient(layout, self.settings)
 
 
+QUICK_SETTINGS = {
+    "raftMinTimeout": 0.15,
+    "raftMaxTimeout": 0.3,
+    "appendEntriesPeriod": 0.015,
+    "autoTickPeriod": 0.005,
+    "appendEntriesUseBatch": False,
+}
+QUICK = PySyncObj(
+    "pysyncobj-150ms",
+    "PySyncObj",
+    ", ".join(f"{name}={value}" for name, value in QUICK_SETTINGS.items()),
+    QUICK_SETTINGS,
+    {},
+)
+DEFAULT = PySyncObj(
+    "pysyncobj",
+    "PySyncObj, as documented",
+    f"in a member's process, defaults except connectionRetryTime={RECONNECT_SECONDS}",
+    {},
+    dict.fromkeys(("local", "rest", "inherited", "killed", "paused"), SKIPPED),
+)
 PEERS = [
-    PySyncObj(
-        "pysyncobj",
-        "PySyncObj, as documented",
-        "in the leader's process, defaults",
-        {},
-        dict.fromkeys(("local", "rest", "inherited", "killed", "paused"), SKIPPED),
-    ),
+    DEFAULT,
     PySyncObj(
         "pysyncobj-one",
         "PySyncObj, tuned for one",

@@ -6,15 +6,16 @@ Single calls use the client for threads, and floods use the client for asyncio.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any
 
 import quorate
 import quorate.aio
 from common.nodes import NAMES, asyncio_client, serve_command, url_of
 from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_and_release, lock_with_tasks
-from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer
+from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer, Put
 from quorate.raft import BUILD
 
 
@@ -52,6 +53,12 @@ class QuorateClient(Client):
 
     def put(self, key: str, value: bytes) -> None:
         self.client.put(key, value)
+
+    @contextlib.contextmanager
+    def put_at(self, member: int) -> Iterator[Put]:
+        url = f"quorate://{self.members[NAMES[member]]}/?follow=no"
+        with self.node.client() if self.node else quorate.connect(url) as client:
+            yield client.put
 
     def read(self, key: str) -> None:
         self.client.get(key)
@@ -97,8 +104,9 @@ class QuorateClient(Client):
 class Quorate(Peer):
     fsync = "fsync on a majority"
 
-    def __init__(self, name: str, title: str, via: str, *, is_embedded: bool) -> None:
+    def __init__(self, name: str, title: str, via: str, *, is_embedded: bool, raft: Sequence[str] = ()) -> None:
         self.name, self.title, self.via, self.is_embedded = name, title, via, is_embedded
+        self.flags = [f"--raft={setting}" for setting in raft]
 
     def with_python(self, python: str) -> Quorate:
         """Return this configuration for the build that is installed in another interpreter."""
@@ -113,7 +121,7 @@ class Quorate(Peer):
         return f"{quorate.__version__}, build {BUILD}"
 
     def command(self, layout: Layout, member: int) -> Sequence[str]:
-        return [self.python, *serve_command(NAMES[member], _members(layout), layout.folder)]
+        return [self.python, *serve_command(NAMES[member], _members(layout), layout.folder), *self.flags]
 
     def leader(self, layout: Layout) -> int | None:
         members = _members(layout)
@@ -131,7 +139,10 @@ class Quorate(Peer):
         return QuorateClient(layout)
 
 
+ONE_SECOND = ("heartbeat_ms=100", "election_timeout_min_ms=1000", "election_timeout_max_ms=2000")
+PATIENT = Quorate("quorate-1s", "Quorate", ", ".join(ONE_SECOND), is_embedded=False, raft=ONE_SECOND)
+OVER_SOCKETS = Quorate("quorate", "Quorate, over sockets", "quorate.connect, defaults", is_embedded=False)
 PEERS = [
     Quorate("quorate-embedded", "Quorate, embedded", "in the leader's process, defaults", is_embedded=True),
-    Quorate("quorate", "Quorate, over sockets", "quorate.connect, defaults", is_embedded=False),
+    OVER_SOCKETS,
 ]

@@ -12,16 +12,20 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from importlib import metadata
 
-from common.workloads import TIMEOUT, Samples, flood_with_tasks, lock_and_release, lock_with_tasks
+from common.workloads import TIMEOUT, VALUE, Samples, key, lock_and_release, lock_with_tasks, repeat_for
 from peers.harness.contract import LEASE_SECONDS, Client, Layout, Lock, Peer, missing_module, missing_program
 
+POLL_SECONDS = 0.001
+"""With the default of 100 ms, a hand-over would only show that interval."""
 SINGLE = "one server has no local reads and no failover"
 
 
 class RedisLock(Lock):
     def __init__(self, client: RedisClient, name: str) -> None:
         # Not thread-local, because another thread refreshes the lease.
-        self.lock = client.redis.lock(name, timeout=LEASE_SECONDS, blocking_timeout=TIMEOUT, thread_local=False)
+        self.lock = client.redis.lock(
+            name, timeout=LEASE_SECONDS, blocking_timeout=TIMEOUT, sleep=POLL_SECONDS, thread_local=False
+        )
 
     def acquire(self) -> None:
         if not self.lock.acquire():
@@ -48,13 +52,14 @@ class RedisClient(Client):
         self.redis.get(key)
 
     def flood(self, window: int, seconds: float) -> Samples:
-        async def run() -> Samples:
-            import redis.asyncio
+        def put_all(_: int) -> None:
+            with self.redis.pipeline(transaction=False) as pipeline:
+                for number in range(window):
+                    pipeline.set(key(number), VALUE)
+                pipeline.execute()
 
-            async with redis.asyncio.Redis(host="127.0.0.1", port=self.port, max_connections=window) as client:
-                return await flood_with_tasks(client.set, window, seconds)
-
-        return asyncio.run(run())
+        batches = repeat_for(put_all, seconds)
+        return Samples(batches.times * window, batches.elapsed)
 
     def flood_locks(self, tasks: int, seconds: float) -> Samples:
         async def run() -> Samples:
@@ -84,7 +89,7 @@ class Redis(Peer):
     name = "redis"
     title = "Redis, one server"
     fsync = "fsync of one server"
-    via = "redis-py; its lock polls every 100 ms"
+    via = f"redis-py; outstanding puts are one pipeline; its lock polls every {1e3 * POLL_SECONDS:g} ms"
     members = 1
     without: Mapping[str, str] = dict.fromkeys(("local", "killed", "paused"), SINGLE)
 

@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib import metadata
 from pathlib import Path
 
 from common.workloads import KEYS, TIMEOUT, Samples, flood_with_callbacks, key
-from peers.harness.contract import Client, Layout, Lock, Peer, missing_module, missing_program, prepared_server
+from peers.harness.contract import (
+    ASK_SECONDS,
+    Client,
+    Layout,
+    Lock,
+    Peer,
+    Put,
+    missing_module,
+    missing_program,
+    prepared_server,
+)
 
 SERVER = "zookeeper-3.8"
 INSTALLED_JAR = Path("/usr/share/java/zookeeper.jar")
@@ -35,20 +46,38 @@ class ZooLock(Lock):
 
 
 class ZooClient(Client):
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: Layout, session_seconds: float = TIMEOUT) -> None:
         from kazoo.client import KazooClient
 
+        self.layout = layout
         hosts = ",".join(f"127.0.0.1:{port}" for port in layout.leader_first())
-        self.kazoo = KazooClient(hosts, timeout=SESSION_SECONDS, randomize_hosts=False)
+        self.kazoo = KazooClient(hosts, timeout=session_seconds, randomize_hosts=False)
         self.kazoo.start(TIMEOUT)
+
+    def create_keys(self) -> None:
         self.kazoo.ensure_path("/bench")
         self.kazoo.ensure_path("/locks")
-        for name in [*(key(number) for number in range(KEYS)), "after"]:
+        for name in map(key, range(KEYS)):
             self.kazoo.create_async(f"/bench/{name}", b"")
         self.kazoo.sync("/bench")
 
     def put(self, key: str, value: bytes) -> None:
         self.kazoo.set(f"/bench/{key}", value)
+
+    @contextlib.contextmanager
+    def put_at(self, member: int) -> Iterator[Put]:
+        from kazoo.client import KazooClient
+
+        # A member without a leader closes its connections. By default, kazoo would wait longer after each attempt.
+        retry = {"max_tries": -1, "delay": ASK_SECONDS, "backoff": 1, "max_jitter": 0}
+        kazoo = KazooClient(f"127.0.0.1:{self.layout.ports[member][0]}", timeout=TIMEOUT, connection_retry=retry)
+        kazoo.start(TIMEOUT)
+        try:
+            kazoo.ensure_path(f"/bench/{key(0)}")
+            yield lambda name, value: kazoo.set(f"/bench/{name}", value)
+        finally:
+            kazoo.stop()
+            kazoo.close()
 
     def read(self, key: str) -> None:
         # A member answers a read from its own copy. After a sync, that copy is up to date.
@@ -67,14 +96,19 @@ class ZooClient(Client):
     def lock(self, name: str) -> Lock:
         return ZooLock(self, name)
 
+    def expiring_lock(self, name: str) -> Lock:
+        return ZooClient(self.layout, SESSION_SECONDS).lock(name)
+
 
 class ZooKeeper(Peer):
     name = "zookeeper"
     title = "ZooKeeper"
     fsync = "fsync on a majority"
-    via = f"kazoo, session of {SESSION_SECONDS:g} s"
+    via = f"kazoo; a killed holder has a session of {SESSION_SECONDS:g} s"
     ports_per_member = 3
-    warm_seconds = 3.0
+    warm_seconds = 5.0
+    timing: Sequence[str] = ("tickTime=2000", "initLimit=10", "syncLimit=5")
+    """The values of the sample configuration. A follower gives up on its leader after ``syncLimit`` ticks."""
     without: Mapping[str, str] = {"lock-aio": "no asyncio lock"}
 
     def missing(self) -> list[str]:
@@ -98,13 +132,7 @@ class ZooKeeper(Peer):
             folder = layout.folder / f"m{member}"
             (folder / "data").mkdir(parents=True)
             (folder / "data" / "myid").write_text(f"{member + 1}\n")
-            lines = [
-                "tickTime=2000",
-                "initLimit=10",
-                "syncLimit=5",
-                f"dataDir={folder}/data",
-                "admin.enableServer=false",
-            ]
+            lines = [*self.timing, f"dataDir={folder}/data", "admin.enableServer=false"]
             (folder / "zoo.cfg").write_text("\n".join([*lines, *servers]) + "\n")
 
     def command(self, layout: Layout, member: int) -> Sequence[str]:
@@ -113,8 +141,9 @@ class ZooKeeper(Peer):
         jars = INSTALLED_JAR if INSTALLED_JAR.exists() else _jar().with_name("*")
         return [
             "java",
-            *("-Xmx256m", "-XX:-UsePerfData"),
-            *("-cp", f"{folder}:{jars}"),
+            *("-Xmx1000m", "-XX:-UsePerfData", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error"),
+            "-XX:TieredStopAtLevel=1",  # in a run of seconds, the optimizing compiler costs more than it saves
+            *("-cp", f"{_jar().with_name('slf4j-simple.jar')}:{jars}"),
             "org.apache.zookeeper.server.quorum.QuorumPeerMain",
             str(folder / "zoo.cfg"),
         ]
@@ -141,3 +170,9 @@ class ZooKeeper(Peer):
 
     def client(self, layout: Layout) -> Client:
         return ZooClient(layout)
+
+
+class QuickZooKeeper(ZooKeeper):
+    name = "zookeeper-150ms"
+    timing = ("tickTime=50", "syncLimit=3", "initLimit=400", "maxSessionTimeout=40000")  # the last two last as before
+    via = f"kazoo; {', '.join(timing)}"
