@@ -16,6 +16,7 @@ import restate
 
 from common.private_network import require_isolation
 from common.processes import BENCH
+from peers.durable.restate import SETTINGS
 from peers.http_client import Http, when_ready
 from quorate.testing.processes import reserve_port
 
@@ -56,7 +57,7 @@ async def serve(program: str, asgi: str, folder: Path) -> AsyncIterator[Callable
     server = "--listen-mode unix --bind-ip 127.0.0.1 --advertised-host 127.0.0.1 --node-name one --log-filter error"
     with (
         _process(sys.executable, "-m", asgi, *worker.split(), "peers.restate_counter:app"),
-        _process(program, *server.split(), f"--base-dir={folder}", RESTATE_DISABLE_TELEMETRY="true"),
+        _process(program, *server.split(), f"--base-dir={folder}", **SETTINGS),
     ):
         admin, ingress = Http(folder / "one" / "admin.sock"), Http(folder / "one" / "ingress.sock")
         deployment = json.dumps({"uri": f"http://127.0.0.1:{port}"})

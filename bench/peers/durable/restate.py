@@ -31,6 +31,8 @@ from peers.durable.common import (
 from peers.http_client import Http
 
 JSON = "content-type: application/json"
+SETTINGS = {"RESTATE_DISABLE_TELEMETRY": "true", "RESTATE_DEFAULT_NUM_PARTITIONS": "1"}
+"""One partition is one log, as in Quorate. On two cores, the default of 24 takes twice the processor time for a run."""
 
 
 async def add(total: int) -> int:
@@ -73,7 +75,7 @@ async def serve(program: str, folder: Path) -> AsyncIterator[System]:
     granian = f"granian --interface asginl --http 2 --loop uvloop --host 127.0.0.1 --port {port} --log-level critical"
     worker = [*granian.split(), "--factory", "peers.durable.restate:create_app"]
     server = "--listen-mode unix --bind-ip 127.0.0.1 --advertised-host 127.0.0.1 --node-name one --log-filter error"
-    settings = {"RESTATE_DISABLE_TELEMETRY": "true", "RESTATE_DEFAULT_RETRY_POLICY__INITIAL_INTERVAL": "10ms"}
+    settings = SETTINGS | {"RESTATE_DEFAULT_RETRY_POLICY__INITIAL_INTERVAL": "10ms"}
     if seconds := os.environ.get(RETENTION):
         settings["RESTATE_WORKER__CLEANUP_INTERVAL"] = f"{seconds}s"
     admin, ingress = Http(folder / "one" / "admin.sock"), Http(folder / "one" / "ingress.sock")
@@ -105,7 +107,7 @@ async def serve(program: str, folder: Path) -> AsyncIterator[System]:
         listeners = _listeners(port)
         version = subprocess.check_output([program, "--version"], text=True).split()[1]
         yield System(
-            f"Restate {version}", "each step, on one server",
+            f"Restate {version}", "each step, on one server with one partition",
             {"workflow": as_workflow, "service with an idempotency key": as_service}, start_held,
             "the server retries on a second worker, after 10 ms", workloads=workloads, erases=True,
         )  # fmt: skip
