@@ -15,6 +15,8 @@ class Page(NamedTuple):
     """Names that its first table must contain, because some benchmarks skip a system that is not installed."""
     omitted: Sequence[str] = ()
     """The titles of rows and columns that are not published. That of a first column stands for its whole table."""
+    needs_quiet: bool = False
+    """For a page of counts: whether other load could change them, by making leases and timeouts expire."""
 
 
 TIMED = {
@@ -57,9 +59,10 @@ TIMED = {
 COUNTED = {
     "hosting": Page(
         ["hosting --only events --procrastinate --celery"],
-        25,
+        9,
+        needs_quiet=True,
         omitted=[
-            "repeated / lost tasks; longest wait",
+            "tasks repeated / not done; longest wait",
             "last repeat, s",
             "wait: median / ninth decile / longest, s",
         ],
@@ -84,4 +87,4 @@ COUNTED = {
     "fleet-simulated": Page(["fleet --only simulation"], 1),
     "ceilings": Page(["fleet --only ceilings"], 1),
 }
-"""Counts and processor times. They need no quiet machine, so they are counted again only on request."""
+"""Counts and processor times. They hardly depend on the machine, so they are counted again only on request."""

@@ -96,11 +96,12 @@ def check(text: str, page: Page, is_timed: bool) -> None:
 
 def measure(page: Page, *, is_timed: bool, wait_seconds: float) -> str:
     """Run the commands of a page, and return its text."""
-    if is_timed and BUILD != "release":
+    needs_quiet = is_timed or page.needs_quiet
+    if needs_quiet and BUILD != "release":
         raise NotPublished(f"this is a {BUILD} build: install a release build with `pip install .`")
     sections = []
     for command in page.commands:
-        load = f"{wait_until_quiet(wait_seconds):.2f} cores busy before the start" if is_timed else None
+        load = f"{wait_until_quiet(wait_seconds):.2f} cores busy before the start" if needs_quiet else None
         origin = f"Quorate {__version__} at commit {current_commit()}: {machine(load=load)}"
         log(f"python -m bench {command}")
         output = run_benchmark(command, SLOWDOWN_MAX * 60 * page.minutes)

@@ -23,6 +23,8 @@ PEERS = {
     "celery": System("hosting.on_celery", databases.redis),
 }
 QUORATE = System("hosting.on_quorate", databases.postgres)
+SLOW_EVENTS = ("long-outage", "kill", "deployment")
+"""These begin first, so that the others are played while they wait."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -32,7 +34,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--before", type=comparable_python, metavar="PYTHON", help="also measure the Quorate in it")
     group.add_argument("--others-only", action="store_true", help="measure only the peers and --before")
     group.add_argument("--events", nargs="+", choices=EVENTS, default=list(EVENTS))
-    group.add_argument("--at-once", type=int, default=3, metavar="N", help="how many scenarios run side by side")
+    group.add_argument("--at-once", type=int, default=8, metavar="N", help="how many scenarios run side by side")
     group.add_argument("--long-seconds", type=float, default=30.0, help="the length of the long tasks")
     group.add_argument(
         "--logs",
@@ -65,4 +67,7 @@ async def measure(options: argparse.Namespace) -> None:
 
     with tempfile.TemporaryDirectory() as temporary:
         events = dict.fromkeys(options.events)
-        print_tables(await asyncio.gather(*(result(event, system) for event in events for system in systems)))
+        order = sorted(events, key=lambda event: event not in SLOW_EVENTS)
+        plays = {(event, system): result(event, system) for event in order for system in systems}
+        results = dict(zip(plays, await asyncio.gather(*plays.values()), strict=True))
+        print_tables([results[event, system] for event in events for system in systems])

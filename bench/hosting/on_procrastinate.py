@@ -17,6 +17,15 @@ app = procrastinate.App(
 TASKS = {name: app.task(name=name)(function) for name, function in FUNCTIONS.items()}
 
 
+async def retry_stalled(timestamp: int) -> None:
+    """Retry the jobs of dead workers. Procrastinate's manual asks for such a task in production."""
+    for job in await app.job_manager.get_stalled_jobs():
+        await app.job_manager.retry_job(job)
+
+
+app.periodic(cron="* * * * *")(app.task(queueing_lock="retry_stalled")(retry_stalled))
+
+
 def work(name: str) -> None:
     logging.basicConfig(format="%(asctime)s %(message)s")
     app.run_worker(name=name, concurrency=PLACES)
@@ -25,7 +34,7 @@ def work(name: str) -> None:
 def prepare() -> tuple[str, str]:
     app.open()
     app.schema_manager.apply_schema()
-    settings = f"`concurrency={PLACES}`, `target_session_attrs=read-write`; no periodic task that retries stalled jobs"
+    settings = f"`concurrency={PLACES}`, `target_session_attrs=read-write`; a task retries stalled jobs every minute"
     return f"Procrastinate {version('procrastinate')}", settings
 
 

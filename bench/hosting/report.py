@@ -10,15 +10,15 @@ from hosting.log import Log
 from hosting.scenario import PATIENCE_SECONDS, Summary
 
 DETAILS = (
-    "event", "system", "accepted", "repeated", "most attempts", "last repeat, s", "done twice", "lost", "left open",
+    "event", "system", "accepted", "repeated", "most attempts", "last repeat, s", "done twice", "not done", "left open",
     "wait: median / ninth decile / longest, s", "restarts", "load",
 )  # fmt: skip
 LEGEND = f"""\
-Each scenario is played once.
+Each scenario is played once, beside others whose starts can delay its tasks. So the counts say more than the times.
 
 - *Accepted* tasks are those whose enqueue returned. One thread sends them, and does not repeat an enqueue that fails.
 - A *repeated* task began more than once. The *last repeat* counts from the start of the event.
-- A *lost* task was accepted, and was not done {PATIENCE_SECONDS:g} s after the event.
+- A task is *not done* if it was accepted, and had not ended {PATIENCE_SECONDS:g} s after the event.
 - *Left open* is the system's own count of tasks that had not ended by then. It may still run or repeat them.
 - A *wait* lasts from the call of enqueue to the first line of a short task, without the time for which the database
   was away. If the enqueue fails although the database is back, the wait lasts until a later task begins.
@@ -40,7 +40,7 @@ def print_tables(results: list[Result]) -> None:
         overview[result.event].append(_brief(result.log))
     setups = [[name, summary.database, summary.settings] for name, summary in systems.items()]
     print(
-        table(["repeated / lost tasks; longest wait", *systems], list(overview.values())),
+        table(["tasks repeated / not done; longest wait", *systems], list(overview.values())),
         table(DETAILS, [_details(result) for result in results]),
         LEGEND,
         table(["system", "database", "settings; all others are the defaults"], setups),
