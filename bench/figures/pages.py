@@ -10,13 +10,19 @@ from figures.tables import TABLE, rows_of, without
 RESULTS = BENCH / "results"
 COPY = re.compile(r"^(<!-- table (\d+) of bench/results/(\S+)\.md(?: without (.*))? -->\n)(?:\|.*\n)*", re.M)
 CORE_TABLE = re.compile(r"(?<=figures` writes this table -->\n)(?:\|.*\n)*")
+SPEED_TABLE = re.compile(r"(?<=figures` writes these figures -->\n)(?:\|.*\n)*")
+DISK_SYNC = re.compile(r"(?<=disk sync )[\d,]+ µs")
 STANDBY_LOCKS = re.compile(r"(?<=<!-- standby -->).*?(?=\slocks)")
 SOCKETS = "Quorate, over sockets"
 
 
-def tables(name: str) -> list[str]:
+def result(name: str) -> str:
     file = RESULTS / f"{name}.md"
-    return TABLE.findall(file.read_text("utf-8")) if file.exists() else []
+    return file.read_text("utf-8") if file.exists() else ""
+
+
+def tables(name: str) -> list[str]:
+    return TABLE.findall(result(name))
 
 
 def with_current_tables(page: str) -> str:
@@ -44,21 +50,30 @@ def figure(name: str, row_title: str, column_prefix: str) -> str:
     return "not measured"
 
 
-def with_current_figures(readme: str) -> str:
-    """Replace the figures in both tables of the README, and the rate of locks among its limits."""
+def speed_row(label: str, name: str, ours: str, theirs: str) -> str:
+    """Return a row of the README. It has the disk of its own result, because pages are measured at different times."""
+    sync = DISK_SYNC.search(result(name))
+    return f"| {label} | {ours} | {theirs} | {sync[0] if sync else 'not measured'} |\n"
 
-    def beside_etcd(name: str, column: str) -> str:
-        return f"{figure(name, SOCKETS, column)} | etcd: {figure(name, 'etcd', column)}"
+
+def speed_table() -> str:
+    def beside_etcd(label: str, name: str, column: str, ours: str, theirs: str) -> str:
+        return speed_row(label, name, figure(name, ours, column), f"etcd, three nodes: {figure(name, theirs, column)}")
 
     ours, theirs = (figure("workflows", "three steps", system) for system in ("Quorate", "Restate"))
-    failover = figure("failover", SOCKETS, "leader paused")
-    rows = {
-        "workflows a second, with three steps each": f"{ours} | Restate, one node: {theirs}",
-        "acquire and release a lock": beside_etcd("peers", "acquire + release"),
-        "the leader hangs → next write, with default settings": f"{failover} | –",
-    }
-    for label, figures in rows.items():
-        readme = re.sub(rf"^\| {label} \|.*", f"| {label} | {figures} |", readme, flags=re.M)
+    rows = [
+        "| all on one machine with two cores | Quorate, three nodes | compared with | one disk sync |\n",
+        "|---|---:|---:|---:|\n",
+        speed_row("workflows a second, with three steps each", "workflows", ours, f"Restate, one node: {theirs}"),
+        beside_etcd("acquire and release a lock", "peers", "acquire + release", SOCKETS, "etcd"),
+        speed_row("the leader hangs → next write", "failover", figure("failover", SOCKETS, "leader paused"), "–"),
+    ]
+    return "".join(rows)
+
+
+def with_current_figures(readme: str) -> str:
+    """Replace both tables of the README, and the rate of locks among its limits."""
+    readme = SPEED_TABLE.sub(speed_table(), readme)
     locks = figure("standby", "a lock with a name of its own, taken and released", "16 processes")
     readme = STANDBY_LOCKS.sub(locks, readme)
     return CORE_TABLE.sub("".join(tables("core")), readme)

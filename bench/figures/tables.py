@@ -8,7 +8,7 @@ from collections.abc import Collection
 TABLE = re.compile(r"(?:^\|.*\n)+", re.M)
 NUMBER = r"\d[\d,]*(?:\.\d+)?"
 WITH_RANGE = re.compile(rf"{NUMBER}(?: ?[^\s\d(]+)? \({NUMBER}(?:–| to ){NUMBER}\)")
-DESCRIPTIONS = {"system", "version", "client", "style", "clean-up"}
+DESCRIPTIONS = {"system", "version", "client", "style", "clean-up", "rounds", "settings"}
 """Columns whose numbers are versions and settings, like those in a first column."""
 
 

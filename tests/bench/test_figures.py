@@ -149,6 +149,21 @@ def test_stale_figures_are_replaced(figures, page):
     assert figures.pages.PAGES[page](stale) == read(page)
 
 
+def test_each_row_of_the_readme_has_the_disk_of_its_own_result(figures, tmp_path, monkeypatch):
+    monkeypatch.setattr(figures.pages, "RESULTS", tmp_path)
+    (tmp_path / "workflows.md").write_text("2 cores, disk sync 1,234 µs, Python", "utf-8")
+    (tmp_path / "peers.md").write_text("2 cores, disk sync 56 µs, Python", "utf-8")
+    rows = figures.tables.rows_of(figures.pages.speed_table())
+    assert [row[-1] for row in rows[2:5]] == ["1,234 µs", "56 µs", "not measured"]
+
+
+def test_outages_are_not_counted_on_a_busy_machine(figures, publish, monkeypatch, capsys):
+    monkeypatch.setattr(figures.publish, "busy_cores", lambda: 2.0)
+    with pytest.raises(SystemExit, match=r"--only hosting$"):
+        publish("--wait=-1", "--only=hosting")
+    assert "cores are still busy" in capsys.readouterr().err
+
+
 @pytest.mark.slow
 def test_private_network_has_no_route_and_is_required():
     def run(code):
