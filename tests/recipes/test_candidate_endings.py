@@ -112,7 +112,9 @@ def test_coroutine_ends_its_client_or_node_in_another_task(subject: str, caplog:
     assert "stopped waiting" not in caplog.text
 
 
-def test_candidate_steps_down_before_its_node_stops_and_returns_with_it(tmp_path: Any) -> None:
+def test_candidate_steps_down_before_its_node_stops_and_returns_with_it(
+    tmp_path: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     with quorate.Node("a", data_dir=tmp_path) as node, node.client() as client:
         election, leaders = client.election("e"), []
         candidate = election.candidate(on_deposed=lambda: leaders.append(election.leader().token))
@@ -121,6 +123,7 @@ def test_candidate_steps_down_before_its_node_stops_and_returns_with_it(tmp_path
         assert leaders == [token]
         with pytest.raises(quorate.NodeFailed):
             candidate.wait(30)
+        assert "cannot campaign" not in caplog.text
         node.start()
         assert candidate.wait(30).token > token
 

@@ -124,6 +124,7 @@ class Candidacy(Generic[T]):
         self._term: T | None = None
         self._is_closing = False
         self._is_retiring = False
+        self._was_suspended = False
         self._resumed = settled(None)  # pending while the candidate is suspended
         self._refusal: QuorateError | None = None  # during the pause after a refused campaign
         self._waits: set[Reply[None]] = set()
@@ -183,6 +184,7 @@ class Candidacy(Generic[T]):
 
     def suspend(self, resumed: Reply[None]) -> Flow[None]:
         """Like :meth:`retire`, but campaign again when ``resumed`` is settled."""
+        self._was_suspended = True
         self._resumed = resumed
         resumed.then(lambda _: self.wake())
         self.wake()
@@ -267,7 +269,9 @@ class Candidacy(Generic[T]):
                 except QuorateError as error:  # noqa: PERF203
                     if self._background.ends or is_over():
                         return
-                    if reported != str(error):
+                    # The program knows that it has stopped its node. A node that has failed names a cause.
+                    is_expected = self._was_suspended and isinstance(error, NodeFailed) and error.__cause__ is None
+                    if reported != str(error) and not is_expected:
                         reported = str(error)
                         _log.error("cannot campaign in %s, and will keep trying: %s", self._options.label, error)
                     self._refusal = error
