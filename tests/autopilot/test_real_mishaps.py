@@ -109,3 +109,12 @@ def test_founder_advises_no_recovery_while_the_others_still_open_their_logs(flee
     finally:
         released.set()
     fleet.wait_ready("abc")
+
+
+def test_process_that_only_shares_a_node_knows_its_address(fleet):
+    fleet.run("a", shared=True, size=1)
+    place = {"listen": f"0.0.0.0:{fleet.port}", "insecure": True, "data_dir": fleet.folder / "a"}
+    with quorate.Node(peers=f"{NAME}:{fleet.port}", shared=True, **place) as other:
+        other.wait_ready(PATIENCE)
+        assert not other.running
+        assert other.address == fleet.address("a")

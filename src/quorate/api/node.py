@@ -182,6 +182,8 @@ class Node:
     @property
     def address(self) -> str:
         """The address at which others reach this node. For port 0 it has the port that the system chose."""
+        if self._sharing is not None and not self._native.is_live:
+            return self._native.shared_address()
         return self._native.address
 
     @property

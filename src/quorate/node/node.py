@@ -441,6 +441,10 @@ class NativeNode:
         """The address at which other nodes find this one."""
         return str(self.first_members[self.id][1])
 
+    def shared_address(self) -> str:
+        """Return `address` while another process may run this node."""
+        return self.address
+
     @property
     def running(self) -> bool:
         """Whether the thread runs."""

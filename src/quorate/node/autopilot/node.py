@@ -20,7 +20,7 @@ from quorate.config import RaftConfig
 from quorate.engine.secret import read_secret
 from quorate.errors import ConfigError, NodeFailed, NoQuorum, QuorateError
 from quorate.node.autopilot import files
-from quorate.node.autopilot.documents import RANDOM_IDS, TOPIC, Record
+from quorate.node.autopilot.documents import RANDOM_IDS, TOPIC, Card, Record
 from quorate.node.autopilot.founding import first_voters
 from quorate.node.autopilot.network import read_card
 from quorate.node.autopilot.pilot import Phase, new_record
@@ -224,6 +224,18 @@ class PeerNode(NativeNode):
         """The address that this node announces, or, until it knows that, the one on which it listens."""
         return (self._runner and self._runner.pilot.survey.own_address) or self.settings.advertise or super().address
 
+    def shared_address(self) -> str:
+        """See `NativeNode`. Only the process that runs the node finds its address, so this asks that process."""
+        card = self._shared_card()
+        return card.address if card is not None and card.address else self.address
+
+    def _shared_card(self) -> Card | None:
+        """Return the card of this node from the process that runs it, or None if none answers."""
+        try:
+            return read_card(f"unix:{self._beside}", read_secret(self._secret_path))
+        except (QuorateError, OSError):
+            return None
+
     @property
     def is_live(self) -> bool:
         """See `NativeNode`."""
@@ -240,10 +252,8 @@ class PeerNode(NativeNode):
             return str(self.bulletin.topics[TOPIC]["waits_for"]) if TOPIC in self.bulletin.topics else "its start"
         if self._beside is None:
             return ""  # a request raises why it does not run
-        try:  # another process runs the shared node
-            return read_card(f"unix:{self._beside}", read_secret(self._secret_path)).waits_for
-        except (QuorateError, OSError):
-            return "a process to run it"
+        card = self._shared_card()
+        return "a process to run it" if card is None else card.waits_for
 
     def wait_ready(self, timeout: float = 10.0) -> None:
         """Wait until this node has caught up, and no vote is due to it. Raises NoQuorum with what it waits for."""
