@@ -79,6 +79,7 @@ int request_query(const void *bytes, size_t length, query *out) {
     case QUERY_CLIENTS: out->limit = take_u32(&input); break;
     case QUERY_BACKUP: out->offset = take_u64(&input); break;
     case QUERY_DIGEST: out->index = take_u64(&input); break;
+    case QUERY_EXPIRIES:
     case QUERY_PERMIT_NAMES:
         out->limit = take_u32(&input);
         out->start = take_name(&input, 0, KEY_BYTES_MAX);

@@ -26,7 +26,9 @@ enum query_what {
     QUERY_BACKUP = 8,      /* u64 offset: the next piece of a snapshot of the store; 0 begins one */
     /* U32 limit (0: none), start, end: the permits that have a holder or a waiter. */
     QUERY_PERMIT_NAMES = 9,
-    QUERY_DIGEST = 10 /* u64 index: begins or continues the hash of the store at that index */
+    QUERY_DIGEST = 10, /* u64 index: begins or continues the hash of the store at that index */
+    /* U32 limit, start, end: when the first keys of the range expire. */
+    QUERY_EXPIRIES = 11
 };
 
 enum { WATCH_SPACES_ALL = 3, CLIENT_HELLO_VERSION = 1, CLIENT_NONCE = 16, CLUSTER_ID = 16, ASK_HEAD = 13 };

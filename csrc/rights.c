@@ -74,6 +74,7 @@ int rights_of_query(rights_check *check, const void *body, size_t length) {
     switch (request.what) {
     case QUERY_KEY:
     case QUERY_PERMIT: return may_use(check, 0, request.start);
+    case QUERY_EXPIRIES:
     case QUERY_PERMIT_NAMES:
     case QUERY_RANGE:
     case QUERY_COUNT: return may_use_range(check, 0, request.start, request.end);

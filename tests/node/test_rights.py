@@ -239,6 +239,15 @@ def test_names_of_held_locks_are_listed_within_the_grant(client: Callable[[str],
             run(backend.permit_names(b"", b"", 1, 60))
 
 
+def test_expiries_are_read_within_the_grant(client: Callable[[str], quorate.Client]) -> None:
+    billing = client("billing")
+    billing.put(b"billing/\xff", b"")
+    assert run(billing._core.expiries([b"billing/\xff"], False, 60)) == {b"billing/\xff": None}
+    billing.delete(b"billing/\xff")
+    with pytest.raises(AccessDenied):
+        run(billing._core.expiries([b"billing/a", b"other"], False, 60))
+
+
 def test_grant_reads_its_own_bytes_and_not_those_of_others(client: Callable[[str], quorate.Client]) -> None:
     shop = client("shop")
     backend: Any = shop._core.backend

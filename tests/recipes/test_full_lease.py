@@ -34,7 +34,8 @@ def check_process(opening: str, ending: str, observer: quorate.Client, **options
     assert (done.returncode, done.stderr) == (-9 if ending == "kill" else 0, "")
     if observer.capabilities.same_host_exit:
         assert observer.lock("ordinary").acquire(15)
-    assert [len(observer.lock(name).holders()) for name in ("full", "limited", "election")] == [1, 1, 1]
+    for name in ("full", "limited", "election"):
+        assert [holder.full_lease for holder in observer.lock(name).holders()] == [True]
     assert observer.get("key") is not None
 
 

@@ -37,7 +37,7 @@ from quorate.recipes.release_queue import ReleaseQueue
 from quorate.recipes.spare_sessions import SpareSessions
 from quorate.store import KeyValue, commands
 from quorate.store._store import decode_parts
-from quorate.store.views import Result, ResultFlag
+from quorate.store.views import Expiry, Result, ResultFlag
 
 __all__ = ["TIMEOUT", "Committed", "Core", "Found", "TransactionParts"]
 
@@ -371,6 +371,11 @@ class Core:
         """Count the keys of a range."""
         first, last = range_of(start, end, prefix, self.prefix)
         return (yield from self.backend.count(first, last, _is_local(consistency), self.seconds(timeout)))
+
+    def expiries(self, keys: list[bytes], local: bool, timeout: float | None) -> Flow[dict[bytes, Expiry | None]]:
+        """Ask when the keys of a listing expire. See :meth:`quorate.client.backend.Backend.expiries`."""
+        expiries = yield from self.backend.expiries([self.prefix + key for key in keys], local, self.seconds(timeout))
+        return {key.removeprefix(self.prefix): expiry for key, expiry in expiries.items()}
 
     def ready(self, timeout: float | None) -> Flow[None]:
         """Wait until the cluster answers and has a quorum."""

@@ -64,6 +64,7 @@ class ServiceBackend:
         self.barrier = reads.barrier
         self.session_view = reads.session_view
         self.permit = reads.permit
+        self.expiries = reads.expiries
         self.permit_names = reads.permit_names
 
         writes = Writes(link, sessions)

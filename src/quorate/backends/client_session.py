@@ -76,7 +76,14 @@ class ServiceSession:
     """
 
     def __init__(
-        self, link: Link, layout: Layout, ttl: float, label: str, use: Use, report: Callable[[int, str], None]
+        self,
+        link: Link,
+        layout: Layout,
+        ttl: float,
+        label: str,
+        use: Use,
+        report: Callable[[int, str], None],
+        full_lease: bool,
     ) -> None:
         self.id: Final = next(_ids)
         self.state = "opening"
@@ -90,6 +97,7 @@ class ServiceSession:
         self._report = report
         self._ttl = ttl
         self._label = label
+        self._full_lease = full_lease
         self._use = use
         self._is_active = False
         self._activated: Reply[None] = Reply()
@@ -240,7 +248,9 @@ class ServiceSession:
         weakref.finalize(self, lambda: _end_soon(background, session)).atexit = False
         self._ttl = session.ttl
         sentinel = None if self._use is Use.READING else self._layout.sentinel(session.id)
-        self.executor = executor = Executor(Transactions(session, sentinel, self._label), self._layout)
+        self.executor = executor = Executor(
+            Transactions(session, sentinel, self._label, self._full_lease), self._layout
+        )
         if self.state != "opening":  # the session was closed meanwhile
             executor.transactions.loss = self.loss
             session.close()

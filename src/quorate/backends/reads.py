@@ -18,7 +18,7 @@ from quorate.client.backend import Rows
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
 from quorate.store import KeyValue
-from quorate.store.views import Permit, SessionView
+from quorate.store.views import FULL_LEASE_SUFFIX, Expiry, Permit, SessionView
 
 __all__ = ["Reads"]
 
@@ -79,13 +79,18 @@ class Reads:
         floor = self._floor.revision
         return max((yield from self._read(lambda session: session.get((), fresh=True), timeout)).revision, floor)
 
+    def expiries(self, keys: Sequence[bytes], local: bool, timeout: float) -> Flow[dict[bytes, Expiry | None]]:
+        return dict.fromkeys(keys)  # only nodes have keys with a time to live
+        yield
+
     def session_view(self, session: int, timeout: float) -> Flow[SessionView | None]:
         key = self._layout.sentinel(session)
         (sentinel,) = (yield from self._read(lambda reader: reader.get([key], fresh=True), timeout)).rows
         if not sentinel.exists:
             return None
         number, ttl_ms, label = sentinel.value.split(b" ", 2)
-        return SessionView(session, int(float(ttl_ms)), 0, int(number), 0, b"", label)
+        nonce = FULL_LEASE_SUFFIX if ttl_ms.startswith(b"+") else b""
+        return SessionView(session, int(float(ttl_ms)), 0, int(number), 0, nonce, label)
 
     def permit(self, name: bytes, limit: int, timeout: float) -> Flow[Permit | None]:
         directory, until = self._layout.directory(name), time.monotonic() + timeout

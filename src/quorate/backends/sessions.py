@@ -62,8 +62,10 @@ class Sessions:
         # All open sessions by id. A session without other references ends.
         self._open: weakref.WeakValueDictionary[int, ServiceSession] = weakref.WeakValueDictionary()
 
-    def _new(self, ttl: float, label: str, use: Use) -> ServiceSession:
-        client_session = ServiceSession(self._link, self._layout, ttl, label or self._label, use, self._handle_event)
+    def _new(self, ttl: float, label: str, use: Use, full_lease: bool) -> ServiceSession:
+        client_session = ServiceSession(
+            self._link, self._layout, ttl, label or self._label, use, self._handle_event, full_lease
+        )
         self._open[client_session.id] = client_session
         self._link.check_open()  # close() may have run in between, without seeing this session
         return client_session
@@ -91,9 +93,9 @@ class Sessions:
 
     # Sessions of callers
 
-    def open_session(self, ttl: float, label: str, timeout: float) -> Flow[ClientSession]:
+    def open_session(self, ttl: float, label: str, timeout: float, *, full_lease: bool = False) -> Flow[ClientSession]:
         self._link.check_open()
-        client_session = self._new(ttl, label, Use.PRIVATE).activate()
+        client_session = self._new(ttl, label, Use.PRIVATE, full_lease).activate()
         try:
             yield client_session.opening.within(timeout)
         except BaseException as error:
@@ -108,7 +110,7 @@ class Sessions:
         return client_session
 
     def open_full_lease(self, ttl: float, label: str, timeout: float) -> Flow[ClientSession]:
-        client_session = yield from self.open_session(ttl, label, timeout)
+        client_session = yield from self.open_session(ttl, label, timeout, full_lease=True)
         full_leases.keep(self, client_session)
         return client_session
 
@@ -147,7 +149,7 @@ class Sessions:
             self._link.check_open()
             client_session = pool.get(ttl)
             if client_session is None or not client_session.is_usable:
-                client_session = pool[ttl] = self._new(ttl, "", use)
+                client_session = pool[ttl] = self._new(ttl, "", use, full_lease=pool is self._full_leases)
             return client_session
 
     def refusal(self, client_session: ClientSession) -> QuorateError | None:

@@ -31,11 +31,12 @@ class Transactions:
     time of ``time.monotonic()`` after which a failed request is not repeated.
     """
 
-    def __init__(self, session: Session, sentinel: bytes | None, label: str) -> None:
+    def __init__(self, session: Session, sentinel: bytes | None, label: str, full_lease: bool) -> None:
         self.session: Final = session
         self.loss: str | None = None  # why the client has given up the session; no request is sent after that
         self._sentinel = KeyRow(sentinel or b"")
-        self._description = b"%d %s" % (session.ttl * 1000, label.encode())
+        # A plus sign marks a full lease, because earlier releases read the same number and label with it.
+        self._description = b"%s%d %s" % (b"+" if full_lease else b"", session.ttl * 1000, label.encode())
         self._number = 0  # the number of the latest transaction
         self._conflicts = 0  # refused transactions since the last committed one
 

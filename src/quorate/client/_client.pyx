@@ -40,7 +40,7 @@ from quorate.errors import (
     NotHappened,
 )
 from quorate.node._node import own_birth
-from quorate.store.views import Status
+from quorate.store.views import FULL_LEASE_MARK, Status
 
 
 cdef extern from "<poll.h>" nogil:

@@ -17,7 +17,7 @@ from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Answer, Flow
 from quorate.errors import QuorateError
 from quorate.store import KeyValue, Reader
-from quorate.store.views import Acquisition, Permit, Result, SessionView, WatchEvent
+from quorate.store.views import Acquisition, Expiry, Permit, Result, SessionView, WatchEvent
 
 if TYPE_CHECKING:
     from quorate.engine._engine import ClientSession as NativeSession
@@ -171,6 +171,9 @@ class Backend(Protocol):
 
     def barrier(self, timeout: float) -> Flow[int]:
         """Return a revision that contains everything that was acknowledged before the call, to any client."""
+
+    def expiries(self, keys: Sequence[bytes], local: bool, timeout: float) -> Flow[dict[bytes, Expiry | None]]:
+        """Return when these sorted keys expire; None for a key without a time to live. A deleted key may be missing."""
 
     def session_view(self, session: int, timeout: float) -> Flow[SessionView | None]:
         """Describe an open session."""

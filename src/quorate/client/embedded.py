@@ -181,9 +181,9 @@ class EmbeddedBackend(NativeBackend):
 
     def _anonymous_session(self, ttl: float, label: bytes, timeout: float) -> ClientSession:
         with lazy_import():
-            from quorate.client._client import unmarked_session
+            from quorate.client._client import full_lease_session
 
-        return unmarked_session(self._engine(), ttl, label, timeout)
+        return full_lease_session(self._engine(), ttl, label, timeout)
 
     # The cluster
 

@@ -6,6 +6,7 @@ the answers.
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import os
 import sys
@@ -44,7 +45,7 @@ from quorate.errors import (
 from quorate.limits import VALUE_BYTES_MAX
 from quorate.node.membership import Manager
 from quorate.store import Reader, _store, commands
-from quorate.store.views import Acquisition, Limit, Permit, Result, ResultFlag, SessionEnd, SessionView, Status
+from quorate.store.views import Acquisition, Expiry, Limit, Permit, Result, ResultFlag, SessionEnd, SessionView, Status
 
 __all__ = ["NativeBackend", "own_label"]
 
@@ -345,6 +346,22 @@ class NativeBackend(BaseBackend):
         """See :class:`~quorate.client.backend.Backend`."""
         body = messages.count_query(start, end, local=local)
         return (yield from self._read(Kind.QUERY, body, _store.decode_count, timeout))[1]
+
+    def expiries(self, keys: Sequence[bytes], local: bool, timeout: float) -> Flow[dict[bytes, Expiry | None]]:
+        """See :class:`~quorate.client.backend.Backend`."""
+        expiries: dict[bytes, Expiry | None] = {}
+        done = 0
+        while done < len(keys):
+            body = messages.expiries_query(keys[done], messages.prefix_end(keys[-1]), len(keys) - done, local=local)
+            try:
+                page = yield from self._read(Kind.QUERY, body, messages.decode_expiries, timeout)
+            except InvalidArgument:
+                raise Unsupported("a node runs an older version, which does not report when keys expire") from None
+            if not page:
+                break
+            expiries |= page
+            done = bisect.bisect_right(keys, max(page))
+        return {key: expiries[key] for key in keys if key in expiries}
 
     def session_view(self, session: int, timeout: float) -> Flow[SessionView | None]:
         """See :class:`~quorate.client.backend.Backend`."""

@@ -57,10 +57,10 @@ cdef str describe_endpoint_error(const EndpointError *error):
     return "connecting" if error.kind == ERROR_UNTRIED else "connected"
 
 
-def unmarked_session(node, double ttl, bytes label not None, double timeout):
+def full_lease_session(node, double ttl, bytes label not None, double timeout):
     """Open a session on a node in this process, without the mark by which other nodes end it when the process exits."""
     cdef RequestQueue queue = node.request_queue()
-    return client_session_open(node, queue.mail, queue.poll, queue.ended, node.describe, ttl, label, None, timeout, 0)
+    return client_session_open(node, queue.mail, queue.poll, queue.ended, node.describe, ttl, label, None, timeout, FULL_LEASE_MARK)
 
 
 @cython.final
@@ -85,6 +85,7 @@ cdef class NativeClient:
     cdef object closing_thread  # its id, during close()
     cdef bint closed
     cdef bint forked
+    cdef uint64_t session_mark  # for the nonces of its sessions; 0: none
     cdef object __weakref__
     cdef readonly tuple addresses
     cdef readonly str label
@@ -119,6 +120,7 @@ cdef class NativeClient:
         if secret is not None:
             loop.secret = tls_secret_retain(secret.native)
         birth = 0 if anonymous else own_birth()
+        self.session_mark = FULL_LEASE_MARK if anonymous else 0
         hello = (bytes([CLIENT_VERSION]) + (cluster or bytes(16)) + nonce + os.getpid().to_bytes(4, "little")
                  + birth.to_bytes(8, "little") + bytes([len(encoded_label)]) + encoded_label)
         loop.hello.resize(len(hello))
@@ -397,7 +399,9 @@ cdef class NativeClient:
         if self.secret is not None and self.secret.name is not None:
             # Nodes let only the same user continue the session.
             label = (self.secret.name.encode() + b"@" + label)[:limits.LABEL_BYTES_MAX]
-        return client_session_open(self, loop.mail, loop.poll, &loop.ended, self.describe, ttl, label, margin, timeout, 0)
+        return client_session_open(
+            self, loop.mail, loop.poll, &loop.ended, self.describe, ttl, label, margin, timeout, self.session_mark
+        )
 
     def request_queue(self):
         """Return the request queue, for native code that adds requests itself."""

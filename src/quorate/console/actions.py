@@ -17,7 +17,7 @@ from quorate.app.admin.state import Document, address_of
 from quorate.app.values.json import parse_word
 from quorate.app.workflows.operations.control import RunControl
 from quorate.console.apps import Apps
-from quorate.console.coordination import inside
+from quorate.console.coordination import has_full_lease, inside
 from quorate.console.display import link, text
 from quorate.console.folding import tally
 from quorate.console.query import Query
@@ -102,15 +102,7 @@ async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
             await check_may_change((await apps.get(query["app"])).admin, "resume")
             return await _plan_resume_from(apps, query)
         case "release":
-            name, token = query.binary("name"), query.integer("grant")
-            return Action(
-                f"Release {query.get('namespace', '')}{text(name)} from the holder with token {token}",
-                "The next waiter gets it at once. The holder goes on until it notices, so only resources that check "
-                "the fencing token are safe. If its process has ended, it may hold a full lease for something that "
-                "still runs, such as a database.",
-                link("coordination", namespace=query.get("namespace")),
-                lambda: inside(client, query).lock(name).force_release("released in the console", token),
-            )
+            return await _plan_release(inside(client, query), query)
         case "transfer":
             return Action(
                 f"Transfer the leadership to {query['member']}",
@@ -119,6 +111,27 @@ async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
                 lambda: client.transfer_leadership(query["member"]),
             )
     raise InvalidArgument(f"unknown action {query['action']!r}: use the buttons on the pages")
+
+
+async def _plan_release(client: Client, query: Query) -> Action:
+    name, token = query.binary("name"), query.integer("grant")
+    subject = f"{query.get('namespace', '')}{text(name)}"
+    if await has_full_lease(client, name, token):
+        title = f"Break the full lease on {subject} of the holder with token {token}"
+        consequence = (
+            "The holder relies on others waiting for its whole lease, even after its process has ended, because what "
+            "it protects may still run, such as a database. This breaks that promise: the next waiter does not wait "
+            "for the lease. First make sure that the protected work has stopped, or that it checks the fencing token. "
+            "If the process has ended, you can instead wait until the lease passes."
+        )
+    else:
+        title = f"Release {subject} from the holder with token {token}"
+        consequence = (
+            "The next waiter gets it at once. The holder goes on until it notices, so only resources that check the "
+            "fencing token are safe. A holder that runs Quorate 0.8 may have a full lease without saying so."
+        )
+    back = link("coordination", namespace=query.get("namespace"))
+    return Action(title, consequence, back, lambda: client.lock(name).force_release("released in the console", token))
 
 
 def _plan_for_queue(apps: Apps, query: Query) -> Action:

@@ -11,7 +11,7 @@ from urllib.parse import unquote_to_bytes
 
 from quorate.aio import Client
 from quorate.app.admin.state import Document
-from quorate.client.keys import prefix_end, range_of
+from quorate.client.keys import name_of, prefix_end, range_of
 from quorate.console.objects import describe_object
 from quorate.console.query import Query
 from quorate.errors import AccessDenied, Rejected, Unsupported
@@ -20,7 +20,7 @@ from quorate.recipes.inspection import claims
 from quorate.store import KeyValue
 from quorate.store.views import PermitKind
 
-__all__ = ["inside", "read_coordination"]
+__all__ = ["has_full_lease", "inside", "read_coordination"]
 
 PAGE_ROWS: Final = 20
 CLAIMS_MAX: Final = 10
@@ -50,6 +50,15 @@ async def read_coordination(client: Client, query: Query) -> Document:
     starts = {name: query.binary(name) if name in query else b"" for name in readers}
     sections = await asyncio.gather(*(_section(read(client, prefix, starts[name])) for name, read in readers.items()))
     return dict(zip(readers, sections, strict=True))
+
+
+async def has_full_lease(client: Client, name: bytes, token: int) -> bool:
+    """Return whether a holder that the page shows is known to have a full lease."""
+    core = client._core
+    holders = await client._runner.run(
+        claims(core, name_of(name, core.prefix), core.timeout, CLAIMS_MAX, waiters=False)
+    )
+    return any(holder.full_lease for holder in holders if holder.token == token)
 
 
 async def _section(reading: Awaitable[Document]) -> Document:
@@ -119,6 +128,10 @@ async def _keys(client: Client, prefix: bytes, start: bytes) -> Document:
     for first, end in spans:
         if not end or start < end:
             keys += await client.range(max(first, start), end, limit=PAGE_ROWS + 1)
+    try:
+        expiries = await client._runner.run(client._core.expiries([row.key for row in keys[:PAGE_ROWS]], False, None))
+    except Unsupported:
+        expiries = None
     rows = [
         {
             "key": row.key, "size": len(row.value), "revision": row.mod_revision, "session": row.session,
@@ -126,4 +139,4 @@ async def _keys(client: Client, prefix: bytes, start: bytes) -> Document:
         }
         for row in keys[:PAGE_ROWS]
     ]  # fmt: skip
-    return {"rows": rows, "next": keys[PAGE_ROWS].key if keys[PAGE_ROWS:] else None}
+    return {"rows": rows, "expiries": expiries, "next": keys[PAGE_ROWS].key if keys[PAGE_ROWS:] else None}

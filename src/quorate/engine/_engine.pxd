@@ -574,7 +574,7 @@ cdef class ClientSession:
     cdef PendingReply send(self, Request *request, double timeout)
 
 
-# `margin`: seconds or None; `timeout`: for opening it; `process_mark`: nonzero if the session ends when this process exits.
+# `margin`: seconds or None; `timeout`: for opening it; `process_mark`: of a process whose exit ends it, FULL_LEASE_MARK or 0.
 cdef ClientSession client_session_open(
     object engine, mailbox *mail, poller *poll, const int *ended, object describe, double ttl, bytes label,
     object margin, double timeout, uint64_t process_mark,

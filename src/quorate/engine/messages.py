@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from quorate.errors import InvalidArgument
 from quorate.limits import KEY_BYTES_MAX
-from quorate.store.views import EventKind
+from quorate.store.views import EventKind, Expiry
 
 __all__ = [
     "ClientUse",
@@ -28,12 +28,14 @@ __all__ = [
     "decode_clients",
     "decode_count",
     "decode_digest",
+    "decode_expiries",
     "decode_key",
     "decode_permit_names",
     "decode_range",
     "decode_status",
     "decode_watch",
     "digest_query",
+    "expiries_query",
     "key_query",
     "permit_names_query",
     "permit_query",
@@ -156,6 +158,11 @@ def decode_digest(data: bytes) -> tuple[DigestState, int]:
 def permit_names_query(start: bytes, end: bytes, limit: int) -> bytes:
     """Read the names in a range that have a holder or a waiter, at most ``limit`` (0: all that one answer covers)."""
     return _query(9, False, 0) + struct.pack("<I", limit) + _name(start) + _name(end)
+
+
+def expiries_query(start: bytes, end: bytes, limit: int, *, local: bool = False) -> bytes:
+    """Ask when the first keys of a range expire. The node may answer for fewer than ``limit``."""
+    return _query(11, local, 0) + struct.pack("<I", limit) + _name(start) + _name(end)
 
 
 def watch_request(
@@ -283,6 +290,14 @@ def decode_permit_names(data: bytes) -> tuple[list[bytes], bytes]:
     cursor = _Cursor(data)
     _, count = cursor.take("<QI")
     return [cursor.bytes("<H") for _ in range(count)], cursor.bytes("<H")
+
+
+def decode_expiries(data: bytes) -> dict[bytes, Expiry | None]:
+    """Return the expiry of each key, or None for a key without a time to live."""
+    cursor = _Cursor(data)
+    _, count = cursor.take("<QI")
+    rows = [(cursor.bytes("<H"), cursor.take("<QQ")) for _ in range(count)]
+    return {key: Expiry(ttl_ms / 1000, left_ms / 1000) if ttl_ms else None for key, (ttl_ms, left_ms) in rows}
 
 
 def decode_watch(data: bytes) -> WatchAnswer:

@@ -21,6 +21,7 @@ cdef extern from "request.h" nogil:
         QUERY_BACKUP
         QUERY_PERMIT_NAMES
         QUERY_DIGEST
+        QUERY_EXPIRIES
     ctypedef struct ask_frame:
         uint64_t id
         uint32_t patience_ms

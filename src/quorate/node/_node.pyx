@@ -219,6 +219,7 @@ from quorate.store._store cimport (
     put_row,
     read_acquisition,
     read_count,
+    read_expiries,
     read_key,
     read_permit,
     read_permit_names,

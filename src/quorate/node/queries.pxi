@@ -18,6 +18,7 @@ cdef enum:
     EVENT_SCAN_COST = 48            # of one event, in these bytes
     WAITERS_PER_SWEEP = 1024
     PERMITS_SCANNED_MAX = 2048      # by one request for their names
+    EXPIRIES_PER_ANSWER = 1000      # with the longest keys, they are still below ROW_BYTES_PER_ANSWER
     CLIENTS_PER_ANSWER = 1000
     CLIENT_RANK_COST = 64           # of one client, in bytes of answers
 
@@ -59,6 +60,11 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
         short = read_session(version, decoded.session, out) < 0
     elif decoded.what == QUERY_ACQUISITION:
         short = read_acquisition(version, decoded.session, decoded.acquisition, out) < 0
+    elif decoded.what == QUERY_EXPIRIES:
+        short = read_expiries(
+            version, decoded.start, decoded.end, min(decoded.limit, <uint32_t>EXPIRIES_PER_ANSWER),
+            &loop.key_ages.checkpoints, clock_microseconds() // 1000, out,
+        ) < 0
     else:
         short = read_permit(version, decoded.start, min(decoded.limit, <uint32_t>EVENTS_SCANNED_MAX), out) < 0
     forest_unpin(store.trees, ticket)

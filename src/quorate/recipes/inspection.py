@@ -15,7 +15,7 @@ from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.options import PermitOptions
 from quorate.recipes.permits import wall_ms
 from quorate.store import commands
-from quorate.store.views import Status
+from quorate.store.views import SessionView, Status
 
 __all__ = ["AsyncInspection", "Claim", "claims", "force_release", "refusal"]
 
@@ -33,7 +33,7 @@ class Claim:
 
     ``session`` owns the place, and ``label`` describes its client. ``token`` is 0 for a waiter. ``since`` is the time
     of the grant or of the request, by the clock of a client. ``units`` is the part of the capacity, and ``value`` the
-    value of a leader.
+    value of a leader. ``full_lease`` says that the place outlives its process; clients up to 0.8 do not report that.
     """
 
     session: int
@@ -43,6 +43,7 @@ class Claim:
     waiting: bool
     units: int = 1
     value: bytes = b""
+    full_lease: bool = False
 
     def __str__(self) -> str:
         client = f"{self.label!r}, session {self.session}" if self.label else f"session {self.session}"
@@ -54,17 +55,20 @@ def claims(
 ) -> Flow[list[Claim]]:
     """Return up to ``limit`` holders, then waiters in their order. The answer is linearizable."""
     permit = yield from context.backend.permit(name, limit, timeout)
-    labels: dict[int, str] = {}
+    sessions: dict[int, SessionView | None] = {}
     result: list[Claim] = []
     for place in () if permit is None else permit.queue:
         if not (place.token or waiters):
             break
-        if place.session not in labels:
-            session = yield from context.backend.session_view(place.session, timeout)
-            labels[place.session] = "" if session is None else session.label.decode(errors="replace")
+        if place.session not in sessions:
+            sessions[place.session] = yield from context.backend.session_view(place.session, timeout)
+        session = sessions[place.session]
+        label = "" if session is None else session.label.decode(errors="replace")
+        full_lease = session is not None and session.full_lease
         since = datetime.fromtimestamp(min(place.since_ms, TIME_MAX_MS) / 1000, timezone.utc)
-        label = labels[place.session]
-        result.append(Claim(place.session, label, place.token, since, not place.token, place.units, place.value))
+        result.append(
+            Claim(place.session, label, place.token, since, not place.token, place.units, place.value, full_lease)
+        )
     return result
 
 

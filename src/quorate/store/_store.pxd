@@ -630,6 +630,10 @@ cdef int ages_record(vector[Checkpoint] *ages, uint64_t revision, int64_t now_ms
 cdef int ages_encode(const vector[Checkpoint] *ages, int64_t now_ms, vector[uint8_t] *out) except -1 nogil
 # Adds encoded checkpoints, unless they are out of order. Returns whether a revision has become older. Round the time up.
 cdef int ages_merge(vector[Checkpoint] *ages, const uint8_t *encoded, size_t length, int64_t now_ms) except -1 nogil
+# Like the reads of read.pxi: u64 revision, u32 count, and for the first `limit` keys u16 and key, u64 ttl_ms (0: none), left_ms.
+cdef int read_expiries(
+    const tree_version *version, view start, view end, uint32_t limit, const vector[Checkpoint] *ages, int64_t now_ms, sink *out
+) noexcept nogil
 
 # key_deadlines.pxi: when keys expire, by the leader's clock. Not replicated either.
 

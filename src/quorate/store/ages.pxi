@@ -100,3 +100,30 @@ cdef int ages_merge(vector[Checkpoint] *ages, const uint8_t *encoded, size_t len
             ages.push_back(point)
     thin_out(ages, now_ms)
     return 1
+
+
+cdef int read_expiries(
+    const tree_version *version, view start, view end, uint32_t limit, const vector[Checkpoint] *ages, int64_t now_ms, sink *out
+) noexcept nogil:
+    cdef tree_cursor cursor
+    cdef const item *row
+    cdef int64_t ttl_ms, age_ms
+    cdef uint32_t count = 0
+    cdef size_t count_offset = out.length + 8
+    if sink_u64(out, version.revision) < 0 or sink_u32(out, 0) < 0:
+        return -1
+    tree_seek(&cursor, version.roots[<int> KEYS], start.bytes, start.length)
+    while count < limit:
+        row = tree_at(&cursor)
+        if row == NULL or (end.length and tree_compare(item_key(row), row.key_length, end.bytes, end.length) >= 0):
+            break
+        ttl_ms = age_ms = 0
+        if item_has_ttl(row):
+            ttl_ms = <int64_t> item_ttl_ms(row)
+            age_ms = max(now_ms - written_at(ages, item_ttl_since(row), now_ms), <int64_t> 0)  # checkpoints are rounded up
+        if put_row_name(out, row) < 0 or sink_u64(out, ttl_ms) < 0 or sink_u64(out, ttl_ms - min(age_ms, ttl_ms)) < 0:
+            return -1
+        count += 1
+        tree_next(&cursor)
+    store_le32(out.bytes + count_offset, count)
+    return 0

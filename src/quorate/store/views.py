@@ -13,9 +13,12 @@ from typing import Final
 from quorate.errors import InvalidArgument
 
 __all__ = [
+    "FULL_LEASE_MARK",
+    "FULL_LEASE_SUFFIX",
     "RWLOCK_CAPACITY",
     "Acquisition",
     "EventKind",
+    "Expiry",
     "Limit",
     "Permit",
     "PermitKind",
@@ -29,6 +32,9 @@ __all__ = [
 
 RWLOCK_CAPACITY = 0x7FFFFFFF
 """Capacity of a read-write lock: a reader needs one unit, a writer all of them."""
+FULL_LEASE_SUFFIX: Final = b"outlives"
+"""Ends the nonce of a session with a full lease, in place of the mark of a process. Only listings look at it."""
+FULL_LEASE_MARK: Final = int.from_bytes(FULL_LEASE_SUFFIX, "little")
 
 
 class Status(IntEnum):
@@ -240,3 +246,16 @@ class SessionView:
     """The client has every result up to this one."""
     nonce: bytes
     label: bytes
+
+    @property
+    def full_lease(self) -> bool:
+        """Whether the session is known to have a full lease. Clients up to 0.8 do not say so."""
+        return self.nonce.endswith(FULL_LEASE_SUFFIX)
+
+
+@dataclass(frozen=True)
+class Expiry:
+    """The time to live of a key, and a node's estimate of how much of it remains, both in seconds."""
+
+    ttl: float
+    remaining: float

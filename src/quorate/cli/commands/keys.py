@@ -7,19 +7,23 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import shutil
 import sys
 from typing import Any, Final
 
 import click
 
+from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.api.watch import Event
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY, Seconds
 from quorate.cli.output.formats import document, print_json, readable
 from quorate.cli.output.tables import aligned
+from quorate.errors import Unsupported
 from quorate.store import KeyValue
+from quorate.store.views import Expiry
 
 __all__ = ["delete", "get", "put", "range_", "watch"]
 
@@ -37,13 +41,23 @@ def _consistency(local: bool) -> Any:
     return "local" if local else "linearizable"
 
 
-def _entry_json(entry: KeyValue, *, value: bool = True) -> dict[str, Any]:
+def _expiries(client: Client, entries: list[KeyValue], local: bool, timeout: float) -> dict[bytes, Expiry | None]:
+    try:
+        return client._runner.run(client._core.expiries([entry.key for entry in entries], local, timeout))
+    except Unsupported as error:
+        if sys.stderr.isatty():  # cron would mail this note for every run of a script
+            click.echo(f"note: {error}", err=True)
+        return {}
+
+
+def _entry_json(entry: KeyValue, expiry: Expiry | None, *, value: bool = True) -> dict[str, Any]:
     fields = document(key=entry.key, **({"value": entry.value} if value else {}))
     return fields | {
         "create_revision": entry.create_revision,
         "mod_revision": entry.mod_revision,
         "version": entry.version,
         "session": entry.session,
+        **({"ttl": expiry.ttl, "expires_in": expiry.remaining} if expiry else {}),
     }
 
 
@@ -58,11 +72,11 @@ def get(key: bytes, local: bool, url: str | None, timeout: float, as_json: bool)
     """
     with connect(url) as client:
         entry = client.get(key, consistency=_consistency(local), timeout=timeout)
-    if entry is None:
-        raise click.ClickException(f"no such key: '{readable(key)}'")
-    if as_json:
-        print_json(_entry_json(entry))
-        return
+        if entry is None:
+            raise click.ClickException(f"no such key: '{readable(key)}'")
+        if as_json:
+            print_json(_entry_json(entry, _expiries(client, [entry], local, timeout).get(key)))
+            return
     out = sys.stdout.buffer
     out.write(entry.value)
     if sys.stdout.isatty() and not entry.value.endswith(b"\n"):
@@ -95,7 +109,7 @@ def put(
     """Set KEY to VALUE and print the revision.
 
     Without VALUE, the value is read from standard input, which must not be empty. `quorate put KEY ''` stores an empty
-    value.
+    value. Without --ttl, a key that had a time to live becomes permanent.
 
     Exit codes: 0 stored durably on a majority; 1 --if-revision does not match, the write failed, or its outcome is
     unknown (the message says which).
@@ -200,18 +214,22 @@ def range_(
             print_json({"count": number}) if as_json else click.echo(number)
             return
         entries = client.range(**bounds, limit=limit, consistency=_consistency(local), timeout=timeout)
+        expiries = _expiries(client, entries, local, timeout)
     if as_json:
-        keys = [_entry_json(entry, value=not keys_only) for entry in entries]
+        keys = [_entry_json(entry, expiries.get(entry.key), value=not keys_only) for entry in entries]
         print_json({"revision": entries.revision, "more": entries.more, "keys": keys})
         return
-    header = ["key", *([] if keys_only else ["value"]), "revision", "version"]
-    width = _value_width(entries) if sys.stdout.isatty() else VALUE_WIDTH
+    has_expiries = any(expiries.values())
+    numbers = ["revision", "version", *(["expires in"] if has_expiries else [])]
+    header = ["key", *([] if keys_only else ["value"]), *numbers]
+    width = _value_width(entries, numbers) if sys.stdout.isatty() else VALUE_WIDTH
     rows = [
         [
             readable(entry.key),
             *([] if keys_only else [_shortened(entry.value, width)]),
             str(entry.mod_revision),
             str(entry.version),
+            *([_time_left(expiries.get(entry.key))] if has_expiries else []),
         ]
         for entry in entries
     ]
@@ -221,10 +239,14 @@ def range_(
         click.echo(f"only the first {subject} shown; raise --limit to see more")
 
 
-def _value_width(entries: list[KeyValue]) -> int:
+def _time_left(expiry: Expiry | None) -> str:
+    return f"{math.ceil(expiry.remaining)}s" if expiry else "-"
+
+
+def _value_width(entries: list[KeyValue], numbers: list[str]) -> int:
     """Return how many characters of a value fit on a terminal line, next to the key and the numbers."""
     key_width = max((len(readable(entry.key)) for entry in entries), default=0)
-    room = shutil.get_terminal_size().columns - key_width - len("  … (1000000 bytes)  revision  version")
+    room = shutil.get_terminal_size().columns - key_width - len("  ".join(["  … (1000000 bytes)", *numbers]))
     return max(min(room, VALUE_WIDTH), VALUE_WIDTH_MIN)
 
 

@@ -283,7 +283,8 @@ def _describe_holder(queue: list[Claim]) -> str | None:
 
 
 def _owner(claim: Claim) -> str:
-    return visible(claim.label) or f"session {claim.session}"
+    owner = visible(claim.label) or f"session {claim.session}"
+    return f"{owner} (full lease)" if claim.full_lease else owner
 
 
 def _since(claim: Claim) -> str:
@@ -298,7 +299,11 @@ def _since(claim: Claim) -> str:
     "--once-per", type=Seconds(0.0, min_open=True), metavar="SECONDS",
     help="Run COMMAND only if no host started it in the last SECONDS; for crontabs on several hosts.",
 )  # fmt: skip
-@click.option("--force-release", metavar="REASON", help="Release another holder's lock. The holder is told the reason.")
+@click.option(
+    "--force-release",
+    metavar="REASON",
+    help="Release another holder's lock at once, even a full lease. The holder is told the reason.",
+)
 def lock(
     name: str,
     command: tuple[str, ...],
@@ -399,4 +404,5 @@ def _show_claims(name: str, options: dict[str, Any]) -> None:
 def _claim_json(claim: Claim) -> dict[str, Any]:
     value = document(value=claim.value) if claim.value else {}
     token = {} if claim.waiting else {"token": claim.token}
-    return {"who": claim.label, "session": claim.session, **token, "since": claim.since.timestamp(), **value}
+    lease = {"full_lease": True} if claim.full_lease else {}
+    return {"who": claim.label, "session": claim.session, **token, "since": claim.since.timestamp(), **value, **lease}
