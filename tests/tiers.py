@@ -6,7 +6,8 @@
     slow     those with that marker, and cases beyond SAMPLES     .ci/nightly, and `pytest -m slow`
 
 A run that selects a part of the tests, by path or with ``-k``, includes the costly ones. ``python tests/tiers.py``
-writes costly.txt from the costs that the last gate has measured. A new or renamed file is quick until then.
+writes costly.txt from the costs that the last gate has measured. A new or renamed file is quick until then. The
+CENTRAL tests stay quick, and the cheapest files of each folder join them.
 """
 
 from __future__ import annotations
@@ -30,6 +31,48 @@ QUICK_SHARE = 0.36
 """The share of the other functions' costs that the quick tier gets in each folder."""
 WORKERS_PER_CORE = 3
 """A test that waits occupies one of these workers, and so costs a part of a core."""
+CENTRAL = {
+    "Raft": ["raft/paper/test_*.py", "raft/test_transcripts.py::*", "raft/test_rollbacks.py", "raft/test_mutations.py"],
+    "the log": ["storage/test_log.py", "storage/test_damage.py", "storage/test_power_loss.py"],
+    "the store": ["store/test_keys.py", "store/test_permits.py", "store/test_clients.py", "store/test_snapshots.py"],
+    "nodes": [
+        "node/test_cluster.py::test_leader_without_a_majority_*",
+        "node/test_membership.py",
+        "node/test_snapshots.py",
+    ],
+    "backups": ["node/test_backup.py::test_node_runs_from_a_restored_backup_*"],
+    "peers": [
+        "autopilot/test_policy.py",
+        "autopilot/test_real_founding.py",
+        "autopilot/test_real_changes.py::test_node_with_a_lost_disk_*",
+        "autopilot/test_simulation.py::test_laws_hold",
+    ],
+    "clients": ["client/test_requests.py", "api/test_sessions.py"],
+    "keys, watches and expiry": [
+        "api/test_keys.py",
+        "api/test_watches.py",
+        "node/test_key_ttl.py::test_keys_outlive_*",
+    ],
+    "locks": ["recipes/test_lock.py", "recipes/test_lock_guarantees.py"],
+    "other permits": ["recipes/test_rwlock.py", "recipes/test_semaphore.py", "recipes/test_multi_lock.py::*_or_none"],
+    "full leases": ["recipes/test_full_lease.py"],
+    "elections and candidates": ["recipes/test_election.py", "recipes/test_candidate.py"],
+    "groups, queues and barriers": ["recipes/test_group.py", "recipes/test_queue.py", "recipes/test_barriers.py"],
+    "replicated objects": ["replicated/test_replica.py", "replicated/test_snapshots.py"],
+    "consistent hashing": ["ring/test_placements.py", "ring/test_reference.py", "recipes/test_ring.py"],
+    "live settings": ["mapping/test_mapping.py"],
+    "services": ["services/test_services.py", "services/test_picking.py"],
+    "components": ["app/model/test_components.py", "app/state/test_atomic_calls.py", "app/placement/test_hand_over.py"],
+    "messages and reminders": ["app/delivery/test_delivery.py", "app/delivery/test_reminders.py"],
+    "indexes": ["app/indexes/test_indexes.py"],
+    "HTTP": ["app/http/test_routes.py"],
+    "workflows": ["app/workflows/test_runs.py", "app/workflows/test_cancel.py", "app/workflows/test_timers.py"],
+    "tasks": ["app/tasks/test_enqueue.py", "app/tasks/test_queues.py"],
+    "limits": ["app/limits/test_limit.py", "app/limits/test_queue.py"],
+    "schedules": ["app/schedules/test_run_time_schedules.py", "app/jobs/test_schedules.py"],
+    "the outbox": ["app/database/test_relay.py"],
+}
+"""The tests of each feature's main promises. These files lose only the costly functions that no ``::`` names."""
 SAMPLES = {
     # Each test meets each service or driver, and each file meets most set-ups.
     "backends/test_app.py::*": 6,
@@ -62,6 +105,13 @@ def listed_as_costly() -> set[str]:
 def is_costly(name: str) -> bool:
     """Return whether a file, or a function given as ``FILE::NAME``, is costly."""
     return name.startswith(NEED_SERVERS) or not listed_as_costly().isdisjoint([name, name.partition("::")[0]])
+
+
+def is_central(name: str) -> bool:
+    """Return whether CENTRAL names a function given as ``FILE::NAME``, or any part of a file."""
+    patterns = [pattern for patterns in CENTRAL.values() for pattern in patterns]
+    patterns = [one for one in patterns if "::" in one] if "::" in name else [one.split("::")[0] for one in patterns]
+    return any(fnmatch.fnmatchcase(name, f"tests/{pattern}") for pattern in patterns)
 
 
 def mark_tiers(items: list[pytest.Item]) -> None:
@@ -110,11 +160,11 @@ def find_costly(measurements: Iterable[str]) -> list[str]:
             folders[os.path.dirname(file)][file][function] += max(float(processor), float(wall) / WORKERS_PER_CORE)
     costly = []
     for files in folders.values():
-        quick_files = choose_quick_files(files)
+        quick_files = {*choose_quick_files(files), *filter(is_central, files)}
         costly += files.keys() - quick_files
         for file in quick_files:
             costly += [function for function, cost in files[file].items() if cost > FUNCTION_SECONDS_MAX]
-    return sorted(costly)
+    return sorted(name for name in costly if not is_central(name))
 
 
 def choose_quick_files(files: dict[str, dict[str, float]]) -> list[str]:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import collections
 import fnmatch
+import itertools
 import os
 import re
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 import tiers
 
@@ -72,6 +75,24 @@ def test_quick_tier_keeps_the_cheapest_files_of_each_folder_without_their_costly
     lines = ["0.1 0 tests/a::quick", "0.4 0 tests/a::cases[x y]", "0.4 0 tests/a::cases[z]", "0.5 0 tests/b::dearer"]
     lines += ["0 3 tests/c::waits", "0.5 0 tests/folder/d::only"]
     assert tiers.find_costly(lines) == ["tests/a::cases", "tests/b", "tests/c"]
+
+
+def test_central_tests_exist_and_are_quick() -> None:
+    for pattern in itertools.chain(*tiers.CENTRAL.values()):
+        files, _, function = pattern.partition("::")
+        paths = list((TREE / "tests").glob(files))
+        assert paths, pattern
+        for path in paths:
+            names = fnmatch.filter(re.findall(r"def (test_\w+)", path.read_text(encoding="utf-8")), function or "*")
+            quick = [name for name in names if not tiers.is_costly(f"{path.relative_to(TREE)}::{name}")]
+            assert quick, pattern
+            assert quick == names or not function, pattern
+
+
+def test_central_tests_stay_quick_whatever_they_cost(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tiers, "CENTRAL", {"feature": ["b", "c::named"]})
+    lines = ["0.1 0 tests/a::cheapest", "0.5 0 tests/b::usual", "9 0 tests/b::long", "9 0 tests/c::named[1]"]
+    assert tiers.find_costly([*lines, "0.5 0 tests/d::other"]) == ["tests/b::long", "tests/d"]
 
 
 def test_build_looks_up_to_date_only_for_equal_sources(tmp_path: Path) -> None:
