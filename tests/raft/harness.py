@@ -7,6 +7,7 @@ only when the test moves the clock. Every step checks the visible safety propert
 
 from __future__ import annotations
 
+import re
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -46,6 +47,7 @@ from quorate.raft import (
 
 MESSAGES_MAX = 5_000
 """A delivery that needs more messages than this shows a bug."""
+COMPARISONS = ("history agrees", "history unknown", "history differs", "outvoted")
 
 
 @dataclass
@@ -153,6 +155,11 @@ def decode_machine(text: bytes) -> list[tuple[int, bytes]]:
         machine.append((index, text[end + 1 : end + 1 + length]))
         at = end + length + 2
     return machine
+
+
+class Forgetful(dict):
+    def setdefault(self, key: Any, value: Any = None) -> Any:
+        return value
 
 
 class Cluster:
@@ -579,6 +586,10 @@ class Cluster:
 
     # Invariants
 
+    def allow_divergence(self) -> None:
+        """Stop checking the properties of Raft that are lost when a majority of the disks forgets something."""
+        self.leaders, self.history = Forgetful(), Forgetful()
+
     def check(self, server: Server) -> None:
         core = server.raft
         if core is None:
@@ -597,7 +608,8 @@ class Cluster:
 
 def describe_message(message: Message) -> str:
     """Return a message as a line of a transcript."""
-    return repr(message).strip("<>")
+    text = re.sub(r"(?<= mark )\d+", lambda mark: f"{int(mark[0]) % 0x10000:04x}", repr(message).strip("<>"))
+    return re.sub(r"comparison (\d)", lambda number: COMPARISONS[int(number[1])], text)
 
 
 def describe_entry(entry: Entry) -> str:

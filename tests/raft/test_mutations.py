@@ -9,12 +9,15 @@ fail, by an assertion or by an error of the core. Only debug builds can put bugs
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 
 import pytest
 
 from quorate.errors import ConfigError, InvariantBroken
 from quorate.raft import BUILD, Entry, Persisted, Raft, mutations
 from raft.harness import AddLearner, AddVoter, Cluster, RemoveMember
+from raft.transcript import rewrite
 
 Scenario = Callable[["str | None"], None]
 SCENARIOS: dict[str, Scenario] = {}
@@ -384,6 +387,34 @@ def leader_append_only(mutation: str | None) -> None:
     cluster = Cluster(1, 2, 3, logs={1: [1, 2], 2: [1, 2], 3: [1]}, mutation=mutation)
     new_leader(cluster, 1)
     assert cluster[1].terms == [1, 2, 3]
+
+
+def transcript(name: str, mutation: str | None) -> None:
+    text = (Path(__file__).parent / "transcripts" / f"{name}.txt").read_text(encoding="utf-8")
+    is_unchanged = rewrite(text, mutation) == text
+    assert is_unchanged
+
+
+TRANSCRIPTS = {
+    "history_not_compared": "rollback_of_a_founder",
+    "history_without_marks": "rollback_of_a_majority",
+    "history_not_truncated": "history_follows_the_log",
+    "snapshot_without_history": "history_follows_the_log",
+    "rollback_not_repaired": "rollback_is_repaired",
+    "commit_restored_entries": "rollback_restores_a_replaced_entry",
+    "vote_ignores_rollback": "rollback_limits_votes",
+    "verdict_without_majority": "rollback_of_a_majority",
+    "verdict_of_old_voters": "rollback_of_a_founder",
+    "probe_without_checksum": "rollback_with_memory",
+}
+SCENARIOS.update({bug: partial(transcript, name) for bug, name in TRANSCRIPTS.items()})
+
+
+@pytest.mark.skipif(BUILD == "release", reason="a release build cannot put bugs back")
+@pytest.mark.parametrize("name", ["history_not_truncated", "snapshot_without_history"])
+def test_history_that_does_not_describe_the_log_breaks_an_invariant(name: str) -> None:
+    with pytest.raises(InvariantBroken, match="the history"):
+        SCENARIOS[name](name)
 
 
 @pytest.mark.parametrize("name", sorted(SCENARIOS))

@@ -42,19 +42,9 @@ def diverge(cluster, elections):
     cluster.crash(1)
     restart(cluster, 2, old_disk)
     cluster.start(3)
-    allow_divergence(cluster)
+    cluster.allow_divergence()
     cluster.elect(2)
     commit(cluster, 2, b"other", b"another")
-
-
-class Forgetful(dict):
-    def setdefault(self, key, value):
-        return value
-
-
-def allow_divergence(cluster):
-    """The harness checks properties of Raft that these faults break."""
-    cluster.leaders, cluster.history = Forgetful(), Forgetful()
 
 
 @pytest.mark.parametrize("pre_vote", [True, False])
@@ -203,7 +193,7 @@ def test_leader_that_returns_with_its_memory_keeps_no_other_entry_in_silence(was
 @pytest.mark.parametrize("elects", [False, True])
 def test_follower_notices_that_its_leader_has_committed_other_entries_under_the_same_mark(elects):
     cluster, frozen = started(), started()[1]
-    allow_divergence(cluster)
+    cluster.allow_divergence()
     cluster.cut(3)
     commit(cluster, 1, b"first", b"second")
     cluster.crash(2)
@@ -224,7 +214,7 @@ def test_restored_founder_is_no_majority_for_the_voters_that_it_has_forgotten():
     old_disk = copy.deepcopy(cluster[1].disk)
     cluster.change(1, AddVoter(2), AddVoter(3))
     cluster.settle()
-    allow_divergence(cluster)
+    cluster.allow_divergence()
     restart(cluster, 1, old_disk)
     cluster.elect(1)
     cluster.run(3_000, step=10)

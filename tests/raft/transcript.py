@@ -6,17 +6,18 @@ lines are prose. ``quiet COMMAND`` omits the output. The commands are the method
 
 from __future__ import annotations
 
+import copy
 import inspect
 from pathlib import Path
 from typing import Any
 
 from quorate.raft import Entry, HardState
-from raft.harness import AddLearner, AddVoter, Cluster, RemoveMember, describe_entry, describe_message
+from raft.harness import AddLearner, AddVoter, Cluster, Disk, RemoveMember, Server, describe_entry, describe_message
 
 
-def rewrite(text: str) -> str:
+def rewrite(text: str, mutation: str | None = None) -> str:
     """Return the transcript with the current output of the core."""
-    run = Transcript()
+    run = Transcript(mutation)
     lines: list[str] = []
     for line in text.splitlines():
         if line.startswith("  "):
@@ -71,7 +72,11 @@ def describe_configuration(configuration: Any) -> str:
 class Transcript:
     """The commands of a transcript. Each method gets the words after its name, and traces its output."""
 
-    def __init__(self) -> None:
+    def __init__(self, mutation: str | None = None) -> None:
+        self.mutation = mutation
+        self.commands: list[str] = []
+        self.disk_copies: dict[int, Disk] = {}
+        self.machine_copies: dict[int, Server] = {}
         self.lines: list[str] = []
         self.presets: dict[str, dict[int, Any]] = {"logs": {}, "hard_states": {}, "incarnations": {}}
         self.cluster: Cluster | None = None
@@ -99,6 +104,7 @@ class Transcript:
         except TypeError as error:
             raise AssertionError(f"{text}: {error}") from None
         action(*positional, **named)
+        self.commands.append(text)
         return [] if quiet else (self.lines or ["nothing happens"])
 
     # Servers
@@ -121,6 +127,7 @@ class Transcript:
         if "learners" in words:
             at = words.index("learners")
             voters, learners = list(words[:at]), list(words[at + 1 :])
+        config["mutation"] = self.mutation
         self.cluster = Cluster(*voters, learners=learners, **self.presets, **config)  # type: ignore[arg-type]
         self.cluster.trace = self.write_line
         self.do_state()
@@ -145,6 +152,32 @@ class Transcript:
         if incarnation:
             self.c.incarnations[id] = incarnation
         self.write_line(f"{id}: loses its disk")
+
+    def do_copy_disk(self, id: int) -> None:
+        self.disk_copies[id] = copy.deepcopy(self.c[id].disk)
+        self.write_line(f"{id}: its disk is copied")
+
+    def do_restore_disk(self, id: int) -> None:
+        """Restart a server from the copy of its disk."""
+        self.c.crash(id)
+        self.c[id].disk = self.disk_copies.pop(id)
+        self.do_restart(id)
+
+    def do_copy_machine(self, id: int) -> None:
+        """Copy a server with its memory. A core cannot be copied, so this plays the transcript so far again."""
+        twin = Transcript(self.mutation)
+        for command in self.commands:
+            twin.command(command)
+        self.machine_copies[id] = twin.c[id]
+        self.write_line(f"{id}: its disk and its memory are copied")
+
+    def do_restore_machine(self, id: int) -> None:
+        self.c.servers[id] = self.machine_copies.pop(id)
+        self.do_state(id)
+
+    def do_allow_divergence(self) -> None:
+        self.c.allow_divergence()
+        self.write_line("the properties of Figure 3 are no longer checked")
 
     # Time
 
@@ -381,6 +414,13 @@ class Transcript:
     def do_configuration(self, *ids: int) -> None:
         for id in self.ids(ids):
             self.write_line(f"{id}: {describe_configuration(self.c[id].state.configuration)}")
+
+    def do_report(self, *ids: int) -> None:
+        """Show what servers know of disks that went back in time."""
+        for id in self.ids(ids):
+            fields = self.c[id].core.history_report()._asdict()
+            known = [f"{name} {value}" for name, value in fields.items() if value and value != (0, 0)]
+            self.write_line(f"{id}: " + (", ".join(known) or "nothing to report"))
 
     def do_rejected(self, *ids: int) -> None:
         for id in self.ids(ids):

@@ -9,6 +9,7 @@ import pytest
 import quorate.raft
 from quorate.errors import InvalidArgument
 from quorate.testing import PROFILES, Profile, SimCluster, SimulationFailed, find_violation, run_many, run_seed
+from testing.test_simulated_rollbacks import SCRIPTS
 
 ROUGH = sorted(set(PROFILES) - {"calm"})
 
@@ -231,14 +232,16 @@ QUICKLY_FOUND = (
     "pre_vote_bumps_term",
     "removed_leader_stays",
     "snapshot_without_configuration",
+    "snapshot_without_history",
     "term_not_persisted",
     "truncate_on_duplicate",
     "vote_not_persisted",
     "vote_stale_log",
     "vote_twice",
 )
-FOUND_ELSEWHERE = {"commit_beyond_match"}
-"""Needs a message that the core never sends. tests/raft/test_mutations.py finds it."""
+FOUND_ELSEWHERE = {"commit_beyond_match", "probe_without_checksum", "verdict_of_old_voters", *SCRIPTS}
+"""The first needs a message that the core never sends, the second a restored memory, and the third a rollback across a
+change of members. tests/raft/test_mutations.py finds them."""
 
 
 @pytest.mark.skipif(quorate.raft.BUILD == "release", reason="a release build cannot put bugs back")

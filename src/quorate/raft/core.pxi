@@ -253,7 +253,8 @@ cdef int truncate_conflict(Core *core, uint64_t index) except -1 nogil:
         core.log.configurations.swap(configurations)
     else:
         log_truncate(&core.log, index)
-    history_cut(&core.history.own, core.log.last_index)
+    if not QUORATE_MUTATION(core, HISTORY_NOT_TRUNCATED):
+        history_cut(&core.history.own, core.log.last_index)
     # The disk has the old entries at these indexes. The new ones must not count as written before they are.
     core.persisted_index = min(core.persisted_index, core.log.last_index)
     core.submitted_index = min(core.submitted_index, core.log.last_index)

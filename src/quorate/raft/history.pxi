@@ -19,6 +19,11 @@ cdef enum:
 cdef uint64_t OPEN_END = <uint64_t>-1  # the last index of a leader's history, whose last span still grows
 
 
+cdef inline uint64_t entry_mark(const entry *source) noexcept nogil:
+    """Return the mark in the no-op that begins a term, or 0 if the entry has none."""
+    return load_le64(entry_bytes(source)) if source.kind == ENTRY_NOOP and source.length == MARK_BYTES else 0
+
+
 cdef int history_add(vector[Span] *spans, uint64_t index, const entry *added, uint64_t commit_index) except -1 nogil:
     """Note the entry at ``index``, which is the last one of the log."""
     cdef Span span
@@ -26,7 +31,7 @@ cdef int history_add(vector[Span] *spans, uint64_t index, const entry *added, ui
         return 0
     span.first_index = index
     span.term = added.term
-    span.mark = load_le64(entry_bytes(added)) if added.kind == ENTRY_NOOP and added.length == MARK_BYTES else 0
+    span.mark = entry_mark(added)
     spans.push_back(span)
     # Only committed spans displace old ones. Members that differ may hold many elections that commit nothing, and must not
     # forget their difference by that.

@@ -70,6 +70,34 @@ cdef const char *broken_invariant(Core *core) noexcept nogil:
     return NULL
 
 
+cdef const char *broken_history(Core *core) noexcept nogil:
+    """The history must describe the log. A wrong one would hide a restored disk, or stop a healthy node."""
+    cdef vector[Span] *spans = &core.history.own
+    cdef Span *span
+    cdef uint64_t last_index
+    cdef size_t i
+    if core.history.conflict_index and core.leader:
+        return b"a node follows a leader whose history contradicts its own"
+    if core.log.last_index and (spans.empty() or spans.back().first_index > core.log.last_index):
+        return b"the history does not end with the log"
+    for i in range(spans.size()):
+        span = &spans[0][i]
+        last_index = span_end(spans, i, core.log.last_index)
+        if last_index < span.first_index or (i > 0 and spans[0][i - 1].term >= span.term):
+            return b"the spans of the history are out of order"
+        if last_index < core.log.snapshot_index:
+            continue
+        # Terms never decrease within the log, so it is enough to compare both ends of a span.
+        if not (
+            log_matches(&core.log, max(span.first_index, core.log.snapshot_index), span.term)
+            and log_matches(&core.log, last_index, span.term)
+        ):
+            return b"the history and the log differ in the term of an entry"
+        if span.first_index > core.log.snapshot_index and span.mark != entry_mark(log_at(&core.log, span.first_index)):
+            return b"the history and the log differ in the mark of a term"
+    return NULL
+
+
 cdef const char *broken_log_invariant(Core *core) noexcept nogil:
     """Return which invariant of the whole log is violated, or NULL. Takes time in proportion to the length of the log."""
     cdef uint64_t index, term = core.log.snapshot_term, bytes = 0
@@ -92,4 +120,4 @@ cdef const char *broken_log_invariant(Core *core) noexcept nogil:
             return b"the configurations of the log are out of order"
         if i > 0 and core.log.configurations[i].first <= core.log.snapshot_index:
             return b"a configuration below the snapshot was kept"
-    return NULL
+    return broken_history(core) if core.history.is_compared else NULL

@@ -54,7 +54,9 @@ cdef int send_append(Core *core, NativeUpdate *update, uint64_t id, Progress *pe
         request.entries.push_back(EntryRef(log_at(&core.log, prev)[0]))
     if peer.mode == PROBE:
         peer.paused = True
-        if core.history.is_compared and request.index > core.log.snapshot_index:
+        if core.history.is_compared and request.index > core.log.snapshot_index and not QUORATE_MUTATION(
+            core, PROBE_WITHOUT_CHECKSUM
+        ):
             request.prev_checksum = entry_checksum(log_at(&core.log, request.index))
     elif not request.entries.empty():
         peer.next_index = last + 1

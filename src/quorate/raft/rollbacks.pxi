@@ -59,7 +59,7 @@ cdef int mark_leadership(Core *core, EntryRef *noop) except -1 nogil:
     cdef uint8_t[MARK_BYTES] payload
     core.history.mark = 1 + random_below(core, <uint64_t>1 << 62)
     core.history.conflict_index = 0
-    store_le64(payload, core.history.mark)
+    store_le64(payload, 0 if QUORATE_MUTATION(core, HISTORY_WITHOUT_MARKS) else core.history.mark)
     return entry_from_bytes(payload, MARK_BYTES, noop)
 
 
@@ -82,7 +82,7 @@ cdef bint history_allows_vote(Core *core, const NativeMessage *request) noexcept
     cdef ordered_map[uint64_t, uint64_t].iterator dissenter = core.history.dissenters.find(request.sender)
     if dissenter != core.history.dissenters.end() and core.now_us < dereference(dissenter).second:
         return False
-    return covers_acknowledged(core, request.index, request.log_term)
+    return covers_acknowledged(core, request.index, request.log_term) or QUORATE_MUTATION(core, VOTE_IGNORES_ROLLBACK)
 
 
 # The follower
@@ -99,6 +99,8 @@ cdef int compare_histories(Core *core, const NativeMessage *heartbeat) except -1
     history.leaders.swap(leaders)
     history.mark = heartbeat.mark
     history.conflict_index = history_conflict(&history.own, core.commit_index, core.log.last_index, &history.leaders)
+    if QUORATE_MUTATION(core, HISTORY_NOT_COMPARED):
+        history.conflict_index = 0
     if history.conflict_index:
         return add_dissenter(core, heartbeat.sender)
     history.dissenters.erase(heartbeat.sender)
@@ -139,6 +141,8 @@ cdef bint accepts_verdict(Core *core, const NativeMessage *heartbeat) noexcept n
     cdef const vector[uint64_t] *voters = &configuration_of(core).incoming
     cdef const entry *supporters = <const entry *>&heartbeat.entries[0]
     cdef size_t i, count = 0
+    if QUORATE_MUTATION(core, VERDICT_OF_OLD_VOTERS):
+        return True
     for i in range(<size_t>supporters.length // 8):
         count += contains(voters, load_le64(entry_bytes(supporters) + 8 * i))
     return core.configuration_index < core.history.conflict_index or 2 * count > voters.size()
@@ -198,6 +202,8 @@ cdef bint check_acknowledged(Core *core, const NativeMessage *heartbeat, NativeM
         return True
     if heartbeat.log_term or heartbeat.index > core.log.last_index:  # the leader may no longer know the term
         response.reject_index = heartbeat.index
+    if QUORATE_MUTATION(core, COMMIT_RESTORED_ENTRIES):
+        return heartbeat.commit <= core.log.last_index
     return False
 
 
@@ -242,7 +248,9 @@ cdef int send_heartbeat(Core *core, NativeUpdate *update, uint64_t id, Progress 
         heartbeat.dissenter = dereference(core.history.dissenters.begin()).first
     # A majority has stored this history, and still followed it after the dissent. The commit alone would not prove that: this
     # leader may have been cut off since, while the disks of its followers went back.
-    if 0 < peer.dissent_round <= core.confirmed_round and core.commit_index >= core.term_start_index:
+    if (0 < peer.dissent_round <= core.confirmed_round and core.commit_index >= core.term_start_index) or (
+        QUORATE_MUTATION(core, VERDICT_WITHOUT_MAJORITY) and peer.dissent_round
+    ):
         heartbeat.comparison = HISTORY_OUTVOTED
         encode_supporters(core, peer.dissent_round, &encoded)
     elif with_history:
@@ -301,7 +309,7 @@ cdef int check_rollback(Core *core, NativeUpdate *update, const NativeMessage *r
     if response.hint_index == peer.lost_index <= peer.match_index:
         peer.lost_index = 0  # the peer knows of its loss, and has caught up
     if peer.doubt_round == 0:
-        if response.reject_index:
+        if response.reject_index and not QUORATE_MUTATION(core, ROLLBACK_NOT_REPAIRED):
             peer.doubt_round = core.round + 1
             core.needs_round = True
         return 0

@@ -167,7 +167,8 @@ cdef int on_snapshot_persisted(Core *core, NativeUpdate *update, const NativeEve
             # Figure 13, rule 7: the log is shorter, or conflicts with committed entries. Discard all of it. Entries after a
             # conflict come from a deposed leader; behind the snapshot they would look like its valid continuation.
             log_reset(&core.log, event.index, event.term, configuration_index, configuration)
-            core.history.own.swap(core.history.incoming)
+            if not QUORATE_MUTATION(core, SNAPSHOT_WITHOUT_HISTORY):
+                core.history.own.swap(core.history.incoming)
         core.submitted_index = max(min(core.submitted_index, core.log.last_index), event.index)
         core.persisted_index = max(min(core.persisted_index, core.log.last_index), event.index)
         core.commit_index = event.index

@@ -266,6 +266,9 @@ class Checkers:
     def sent_snapshot(self, node: ObservedNode, message: Any) -> None:
         """Note that a leader sends a chunk of its snapshot. Only the laws of rollbacks need that."""
 
+    def asked_for_vote(self, node: ObservedNode, request: Any) -> None:
+        """Note that a node receives a RequestVote. Only the laws of rollbacks need that."""
+
     def restored(self, node: ObservedNode, snapshot: Any) -> None:
         """A snapshot from a leader covers only committed entries."""
         index, term = snapshot.index, snapshot.term

@@ -301,6 +301,8 @@ class SimNode:
         if self.paused:
             self._inbox.append((self.receive, message))
         elif self.raft is not None:
+            if message.type == "RequestVote":
+                self._environment.checkers.asked_for_vote(self, message)
             self.step(Receive(message, now=self._local_time()))
             if self.raft is not None and message.type in REPORTING_TYPES:
                 self._take_report(self.raft.history_report())

@@ -30,7 +30,16 @@ class DiskCopy(NamedTuple):
 class RollbackCheckers(Checkers):
     """Checks the properties of Raft until a majority has forgotten something, and the weaker laws all the time."""
 
-    __slots__ = ("_discarded", "_sent_trails", "_trails", "is_lost")
+    __slots__ = (
+        "_committing_terms",
+        "_discarded",
+        "_eligible",
+        "_last_index",
+        "_losable",
+        "_sent_trails",
+        "_trails",
+        "is_lost",
+    )
 
     def __init__(self, nodes: Mapping[int, ObservedNode], settings: Mapping[str, Any], log_bound: int) -> None:
         super().__init__(nodes, settings, log_bound)
@@ -38,6 +47,13 @@ class RollbackCheckers(Checkers):
         """Whether a committed entry or a deciding vote has been missing from a majority of the disks."""
         self._discarded: dict[int, list[Disk]] = {}
         """The disks that each node had before its rollbacks."""
+        self._last_index = 0
+        self._losable: dict[int, int] = {}
+        """The highest index in any log at the last rollback of each node."""
+        self._committing_terms: set[int] = set()
+        """The terms in which a leader has committed an entry."""
+        self._eligible: set[tuple[int, int, int]] = set()
+        """(voter, candidate, term) of the requests for votes whose logs reach what the voter is known to have lost."""
         self._trails: dict[int, list[Any]] = {}
         """The entries from which the state of each node was built, including those in its snapshots."""
         self._sent_trails: dict[tuple[int, int, int, int], list[Any]] = {}
@@ -61,6 +77,7 @@ class RollbackCheckers(Checkers):
         """Replace the disk of a stopped node."""
         self.is_lost = self.is_lost or not self.is_harmless(node, copy)
         self._discarded.setdefault(node.id, []).append(node.disk)
+        self._losable[node.id] = self._last_index
         node.disk, self._trails[node.id] = copy
 
     def _has_majority(self, node: ObservedNode, has: Callable[[Disk], bool], *, ever: bool = False) -> bool:
@@ -86,11 +103,13 @@ class RollbackCheckers(Checkers):
 
     def advanced(self, node: ObservedNode, old: int, new: int, term: int, *, leads: bool) -> None:
         if leads:
+            self._committing_terms.add(term)
             self._note_quorum(node, lambda disk: disk.holds(new, term))
         if not self.is_lost:
             super().advanced(node, old, new, term, leads=leads)
 
     def wrote(self, node: ObservedNode, first_index: int, entries: list[Any]) -> None:
+        self._last_index = max(self._last_index, first_index + len(entries) - 1)
         if not self.is_lost:
             super().wrote(node, first_index, entries)
 
@@ -134,11 +153,28 @@ class RollbackCheckers(Checkers):
         if not self.is_lost:
             super().restored(node, snapshot)
 
+    def asked_for_vote(self, node: ObservedNode, request: Any) -> None:
+        index, term = node.disk.acknowledged
+        if (request.last_log_term, request.last_log_index) >= (term, index):
+            self._eligible.add((node.id, request.sender, request.term))
+
+    def released(self, node: ObservedNode, message: Any) -> None:
+        """A node that knows of its loss votes only for a log that has the lost entries."""
+        is_vote = message.type == "RequestVoteResponse" and message.granted
+        if is_vote and (node.id, message.receiver, message.term) not in self._eligible:
+            raise Violation(
+                "votes after a rollback",
+                f"node {node.id} votes for {message.receiver}, which lacks its lost entry {node.disk.acknowledged[0]}",
+            )
+        super().released(node, message)
+
     def reported(self, node: ObservedNode, report: Any) -> None:
-        """Only a loss causes a difference, and only a node whose disk went back is told that it lacks something."""
+        """Only a loss causes a difference, only a majority stops a node, and a rollback loses only older entries."""
         if (report.dissenters or report.conflict_index or report.is_outvoted) and not self.is_lost:
             raise Violation("no false alarm", f"node {node.id} reports {report}, but a majority has everything")
-        if not self._discarded or (report.acknowledged[0] and node.id not in self._discarded):
+        if report.is_outvoted and node.term not in self._committing_terms:
+            raise Violation("outvoted by a majority", f"node {node.id} stops for a leader that has committed nothing")
+        if not self._discarded or report.acknowledged[0] > self._losable.get(node.id, 0):
             super().reported(node, report)
 
     def _trail(self, node: ObservedNode) -> list[Any]:

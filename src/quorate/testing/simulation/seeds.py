@@ -116,6 +116,14 @@ PROFILES_BY_MUTATION: Final[Mapping[str, tuple[str, ...]]] = {
     "read_token_reused": ("reads",),
     "lease_ignores_pause": ("lease",),
     "lease_ignores_vote_promise": ("lease",),
+    "history_not_compared": ("rollbacks",),
+    "history_without_marks": ("rollbacks",),
+    "history_not_truncated": ("rollbacks",),
+    "snapshot_without_history": ("rollbacks",),
+    "rollback_not_repaired": ("rollbacks",),
+    "commit_restored_entries": ("rollbacks",),
+    "vote_ignores_rollback": ("rollbacks",),
+    "verdict_without_majority": ("rollbacks",),
 }
 """The profiles that find a known bug soonest. ``rough`` and ``membership`` find the others."""
 
