@@ -99,6 +99,17 @@ STORIES = {
         ),
         {"roster-ignores-stall-marks": "a stalled worker stops no queue", "stall-mark-stays": "a stall mark expires"},
     ),
+    "the author of a stall mark dies": (
+        stalls.build_story(
+            [
+                Event(3, "pause", worker="dispatcher", seconds=2),
+                *(Event(3.1, "start", run=f"T/r{number}") for number in range(6)),
+                Event(6, "kill", worker="dispatcher"),
+            ],
+            workers=2, seconds=7,
+        ),
+        {"stall-mark-outlives-author": "a stall mark ends with the session of its author"},
+    ),
     "tasks are enqueued in an idle app whose relay is frozen": (
         stalls.build_story(
             [Event(6, "pause", worker="relay", seconds=4), Event(6.1, "enqueue", run="T/", count=6)]

@@ -69,6 +69,11 @@ class Laws:
         self._proposals: list[tuple[str, set[int]]] = []
         self._acceptors: defaultdict[str, set[int]] = defaultdict(set)
 
+    def settled(self, leader: Replica) -> None:
+        """Forget the orders that have come to nothing, so that they excuse no later removal or recovery."""
+        self.removals -= set(leader.configuration.members)
+        self.lost_clusters.discard(leader.cluster)
+
     # At most one cluster is founded
 
     def shown(self, process: Process, card: Card) -> None:

@@ -150,6 +150,7 @@ def settle(world: World) -> Script:
     assert world.leader
     kept = {entry.data for entry in world.leader.disk.entries}
     require(kept.issuperset(world.history.commands), "writes", "the settled cluster lacks an acknowledged write")
+    world.laws.settled(world.leader)
 
 
 def stay_quiet(world: World, seconds: float) -> Script:

@@ -341,6 +341,11 @@ BUGS_WITH_STORIES = (
         Edit(STALL_MARKS, "op.delete(key)", "op.get(key)"),
     ),
     _plant(
+        "stall-mark-outlives-author",
+        "A worker never dispatches again if the worker that has marked it dies.",
+        Edit(STALL_MARKS, ", owned=True", ""),
+    ),
+    _plant(
         "deputy-does-nothing",
         "No enqueued task begins while the worker of the relay is frozen.",
         Edit(DEPUTY, "await self._cover_for(worker)", "pass"),

@@ -6,7 +6,7 @@ A further fault postpones these deadlines until it is calm, but does not lift th
 
 import math
 
-from simulator.laws import keeping
+from simulator.laws import blame, keeping
 from simulator.laws.judge import Violation
 from simulator.laws.queues import hand_out_seconds
 from simulator.machines.network import KEEPALIVE_SECONDS
@@ -65,7 +65,9 @@ def _end_of_patience(judge, term, observer, frozen_seconds):
 
 def _due_time(judge, term, observer, steady_since, frozen_seconds):
     worker, begin = term.worker, max(term.left_at, steady_since)
-    faults = [one for one in judge.stage.fault_intervals if one.process is worker and one.kind == "network"]
+    since = min(term.left_at, worker.died_at) - KEEPALIVE_SECONDS
+    faults = blame.faults_between(judge.stage, since, term.decided_at)
+    faults = [one for one in faults if one.process is worker and one.kind == "network"]
     # A sign of life that was seen before takes a while to fade.
     fading = KEEPALIVE_SECONDS + keeping.SIGN_SECONDS if worker.is_machine_dead or faults else NOTICE_SECONDS
     dead_at = begin if worker.died_at <= begin else worker.died_at + fading
@@ -161,7 +163,8 @@ def _check_run_goes_on(judge, attempt, term):
         observers = [one for one in stage.presence.terms if one.joined_at < term.decided_at < one.left_at]
         given_up_at = max((_end_of_patience(judge, term, one, options["timeout"]) for one in observers), default=since)
         since = min(since, given_up_at) if given_up_at < term.decided_at else since
-    seconds = RESUME_SECONDS + 2 * hand_out_seconds(judge.story) + stage.clock_spread
+    seconds = RESUME_SECONDS + 2 * hand_out_seconds(judge.story)
+    seconds += stage.clocks.spread(attempt.began, _next_event_at(judge, attempt))
     is_back = term.back_at <= since + seconds
     due = stage.first_calm(since, seconds, ignored=None if is_back else attempt.process) + seconds
     if due < term.back_at or is_back:

@@ -73,7 +73,9 @@ def _check_outcome(judge, row):
     if stored_at > row.acknowledged_at or (row.is_refused and stored_at < math.inf):
         yield Violation("truth", "enqueue says whether its row is stored", f"it does not for {row}")
     if rows.is_set_aside(judge, row):
-        if not any(twin.form == "garbled" or rows.is_id_taken(judge, twin) for twin in twins):
+        if not any(
+            twin.form == "garbled" or rows.is_id_taken(judge, twin, rows.set_aside_at(judge, row)) for twin in twins
+        ):
             yield Violation(LAW, "a row is set aside only for a cause", f"{row} is set aside")
     elif stored_at < (judge.first_idle_at or 0.0) and not any(run.until >= stored_at for run in runs):
         yield Violation(LAW, "a row gets a run", f"{row} has none")
@@ -99,7 +101,8 @@ def _check_options(judge, row, run):
     record = run.writes[0].record
     if (record.group, record.priority) != (row.options.get("group", ""), row.priority):
         yield Violation("truth", "a run has the options of its start", f"{run.name} lacks {row.options}")
-    if record.due and abs(record.due - row.wall_time - row.options.get("after", 0)) > judge.stage.clock_spread + 1e-6:
+    spread = judge.stage.clocks.spread(row.at, run.since)
+    if record.due and abs(record.due - row.wall_time - row.options.get("after", 0)) > spread + 1e-6:
         text = f"{run.name} is due {record.due - row.wall_time:.3f} s after it"
         yield Violation("order", "the position in a queue counts from enqueue", text)
     yield from rows.check_times(judge, row, run)
@@ -125,7 +128,8 @@ def _check_repeated_ids(judge):
 def find_waits(judge):
     """Yield the wait of each row that has an id to itself."""
     for row in judge.stage.enqueued_rows:
-        if (runs := rows.runs_of(judge, row)) and _is_only_start(judge, row) and not rows.is_id_taken(judge, row):
+        runs = rows.runs_of(judge, row)
+        if runs and _is_only_start(judge, row) and not rows.is_id_taken(judge, row, runs[0].since):
             yield Wait(row, runs[0], _stored_at(judge, row), runs[0].since)
 
 
@@ -133,15 +137,18 @@ def _relay_seconds(story):
     return hand_out_seconds(story) + story.message_seconds
 
 
-def _is_calm(judge, begin, end):
-    return not (judge.stage.had_fault(begin, end) or judge.stage.had_change_of_workers(begin, end))
+def _is_calm(judge, row, begin, end):
+    """Return whether nothing delays a row. A failed start pauses, for up to as long as its fault has lasted."""
+    faults = (one for one in judge.stage.fault_intervals if one.since <= end and one.until >= _stored_at(judge, row))
+    is_disturbed = any(begin <= one.until + (one.active_until - one.since) for one in faults)
+    return not (is_disturbed or judge.stage.had_change_of_workers(begin, end))
 
 
-def _arrivals_between(judge, begin, end, waits):
-    """Return the rows that the relay has certainly chosen in a calm interval."""
+def _arrivals_between(judge, row, begin, end, waits):
+    """Return the rows that the relay has certainly chosen in a calm part of the wait of ``row``."""
     margin = _relay_seconds(judge.story)
-    arrivals = [wait.row for wait in waits if begin + margin < wait.until < end - margin]
-    return arrivals if arrivals and _is_calm(judge, begin, end) else []
+    arrivals = [wait for wait in waits if begin + margin < wait.until < end - margin]
+    return [wait.row for wait in arrivals if _is_calm(judge, row, wait.until - margin, end)]
 
 
 def _check_pace(judge, wait, waits):
@@ -149,14 +156,14 @@ def _check_pace(judge, wait, waits):
     times = [other.until for other in waits] + judge.stage.cluster.row_deletion_times
     times = sorted(time for time in times if wait.since < time <= wait.until)
     for begin, end in itertools.pairwise([wait.since, *times]):
-        if end - begin > PAUSE_SECONDS_MAX + 2 * _relay_seconds(judge.story) and _is_calm(judge, wait.since, end):
+        if end - begin > PAUSE_SECONDS_MAX + 2 * _relay_seconds(judge.story) and _is_calm(judge, wait.row, begin, end):
             text = f"{wait.row} has waited for {end - begin:.2f} s in which no row was relayed"
             yield Violation(LAW, "a row is relayed without a further request", text)
 
 
 def _check_order(judge, wait, waits):
     row = wait.row
-    for other in _arrivals_between(judge, wait.since, wait.until, waits):
+    for other in _arrivals_between(judge, row, wait.since, wait.until, waits):
         if other.task == row.task and other.priority < row.priority and "old" not in (row.form, other.form):
             yield Violation(LAW, "higher priorities are relayed first", f"{other} has overtaken {row}")
         elif _is_older(judge, row, other):
@@ -171,7 +178,7 @@ def _check_turns(judge, wait, waits):
     for rule, part, rivals in (("tasks take turns", "task", waits), ("groups take turns", "lane", peers)):
         own_turns = [one.until for one in waits if getattr(one.row, part) == getattr(row, part)]
         begin = max([wait.since, *(time for time in own_turns if time < wait.until)])
-        arrivals = _arrivals_between(judge, begin, wait.until, rivals)
+        arrivals = _arrivals_between(judge, row, begin, wait.until, rivals)
         for rival, count in collections.Counter(getattr(other, part) for other in arrivals).items():
             if count > 2 * turn_rows:
                 yield Violation(LAW, rule, f"{count} rows of {rival} have overtaken {row}")

@@ -38,6 +38,6 @@ def _check_policy(judge, first, second):
         yield Violation("policy", "counted attempts do not exceed the policy", text)
     pause, pause_max = (0.3, 2.0) if "attempts" in options else (1.0, 60.0)
     shortest = min(pause * 2 ** (first.number - 1), pause_max) * (1 - JITTER)
-    if second.began - first.ended < shortest - judge.stage.clock_spread:
+    if second.began - first.ended < shortest - judge.stage.clocks.spread(first.began, second.began):
         text = f"the {second} has begun {second.began - first.ended:.3f} s after a failure"
         yield Violation("policy", "no attempt begins before its pause has passed", text)

@@ -51,14 +51,13 @@ def _requested_at(judge, segment):
 
 def _may_have_been_asked_for(judge, history, until):
     """Return whether a request or the run's parent may have canceled the run by then."""
-    may_have_parent = history.workflow != next(iter(judge.story.workflows))
-    if may_have_parent and any(node.options.get("how") == "cancel" for node in judge.story.nodes()):
-        return True
     return any(
-        request.run == history.name and request.began <= until
-        and (request.action in ("cancel", "end") or request.options.get("how") == "cancel")
+        request.may_act(history.since, until)
+        if request.action in ("cancel", "end")
+        else request.options.get("how") == "cancel" and request.began <= until  # a message may arrive much later
         for request in judge.requests
-    )  # fmt: skip
+        if request.run == history.name
+    ) or any(time <= until for time, _ in judge.requests_of_parents(history, "cancel"))
 
 
 def _acknowledged_at(judge, history, requested_at):
@@ -84,7 +83,7 @@ def _check_cancel_has_cause(judge, history, requested_at):
     write = next((write for write in history.writes if write.at == requested_at), None)
     if write is None or _may_have_been_asked_for(judge, history, requested_at):
         return
-    if (write.record.deadline or math.inf) > write.sent_at + judge.stage.clock_spread:
+    if (write.record.deadline or math.inf) > write.sent_at + judge.stage.clocks.spread(history.since, write.at):
         yield Violation(
             LAW, "only a request or a deadline cancels a run", f"{history.name} was canceled without either"
         )
@@ -96,8 +95,8 @@ def _check_cancel_overrides_bug(judge, history):
     ``Bug`` is the simulator's unexpected exception, which normally makes a run stuck. If ``run()`` raises it after its
     last stored outcome while a cancel is pending, the run must not become stuck.
     """
-    if len({write.process.version for write in history.writes}) == 1:
-        for previous_write, write in itertools.pairwise(history.writes):
+    for previous_write, write in itertools.pairwise(history.writes):
+        if all(one.process.version == write.process.version for one in history.writes if one.at <= write.at):
             has_run_code = previous_write.status == "running" or previous_write.record.epoch != write.record.epoch
             has_bug = write.status == "stuck" and "Bug" in write.record.reason
             if has_run_code and has_bug and previous_write.record.cancel == "requested":
@@ -116,7 +115,8 @@ def _check_early_return(judge, history, requested_at):
     )
     if "cancel" in segment.entries and first and first.how_ended == "returns" and first.ended < segment.until:
         margin_seconds = min(requested_at - first.ended, (segment.record.deadline or math.inf) - first.wall_time)
-        is_in_time = margin_seconds > judge.stage.clock_spread + 20 * (judge.story.commit_latency + judge.story.latency)
+        spread = judge.stage.clocks.spread(first.ended, segment.entries["cancel"].stored_at)
+        is_in_time = margin_seconds > spread + 20 * (judge.story.commit_latency + judge.story.latency)
         if is_in_time and not judge.stage.had_fault(first.ended, segment.entries["cancel"].stored_at):
             yield Violation(LAW, "a run that has returned in time completes", f"{history.name} was canceled afterwards")
 
@@ -161,9 +161,7 @@ def _check_run_is_interrupted(judge, history):
                 f"although its cancel was acknowledged before run() {first.how_ended}"
             )
             yield Violation(LAW, "a cancel reaches the code", text)
-        elif (seconds_late := wall_time - deadline) > (
-            _largest_backward_jump(judge) if has_returned else judge.stage.clock_spread
-        ):
+        elif (seconds_late := wall_time - deadline) > _clock_tolerance(judge, history, end.stored_at, has_returned):
             text = (
                 f"{history.name} has {end.write.status}, "
                 f"although run() {first.how_ended} {seconds_late:.3f} s after its deadline"
@@ -171,7 +169,7 @@ def _check_run_is_interrupted(judge, history):
             yield Violation(LAW, "a deadline reaches the code", text)
 
 
-def _largest_backward_jump(judge):
-    """Return the most, in seconds, by which a wall clock may have been set back during the story."""
-    has_jumps = any(event.action == "jump" for event in judge.story.events)
-    return judge.stage.clock_spread if has_jumps else 1e-3
+def _clock_tolerance(judge, history, end, is_one_clock):
+    """Return by how much two readings of the time in a run may disagree. One clock does so only if it is set."""
+    clocks = judge.stage.clocks
+    return clocks.spread(history.since, end) if clocks.had_jump(history.since, end) or not is_one_clock else 1e-3

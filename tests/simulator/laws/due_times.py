@@ -51,59 +51,61 @@ def _due_time(run):
     return None if text.endswith("by hand") else datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() - EPOCH
 
 
-def _deletion_time_if_set_again(judge, name):
-    """If a schedule may have been deleted and set again, return the earliest time of the deletion, else infinity."""
-    deleted_at = min((request.began for request in _requests(judge, name, "delete")), default=math.inf)
-    return (
-        deleted_at
-        if any(_latest_effect_at(request) > deleted_at for request in _requests(judge, name, "set"))
-        else math.inf
+def _may_be_deleted(judge, name, first, second):
+    """Return whether a schedule may have been deleted between its decisions to start two runs."""
+    begin = _decided_after(judge, first)
+    return any(request.may_act(begin, second.since) for request in _requests(judge, name, "delete"))
+
+
+def _decided_after(judge, run):
+    """Return the earliest time at which a schedule can have decided to start a run."""
+    if (due := _due_time(run)) is None:
+        return min(request.began for request in _requests(judge, run.name, "trigger"))
+    return due - judge.stage.clocks.spread(min(due, run.since), run.since)
+
+
+def _may_be_in_effect(requests, undoing_requests, begin, end):
+    """Return whether one of ``requests`` has begun before ``end``, and was not certainly undone before ``begin``."""
+    undoings = [one for one in undoing_requests if one.has_succeeded and one.ended < begin]
+    return any(
+        request.began < end and not any(_latest_effect_at(request) < one.began for one in undoings)
+        for request in requests
     )
 
 
 def _check_once(judge, name, runs):
     # Deleting a schedule erases its record of the due times that have started a run. If the schedule is then set again
     # by a process whose clock is behind, a due time can start a second run.
-    may_repeat = judge.stage.clock_spread > 0.01 and _deletion_time_if_set_again(judge, name) < math.inf
-    for id, count in collections.Counter(run.id for run in runs).items():
-        if count > 1 and not may_repeat:
-            yield Violation(LAW, "a due time starts only one run", f"{id} has started {count} times")
+    last_runs = {}
+    for run in runs:
+        first, last_runs[run.id] = last_runs.get(run.id), run
+        if first is None:
+            continue
+        if not (judge.stage.clocks.spread(first.since, run.since) > 0.01 and _may_be_deleted(judge, name, first, run)):
+            yield Violation(LAW, "a due time starts only one run", f"{run.id} has started again")
 
 
 def _check_schedule_was_active(judge, name, runs):
-    spread = judge.stage.clock_spread
-
-    def may_be_in_effect(requests, undoing_requests, due):
-        """Return whether one of ``requests`` may be in effect at the time ``due``.
-
-        A request is not in effect if one of ``undoing_requests`` has certainly undone it by then.
-        """
-        return any(
-            request.began < due + spread
-            and not any(
-                end.has_succeeded and _latest_effect_at(request) < end.began and end.ended + spread < due
-                for end in undoing_requests
-            )
-            for request in requests
-        )
-
     sets, deletes, pauses, resumes = (_requests(judge, name, how) for how in CHANGES)
     for run in runs:
         if (due := _due_time(run)) is None:
             continue
+        spread = judge.stage.clocks.spread(min(due, run.since), run.since)
+        around = due - spread, due + spread
         if run.since < due - spread:
             yield Violation(LAW, "no run starts early", f"{run.id} has started {due - run.since:.3f} s early")
-        if not may_be_in_effect(sets, deletes, due):
+        if not _may_be_in_effect(sets, deletes, *around):
             yield Violation(LAW, "no due time after delete() starts a run", f"{run.id} has started")
-        elif not may_be_in_effect(sets, pauses, due) and not may_be_in_effect(resumes + deletes, pauses, due):
+        elif not _may_be_in_effect(sets + resumes + deletes, pauses, *around):
             yield Violation(LAW, "no due time in a pause starts a run", f"{run.id} has started")
 
 
 def _check_overlap(judge, name, runs):
-    if any(request.options.get("overlap") == "allow" for request in _requests(judge, name, "set")):
-        return
+    sets = _requests(judge, name, "set")
+    allowing = [request for request in sets if request.options.get("overlap") == "allow"]
     for first, second in itertools.pairwise(runs):
-        if second.since < min(first.until, _deletion_time_if_set_again(judge, name)):
+        is_allowed = _may_be_in_effect(allowing, sets, _decided_after(judge, second), second.since)
+        if second.since < first.until and not (is_allowed or _may_be_deleted(judge, name, first, second)):
             yield Violation(LAW, "runs overlap only if that is allowed", f"{second.id} has started beside {first.id}")
 
 
@@ -119,17 +121,21 @@ def find_missing_runs(judge):
     Only due times before the end of the faults are checked, and only those after each schedule's last ``set()``.
     """
     violations, story, stage, schedule_history = [], judge.story, judge.stage, judge.store_history.schedules
-    slack = 1 + stage.clock_spread + 30 * (story.latency + story.commit_latency + story.pass_seconds)
     for name in sorted({_schedule_name(request) for request in _requests(judge)}):
         *earlier, last = _requests(judge, name, *CHANGES) or [None]
         if last is None or _method_of(last) != "set" or not last.has_succeeded:
             continue
-        if any(_method_of(request) == "pause" or _latest_effect_at(request) > last.began for request in earlier):
+        if any(_latest_effect_at(request) > last.began for request in earlier):
+            continue
+        pauses, undoings = _requests(judge, name, "pause"), _requests(judge, name, "resume", "delete")
+        if _may_be_in_effect(pauses, undoings, last.began, last.ended):
             continue
         options, runs = last.options, [run for run in schedule_history.runs.values() if run.name == name]
         every, due_times = options.get("every", 2), set(map(_due_time, runs))
-        first_due = math.ceil((last.ended + stage.clock_spread) / every) * every
+        first_due = math.ceil((last.ended + stage.clocks.spread(last.began, last.ended)) / every) * every
         for due in range(first_due, int(schedule_history.faults_ended_at), every):
+            spread = stage.clocks.spread(last.began, due + every + 2 + stage.clocks.spread(due, due + every))
+            slack = 1 + spread + 30 * (story.latency + story.commit_latency + story.pass_seconds)
             until = due + every + slack
             had_fault_or_move = stage.had_fault(due - slack, until) or stage.had_slot_moves(due - slack, until)
             # "After an outage only the last missed one runs" (docs/guide/tasks.md).

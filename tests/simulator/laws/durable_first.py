@@ -11,11 +11,7 @@ LAW = "durable first"
 def check(judge):
     for time, description, text in judge.witness.exposed_values:
         for token in TOKEN.findall(text):
-            # A token is a unique string in a generated value. One that begins with "[c" comes from a write to an
-            # account (accounts.py), and may never be stored if the same commit also closes that account.
-            if judge.store_history.token_stored_at.get(token, math.inf) > time and not (
-                token[1] == "c" and judge.may_miss_account_writes
-            ):
+            if judge.store_history.token_stored_at.get(token, math.inf) > time and not _is_never_stored(judge, token):
                 yield Violation(
                     LAW, "what leaves a worker is durable", f"{description} shows {token} before it is durable"
                 )
@@ -29,3 +25,8 @@ def check(judge):
             if attempt.began < earliest_begins[attempt.step, attempt.at]:
                 text = f"the {attempt} has begun before the outcome that leads to it was durable"
                 yield Violation(LAW, "a step follows durable outcomes", text)
+
+
+def _is_never_stored(judge, token):
+    """A token that begins with "[c" comes from a write to an account, which the same commit may close."""
+    return token[1] == "c" and judge.may_miss_write(token)

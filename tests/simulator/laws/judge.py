@@ -28,14 +28,12 @@ class Judge:
         """The first time, after the faults had ended, at which Quorate had caught up with all work that was due."""
         self._models = {}
 
-    @property
-    def may_miss_account_writes(self):
-        """Whether a successful write to an account may never be visible in the store.
+    def may_miss_write(self, text):
+        """Return whether the write to an account with this label or token may never be visible in the store.
 
-        With ``pipeline=True``, one commit can combine that write with a later ``close()`` that deletes the value.
+        With ``pipeline=True``, one commit can combine that write with the ``close()`` that deletes it.
         """
-        is_closed = any(request.options.get("method") == "close" for request in self.requests)
-        return is_closed and self.story.accounts is not None and self.story.accounts.get("pipeline", False)
+        return any(text in effect for effect in self.witness.closed_effects) and self.story.accounts.get("pipeline")
 
     def journal_segments(self):
         """Return the journal segments of all runs.
@@ -176,16 +174,24 @@ class Judge:
             if request.run == history.name and getattr(request, "value", request.token) == history.input
             if request.action != "enqueue"
         ]
+        return starts + [
+            (time, operation.options)
+            for time, operation in self.requests_of_parents(history, "start")
+            if operation.arguments == (history.input,)
+        ]
+
+    def requests_of_parents(self, history, method):
+        """Return the earliest time and the operation of each call of ``method`` that a run makes for this run's id."""
         models = (
             self.model_for_version(segment, version)
             for segment in self.journal_segments()
             for version in self._writer_versions(segment)
         )
-        return starts + [
-            (self.earliest_begin(model, operation), operation.options)
+        return [
+            (self.earliest_begin(model, operation), operation)
             for model in (models if history.workflow != next(iter(self.story.workflows)) else ())
             for operation in model.operations
-            if (operation.target, operation.name, *operation.arguments) == (history.name, "start", history.input)
+            if (operation.target, operation.name) == (history.name, method)
         ]
 
     def declares_limit(self, process, limit):
@@ -205,8 +211,12 @@ class Judge:
         return self.is_limit_declared(limit) and any(
             request.action == "pause_limit" and request.options["limit"] == limit
             and self.world.now < request.began + request.options.get("seconds", 0.0) - 100
+            and not any(one.result and not request.may_act(one.began, math.inf) for one in self.resumes_of(limit))
             for request in self.requests
         )  # fmt: skip
+
+    def resumes_of(self, limit):
+        return [one for one in self.requests if one.action == "resume_limit" and one.options["limit"] == limit]
 
     def uses_pool(self, attempt):
         """Return whether an attempt needs a permit of "pool", the limit for steps."""

@@ -107,13 +107,14 @@ def _check_order(judge, wait, passing, waits):
     subject = "tasks with a limit" if _is_task(judge, attempt) else "steps"
     for other in passing:
         text, second = f"the {other} has overtaken the {attempt}", _record_of(other)
+        spread = judge.stage.clocks.spread(min(attempt.history.since, other.history.since), other.began)
         if first.priority > second.priority:
             yield Violation("order", f"{subject} with higher priorities go first", text)
         elif first.priority < second.priority:
             continue
         elif first.group != second.group:
             turns.setdefault(second.group, []).append(other)
-        elif other in waits and wait.due < waits[other].due - judge.stage.clock_spread:
+        elif other in waits and wait.due < waits[other].due - spread:
             yield Violation("order", f"within a group, {subject} that were due first go first", text)
     seconds = queues.hand_out_seconds(judge.story)
     own_turns = [one.began for one in judge.witness.attempts if _record_of(one).group == first.group]

@@ -16,6 +16,8 @@ from simulator.laws.judge import Violation
 LAW = "once"
 ENDINGS_THAT_ALLOW_RETRY = ("fail", "crash", "retry later", "pause the pool", "error")
 """The values of ``Attempt.how_ended`` that justify another attempt."""
+RETRY_SECONDS_MAX = 75.0
+"""The longest pause between two deliveries of a message, with its jitter."""
 
 
 def check(judge):
@@ -106,7 +108,7 @@ def _check_call(judge, model, operation):
     """
     segment, entry = model.segment, operation.entry
     effects = [effect for effect in judge.store_history.effects if effect.label == operation.arguments[0]]
-    is_stored = judge.may_miss_account_writes or any(effect.token == entry.value for effect in effects)
+    is_stored = judge.may_miss_write(entry.value) or any(effect.token == entry.value for effect in effects)
     if entry.error is None and entry.value and not is_stored:
         yield Violation(
             LAW, "a call's result is that of its effect", f"{segment.history.name}: {operation} has no effect"
@@ -119,7 +121,7 @@ def _check_call(judge, model, operation):
 
 
 def _check_messages(judge):
-    if judge.first_idle_at is None or judge.may_miss_account_writes:
+    if judge.first_idle_at is None:
         return
     effects, last_label_by_pair = {effect.label: effect for effect in judge.store_history.effects}, {}
     order = {effect.label: number for number, effect in enumerate(judge.store_history.effects)}
@@ -132,7 +134,7 @@ def _check_messages(judge):
             continue
         receiver, count, _ = request.options["arguments"]
         for label in (f"{request.token} message {number}" for number in range(count)):
-            if label.encode() in undeliverable:
+            if label.encode() in undeliverable or (label not in effects and judge.may_miss_write(label)):
                 continue
             if label not in effects:
                 yield Violation(LAW, "a message takes effect", f"{label!r} was sent, and has no effect")
@@ -144,7 +146,7 @@ def _check_messages(judge):
                 )
             last_label_by_pair[pair] = label
     for effect in judge.store_history.effects:
-        if (sender := re.sub(r" message \d+$", "", effect.label)) not in effects:
+        if (sender := re.sub(r" message \d+$", "", effect.label)) not in effects and not judge.may_miss_write(sender):
             yield Violation(LAW, "a message belongs to its commit", f"{effect.label!r} has no stored sender {sender!r}")
 
 
@@ -160,7 +162,8 @@ def _check_message_to_run(judge, request, sent_at, undeliverable):
         # Messages from one sender to one receiver are delivered in order. So if the run keeps refusing an earlier start
         # message, the signal is not delivered either.
         is_behind_refused_start = any(
-            run == request.run and "start" in method for _, run, method in judge.store_history.failed_messages
+            run == request.run and "start" in method and time > sent_at - RETRY_SECONDS_MAX
+            for time, run, method in judge.store_history.failed_messages
         )
         if is_open and not is_behind_refused_start and request.value not in history.signals:
             text = f"{history.name} has not kept the signal of {request}"

@@ -27,7 +27,7 @@ class Holder(NamedTuple):
 
 
 def check(judge):
-    admitted_runs = [holder for holder in holders_of_gate(judge) if not _has_met_undeclared_gate(judge, holder)]
+    admitted_runs = [one for one in holders_of_gate(judge) if _was_declared(judge, "gate", one.requested_at, one.since)]
     for limit, holders in (("pool", holders_of_pool(judge)), ("gate", admitted_runs)):
         if holders:
             yield from _check_bounds(judge, limit, holders)
@@ -112,32 +112,18 @@ def holders_of_gate(judge):
     return holders
 
 
-def _was_always_declared(judge, limit):
-    """Return whether the limit stayed declared from the time that a worker first declared it.
-
-    If not, its bounds need not hold, because a limit that no worker declares admits all queued runs.
-    """
-    workers_with_limit = [worker for worker in judge.stage.workers if judge.declares_limit(worker, limit)]
-    workers_without_limit = [worker for worker in judge.stage.workers if worker not in workers_with_limit]
-    return (
-        bool(workers_with_limit)
-        and not any(worker.started_at > workers_with_limit[0].started_at for worker in workers_without_limit)
-        and (not workers_without_limit or judge.declares_limit(judge.stage, limit))
-    )
-
-
-def _has_met_undeclared_gate(judge, holder):
-    """Return whether a run has been queued while only workers without its limit were in the app.
+def _was_declared(judge, limit, begin, end):
+    """Return whether a worker with the limit has been in the app whenever one without it has.
 
     "Once no running worker declares a limit, that limit stops applying" (docs/reference/limits.md). That also happens
     during the deployment that adds it, if the only new worker dies. The next one needs a moment to report the bounds.
     """
-    presence, begin = judge.stage.presence, holder.requested_at - hand_out_seconds(judge.story)
+    presence, begin = judge.stage.presence, begin - hand_out_seconds(judge.story)
     changes = [time for term in presence.terms for time in (term.joined_at, term.left_at)]
-    return any(
-        {judge.declares_limit(worker, "gate") for worker in presence.joined_workers(time)} == {False}
+    return not any(
+        {judge.declares_limit(worker, limit) for worker in presence.joined_workers(time)} == {False}
         for time in (begin, *changes)
-        if begin <= time <= holder.since
+        if begin <= time <= end
     )
 
 
@@ -151,8 +137,6 @@ def _was_one_running(workers, begin, end):
 
 def _check_bounds(judge, limit, holders):
     bounds = getattr(judge.story, limit)
-    if limit == "gate" and not _was_always_declared(judge, limit):
-        return
     for holder in holders:
         concurrent_holders = [other for other in holders if other.since <= holder.since < other.until]
         in_group = [other for other in concurrent_holders if other.group == holder.group]
@@ -166,30 +150,30 @@ def _check_bounds(judge, limit, holders):
         since = (
             0.0 if "rate_since" not in bounds else min((worker.ready_at for worker in declaring), default=math.inf) + 2
         )
-        if "rate_since" in bounds and (
-            any(fault.kind != "skip" for fault in judge.stage.fault_intervals) or judge.stage.version == 1
-        ):
-            return
         count, per = bounds["rate"]
         starts = sorted((holder for holder in holders if holder.requested_at >= since), key=lambda holder: holder.since)
         for first, last in zip(starts, starts[count:], strict=False):
             if "rate_since" in bounds and not _was_one_running(declaring, first.requested_at - 2, last.since):
                 continue  # a rollback has taken the rate away
-            if last.since - first.since < per - judge.stage.clock_spread:
+            if "rate_since" in bounds and judge.stage.had_fault(first.requested_at - 2, last.since):
+                continue  # the workers with the rate may have been absent
+            if last.since - first.since < per - judge.stage.clocks.spread(first.since, last.since):
                 text = f"{last.name} has begun {last.since - first.since:.3f} s after {first.name}"
                 yield Violation(LAW, "a rate holds", text)
 
 
 def _check_pauses(judge, limit, holders):
     requests = [request for request in judge.requests if request.options.get("limit") == limit]
-    if any(request.action == "resume_limit" for request in requests) or not _was_always_declared(judge, limit):
-        return
     for request, holder in itertools.product(requests, holders):
-        until = request.began + request.options.get("seconds", 2.0) - judge.stage.clock_spread
+        until = (
+            request.began + request.options.get("seconds", 2.0) - judge.stage.clocks.spread(request.began, holder.since)
+        )
         if (
             request.action == "pause_limit"
             and request.result
             and request.ended < holder.requested_at
             and holder.since < until
+            and not any(one.may_act(request.began, holder.since) for one in judge.resumes_of(limit))
+            and _was_declared(judge, limit, request.began, holder.since)
         ):
             yield Violation(LAW, "an acknowledged pause holds", f"{holder.name} has begun during {request}")

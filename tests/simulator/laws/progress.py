@@ -41,12 +41,13 @@ def _check_lateness(judge, model, operation):
     """Check that a timer fires at most a few seconds late, unless there was a fault or slots moved between workers."""
     segment, entry, story = model.segment, operation.entry, judge.story
     began, late = judge.earliest_begin(model, operation), entry.ended - operation.since - operation.seconds
-    if late < LATE_SECONDS + judge.stage.clock_spread + 20 * (story.latency + story.commit_latency) or segment.repair:
+    slack = LATE_SECONDS + judge.stage.clocks.spread(segment.since, entry.stored_at)
+    slack += 20 * (story.latency + story.commit_latency)
+    if late < slack or (segment.repair and entry.stored_at - late < segment.since + slack):
         return
-    had_no_fault_or_move = not judge.stage.had_fault(began, entry.stored_at) and not judge.stage.had_slot_moves(
-        began, entry.stored_at
-    )
-    if had_no_fault_or_move and segment.history.statuses(began, entry.stored_at) <= {"running", *ENDED_STATUSES}:
+    span = max(entry.stored_at - late, began), entry.stored_at  # a fault before the due time is no excuse
+    had_no_fault_or_move = not (judge.stage.had_fault(*span) or judge.stage.had_slot_moves(*span))
+    if had_no_fault_or_move and segment.history.statuses(*span) <= {"running", *ENDED_STATUSES}:
         yield Violation(
             LAW, "a timer fires on time", f"{segment.history.name}: {operation} has ended {late:.1f} s late"
         )
@@ -55,19 +56,24 @@ def _check_lateness(judge, model, operation):
 def _is_stuck_for_valid_reason(judge, segment, write):
     """Return whether the run, which ``write`` stores as stuck, is stuck for a reason that the manual allows."""
     history, version, reason = segment.history, write.process.version, write.record.reason
+    segments = [one for one in history.segments if one.since <= write.at]
     if any(judge.program.patches[name] > version for name in write.record.patches):
         return True  # after a rollback, the code does not match the journal
     if "Bug" in reason:
         return any(
-            execution.how_ended == "has a bug" and execution.history is history
+            execution.how_ended == "has a bug" and execution.history is history and execution.ended <= write.at
             for execution in judge.witness.executions
-        ) or any(judge.model_for_version(segment, version).bug_at is not None for segment in history.segments)
+        ) or any(judge.model_for_version(segment, version).bug_at is not None for segment in segments)
     if "emits at most" in reason:
         return _count_output_items(judge, segment) >= judge.story.knobs["workflows.journal.output_log.ITEMS_MAX"]
     if "erased" in reason:
-        return any(request.options.get("method") == "close" or request.action == "erase" for request in judge.requests)
+        return _may_have_erased(judge, ("close",), history.since, write.at)
     if "compensation" in reason and "raised" in reason:
-        return any(set(node.options.get("plan", ())) - {"fail"} for node in judge.story.nodes() if node.kind == "undo")
+        return any(
+            attempt.history is history and attempt.ended <= write.at and attempt.how_ended not in ("succeed", "fail")
+            for attempt in judge.witness.attempts
+            if judge.program.steps[attempt.step].get("how") == "step"
+        )
     for attempt in judge.witness.attempts:
         if attempt.history is history and attempt.began <= write.at and attempt.step in reason:
             is_exhausted = judge.program.steps[attempt.step].get("on_exhausted") == "stuck" and "failed after" in reason
@@ -76,7 +82,13 @@ def _is_stuck_for_valid_reason(judge, segment, write):
     step = reason.partition(" failed after")[0]
     if judge.count_unseen_failures(step, history.since, write.at):
         return judge.program.steps[step].get("on_exhausted") == "stuck"
-    return any(map(judge.has_incompatible_deployment, history.segments))
+    return any(map(judge.has_incompatible_deployment, segments))
+
+
+def _may_have_erased(judge, methods, begin, end):
+    """Return whether an operator's erasure, or a call of one of ``methods``, may have taken effect in an interval."""
+    requests = (one for one in judge.requests if one.action == "erase" or one.options.get("method") in methods)
+    return any(request.may_act(begin, end) for request in requests)
 
 
 def _was_abandoned(judge, segment, attempt):
@@ -153,13 +165,12 @@ def _find_due_rows(judge):
             elif kind == "reminder" and judge.witness.reminders.get(name.decode(), math.inf) < wall_time + SOON_SECONDS:
                 yield Violation(LAW, "a reminder is delivered", f"{component}/{key.decode()} has {name.decode()}")
     delivered_names = {name for name, _, _ in judge.witness.delivered_reminders}
-    if not any(
-        request.options.get("method") in ("close", "forget_reminders") or request.action == "erase"
-        for request in judge.requests
-    ):
-        for name in judge.witness.reminders.keys() - delivered_names:
-            if name.encode() in judge.store_history.reminder_removed_at:
-                yield Violation(LAW, "a reminder is delivered", f"the reminder {name} is gone, and has not come")
+    for name in judge.witness.reminders.keys() - delivered_names:
+        removed_at = judge.store_history.reminder_removed_at.get(name.encode())
+        if removed_at is not None and not _may_have_erased(
+            judge, ("close", "forget_reminders"), removed_at, removed_at
+        ):
+            yield Violation(LAW, "a reminder is delivered", f"the reminder {name} is gone, and has not come")
 
 
 def _find_due_requests(judge):

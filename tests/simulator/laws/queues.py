@@ -112,7 +112,7 @@ def _check_bounds(judge):
             yield Violation("bounds", "a worker begins only what it has room for", f"the {attempt} is one too many")
         began = attempt.transaction.began if attempt.transaction else began
         for since, until in (interval for request in _pauses_of(judge, attempt.step) for interval in request.items):
-            if since + PAUSE_SECONDS < began < until and not judge.stage.had_fault(since, began, worker):
+            if judge.stage.postpone(since, PAUSE_SECONDS, worker) < began < until:
                 yield Violation("bounds", "a paused task does not begin", f"the {attempt} has begun during a pause")
 
 

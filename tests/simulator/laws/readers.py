@@ -22,7 +22,7 @@ def check(judge):
         if request.action in ("read", "result") and has_failed:
             has_timed_out = request.ended - request.began >= (request.options.get("timeout") or math.inf) - 0.05
             # Reading a run's output may fail during a fault, but result() has to keep waiting.
-            must_not_fail = request.action == "result" or not judge.stage.had_fault(request.began, request.ended)
+            must_not_fail = request.action == "result" or not judge.stage.had_fault(request.last_try, request.ended)
             has_stopped = getattr(request.process, "stop_began", math.inf) <= request.ended
             if must_not_fail and not has_stopped and not (has_timed_out or isinstance(request.error, RequestTimeout)):
                 yield Violation(LAW, "a planned move fails no reader", f"{request} has raised {request.error!r}")
@@ -51,7 +51,8 @@ def _check_reader(judge, request):
     if received_items and not matching_histories:
         yield Violation(LAW, "readers see the stored items", f"{request} has got {received_items}")
     elif isinstance(request.error, Compacted):
-        if not any(segment.has_restarted for history in histories for segment in history.segments):
+        segments = (segment for history in histories for segment in history.segments)
+        if not any(segment.has_restarted and segment.until <= request.ended for segment in segments):
             yield Violation(LAW, "only a restart drops items", f"{request} has raised Compacted")
     elif request.result and not any(_has_read_to_end(request, history, numbers) for history in matching_histories):
         yield Violation(LAW, "a reader ends with the run", f"{request} has ended after {numbers}")

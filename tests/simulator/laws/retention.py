@@ -41,10 +41,9 @@ def _is_spared_without_cause(judge, history):
     search_seconds = 10 * judge.story.latency * len(judge.story.workflows)
     seconds = EARLY_SECONDS + SEARCH_PAUSE_FACTOR * search_seconds + _batch_seconds(judge.story)
     for since, until in stage.cluster.crowdings:
-        begin = stage.first_calm(
-            max(since, history.delivered_at, last.at + min_retention + stage.clock_spread), seconds
-        )
-        if begin + seconds < min(until, history.until, judge.world.now) and not stage.had_fault(since, begin):
+        begin = max(since, history.delivered_at, last.at + min_retention + stage.clocks.spread(last.at, until))
+        begin = stage.first_calm(stage.postpone(begin, seconds) - seconds, seconds)
+        if stage.postpone(begin, seconds) < min(until, history.until, judge.world.now):
             return True
     return False
 
@@ -53,7 +52,7 @@ def _may_be_erased(judge, history):
     record, options = history.last.record, judge.story.workflows[history.workflow].options
     if record.ended is None:
         return False
-    requests = [request for request in judge.requests if request.began <= history.until]
+    requests = [request for request in judge.requests if request.may_act(history.last.at, history.until)]
     if any(request.action == "erase" and request.run == history.name for request in requests):
         return True
     if getattr(record, "parents", 0):

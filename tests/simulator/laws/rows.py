@@ -19,8 +19,10 @@ def check(judge):
             history.since for history in histories
         ]
         text = f"{row.label!r} for {row.receiver} has taken effect {len(effect_times)} times"
-        may_be_missing = judge.first_idle_at is None or judge.may_miss_account_writes or is_set_aside(judge, row)
-        if is_set_aside(judge, row) and not (row.is_planned_to_fail or is_id_taken(judge, row)):
+        may_be_missing = judge.first_idle_at is None or judge.may_miss_write(row.label) or is_set_aside(judge, row)
+        if is_set_aside(judge, row) and not (
+            row.is_planned_to_fail or is_id_taken(judge, row, set_aside_at(judge, row))
+        ):
             text = f"{row.label!r} for {row.receiver} is set aside"
             yield Violation(LAW, "a row is set aside only for a cause", text)
         elif any(time < row.transaction.committed_at for time in effect_times):
@@ -60,20 +62,24 @@ def runs_of(judge, row):
 
 
 def is_set_aside(judge, row):
+    return set_aside_at(judge, row) < math.inf
+
+
+def set_aside_at(judge, row):
     label = msgspec.msgpack.encode(row.label)  # with its length, because one label may begin with another
-    for message in judge.store_history.given_up_messages:
+    for message, time in judge.store_history.given_up_messages.items():
         _, component, key, _, _, arguments, *_ = msgspec.msgpack.decode(message)
         if key == b"?":  # the row could not be decoded, and the arguments are its whole value
             id = row.receiver.partition("/")[2]
             key = id.encode() if msgspec.msgpack.encode(id) in arguments else key
         if label in message and row.receiver in (f"{component}/{key.decode()}", f"{component}/"):
-            return True
-    return False
+            return time
+    return math.inf
 
 
-def is_id_taken(judge, row):
-    """Return whether the story has given the id of a row's run to another input."""
-    return any(history.input != row.label for history in judge.store_history.histories_of(row.receiver, row.at))
+def is_id_taken(judge, row, until):
+    """Return whether the story has given the id of a row's run to another input by the time ``until``."""
+    return any(history.input != row.label for history in judge.store_history.histories_of(row.receiver, row.at, until))
 
 
 def check_times(judge, row, history):
@@ -81,7 +87,7 @@ def check_times(judge, row, history):
 
     If the resulting time has already passed when the run starts, the run's record has the time of the start instead.
     """
-    record, spread = history.writes[0].record, judge.stage.clock_spread
+    record, spread = history.writes[0].record, judge.stage.clocks.spread(row.at, history.since)
     if abs(record.enqueued - row.wall_time) > spread + 1e-6:
         text = f"{history.name} counts as enqueued {record.enqueued - row.wall_time:.3f} s after it"
         yield Violation("time", "the age of a run counts from its row", text)

@@ -61,7 +61,8 @@ def _check_signal_beats_timeout(judge, model):
         wait_reached_at = min(next(wait_stored_times, math.inf), end.stored_at)
         for value in end.write.unread.get(operation.name, ()):
             signal_stored_at = segment.history.signals[value]
-            is_in_time = min(operation.since, signal_stored_at + EPOCH + judge.stage.clock_spread) < end.until
+            spread = judge.stage.clocks.spread(min(began, signal_stored_at), end.stored_at)
+            is_in_time = min(operation.since, signal_stored_at + EPOCH + spread) < end.until
             if signal_stored_at < wait_reached_at and is_in_time:
                 text = f"{segment.history.name}: {operation} has timed out, although {value!r} was stored before"
                 yield Violation(LAW, "a stored signal wins over a timeout", text)
@@ -92,35 +93,39 @@ def _check_log_lines(judge, model):
     """
     segment, stage = model.segment, judge.stage
     until = segment.entries["end"].stored_at + 1.0 if "end" in segment.entries else segment.until
-    name, executions = (
-        segment.history.name,
-        [execution for execution in judge.witness.executions if execution.history is segment.history],
-    )
+    name = segment.history.name
     lines = [line for line in judge.witness.log_lines if line[2] == name and segment.since <= line[0] < segment.until]
     if any(process is stage.caller for _, process, _, _ in lines):
         yield Violation(LAW, "a replay is silent", f"a check of {name} has written to the log")
-    if stage.had_fault(segment.since, until) or "stuck" in segment.history.statuses(segment.since, until):
-        return
     counts, expected = (
         collections.Counter(text.partition(": ")[2] for *_, text in lines),
         collections.Counter(text for _, text in model.logged),
     )
-    for text in sorted(counts.keys() - expected.keys()) if segment.repair else ():
+    for text in (
+        sorted(counts.keys() - expected.keys())
+        if segment.repair and _is_calm(judge, segment, segment.since, until)
+        else ()
+    ):
         yield Violation(LAW, "a replay is silent", f"the repair of {name} has logged {text!r}")
-    owners = len({execution.process for execution in executions})
     for position, text in model.logged:
+        # Only what happens between the outcomes around a line can repeat or lose it.
+        positions = [at for at, other in model.logged if other == text]
+        begin = max([segment.since, *(one.stored_at for one in segment.outcomes() if one.position <= min(positions))])
+        end = min([until, *(one.stored_at + 1.0 for one in segment.outcomes() if one.position > max(positions))])
+        if not _is_calm(judge, segment, begin, end := max(begin, end)):
+            continue
         is_replayed = any(entry.position > position and entry.stored_at < segment.since for entry in segment.outcomes())
-        if counts[text] > (
-            0
-            if is_replayed
-            else expected[text] * (1 if owners == 1 and not stage.had_slot_moves(segment.since, until) else 9)
-        ):
+        if counts[text] > (0 if is_replayed else expected[text] * (9 if stage.had_slot_moves(begin, end) else 1)):
             yield Violation(LAW, "a replay is silent", f"{name} has logged {text!r} {counts[text]} times")
         has_ended_by_itself = (
             "end" in segment.entries and not judge.was_ended_without_code(segment) and segment.repair is None
         )
         if has_ended_by_itself and not counts[text] and not segment.has_restarted:
             yield Violation(LAW, "a line of the log is not lost", f"{name} has not logged {text!r}")
+
+
+def _is_calm(judge, segment, begin, end):
+    return not (judge.stage.had_fault(begin, end) or "stuck" in segment.history.statuses(begin, end))
 
 
 def _check_calls(judge):

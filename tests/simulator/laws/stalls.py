@@ -1,11 +1,12 @@
 """Checks the law *stalls*: a frozen or dead worker delays only its own runs, and stall marks keep their rules.
 
-Delays are checked only for a story's first fault, because earlier marks and silences may rightly slow a reaction down.
+Delays are checked only for a stall that follows a quiet time, because recent marks and silences may rightly slow a
+reaction down.
 """
 
 import math
 
-from simulator.laws import arrival, queues
+from simulator.laws import arrival, blame, queues
 from simulator.laws.judge import Violation
 from simulator.playing.faults import RELAYS
 from simulator.subjects import enqueuing
@@ -24,25 +25,35 @@ RETENTION_SECONDS_MIN = 60.0
 def check(judge):
     for mark in judge.stage.stall_marks:
         yield from _check_mark(judge, mark)
-    if stall := _find_first_stall(judge.stage):
+    for stall in filter(None, (_as_lone_stall(judge.stage, fault) for fault in judge.stage.fault_intervals)):
         yield from _check_waiting_tasks(judge, *stall)
         yield from _check_new_rows(judge, *stall)
 
 
 def _check_mark(judge, mark):
     stage = judge.stage
-    has_cause = any(_may_cause(fault, mark) for fault in stage.fault_intervals if fault.since <= mark.since)
-    ways = (mark.author, mark.worker), (mark.worker, mark.author)
-    has_cause |= sum(stage.network.longest_delays.get(way, 0.0) for way in ways) >= PING_SECONDS
-    if not (has_cause or stage.had_change_of_workers(mark.since, mark.since)):
+    if not _has_cause(judge, mark):
         yield Violation(LAW, "a worker that answers gets no stall mark", f"{mark} has no cause")
     if any(other.worker is mark.author and other.since < mark.since < other.until for other in stage.stall_marks):
         yield Violation(LAW, "a marked worker marks nobody", f"{mark} is stored")
-    due, margin = mark.since + judge.story.knobs.get(MARK_KNOB, MARK_SECONDS), 2 + queues.hand_out_seconds(judge.story)
-    if min(mark.until, judge.world.now) > due + margin and not stage.had_fault(mark.since, due + margin, mark.author):
+    seconds, margin = judge.story.knobs.get(MARK_KNOB, MARK_SECONDS), 2 + queues.hand_out_seconds(judge.story)
+    until = min(mark.until, judge.world.now)
+    # The author counts from when it sees the mark in its table.
+    if until > stage.postpone(stage.postpone(mark.since, margin, mark.author) + seconds, margin, mark.author):
         yield Violation(LAW, "a stall mark expires", f"{mark} has stayed too long")
-    elif mark.until == math.inf and judge.world.now > due + 86_400:
-        yield Violation(LAW, "a stall mark expires", f"{mark} stays")
+    if any(mark.since <= term.left_at < until for term in stage.presence.terms_of(mark.author)):
+        yield Violation(LAW, "a stall mark ends with the session of its author", f"{mark} has outlived it")
+
+
+def _has_cause(judge, mark):
+    """Return whether a ping can have been overdue when the author decided on a mark."""
+    stage, begin = judge.stage, mark.sent_at - NOTICE_SECONDS - queues.hand_out_seconds(judge.story)
+    ways = (mark.author, mark.worker), (mark.worker, mark.author)
+    return (
+        any(_may_cause(fault, mark) for fault in blame.faults_between(stage, begin, mark.since))
+        or sum(stage.network.longest_delay(*way, begin, mark.since) for way in ways) >= PING_SECONDS
+        or stage.had_change_of_workers(mark.sent_at, mark.since)
+    )
 
 
 def _may_cause(fault, mark):
@@ -52,17 +63,17 @@ def _may_cause(fault, mark):
     return fault.process is mark.worker
 
 
-def _find_first_stall(stage):
-    """If the first fault is a freeze or a kill, return its worker, and the time in which nothing else has happened."""
-    faults = [fault for fault in stage.fault_intervals if fault.kind != "death"]
-    if not faults or (worker := faults[0].process) not in stage.workers:
+def _as_lone_stall(stage, fault):
+    """If a fault is a freeze or a kill, return its worker, and the time in which nothing else has happened."""
+    worker, begin, end = fault.process, fault.since, math.inf if fault.kind == "kill" else fault.active_until
+    if worker not in stage.workers or not (fault.kind == "kill" or (begin, end) in worker.stalls):
         return None
-    begin, end = faults[0].since, math.inf if faults[0].kind == "kill" else faults[0].active_until
-    if end < math.inf and (begin, end) not in worker.stalls:
-        return None
-    ends = [term.left_at for term in stage.presence.terms] + [fault.since for fault in faults[1:]]
-    ends += [mark.since for mark in stage.stall_marks if mark.worker is not worker]
-    end = min(end, *ends, *(one.started_at for one in stage.workers if one.started_at > begin)) - 0.01
+    others = [one for one in blame.faults_between(stage, begin, end) if one is not fault]
+    ends = [one.since for one in others if (one.kind, one.process) != ("death", worker) or fault.kind != "kill"]
+    ends += [term.left_at for term in stage.presence.terms if term.left_at >= begin]
+    marks = [mark for mark in stage.stall_marks if mark.until >= begin - NOTICE_SECONDS]
+    ends += [mark.since for mark in marks if mark.worker is not worker or mark.since < begin]
+    end = min([end, *ends, *(one.started_at for one in stage.workers if one.started_at > begin)]) - 0.01
     return None if stage.had_change_of_workers(begin, end) else (worker, begin, end)
 
 

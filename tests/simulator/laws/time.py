@@ -31,14 +31,14 @@ def check(judge):
             yield Violation(LAW, "a reminder is not early", f"the reminder {name} has come before its time")
     for request in judge.requests:
         is_early = request.ended - request.began < (request.options.get("timeout") or math.inf) - 0.05
-        had_no_faults = not judge.stage.had_fault(request.began, request.ended)
+        had_no_faults = not judge.stage.had_fault(request.last_try, request.ended)
         if request.action == "result" and isinstance(request.error, RequestTimeout) and is_early and had_no_faults:
             yield Violation(LAW, "result() waits for its timeout", f"{request} has given up early")
 
 
 def _check_wait(judge, model, operation):
-    segment, entry, spread = model.segment, operation.entry, judge.stage.clock_spread
-    name = segment.history.name
+    segment, entry = model.segment, operation.entry
+    name, spread = segment.history.name, judge.stage.clocks.spread(segment.history.since, entry.stored_at)
     if entry.stored_at < segment.since:  # this outcome was checked with the earlier journal segment that stored it
         return
     if entry.ended < operation.since + operation.seconds - 1e-3 or entry.ended > entry.write.sent_at + spread:
@@ -55,7 +55,7 @@ def _check_wait(judge, model, operation):
     for previous_write, admission in itertools.pairwise(segment.writes):
         if previous_write.status == "queued" != admission.status and admission.at < entry.stored_at:
             waited_seconds = entry.ended - admission.sent_at
-            had_no_faults = not judge.stage.had_fault(previous_write.at, admission.at)
+            had_no_faults = not judge.stage.had_fault(admission.at - ADMISSION_SECONDS, admission.at)
             if had_no_faults and waited_seconds < operation.seconds - spread - ADMISSION_SECONDS:
                 text = f"{name}: {operation} has ended {waited_seconds:.3f} s after the run's admission"
                 yield Violation(LAW, "time in a queue does not count toward a later wait", text)
@@ -71,7 +71,9 @@ def _check_after_option(judge):
         earliest = min(
             (time + (options.get("after") or 0.0) for time, options in judge.starts_of(history)), default=0.0
         )
-        if begins and not history.id.endswith("daily") and begins[0] < earliest - judge.stage.clock_spread:
+        if not begins or history.id.endswith("daily"):
+            continue
+        if begins[0] < earliest - judge.stage.clocks.spread(history.since, begins[0]):
             yield Violation(LAW, "after= does not end early", f"{history.name} has begun before its time")
 
 
@@ -81,7 +83,8 @@ def _check_retry_after(judge):
         before, last_attempts[attempt.step_id] = last_attempts.get(attempt.step_id), attempt
         if before is None or before.how_ended != "retry later" or judge.may_have_lost_result(before, attempt.began):
             continue
-        is_early = attempt.began < before.ended + RETRY_AFTER_SECONDS - judge.stage.clock_spread
+        spread = judge.stage.clocks.spread(before.began, attempt.began)
+        is_early = attempt.began < before.ended + RETRY_AFTER_SECONDS - spread
         is_same_segment = attempt.history.segment_at(attempt.began) is attempt.history.segment_at(before.began)
         if is_early and is_same_segment:
             yield Violation(LAW, "RetryAfter does not end early", f"the {attempt} has begun too early")

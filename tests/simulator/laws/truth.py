@@ -72,7 +72,7 @@ def _rule_broken_by_call(judge, request):
     effects = [effect for effect in judge.store_history.effects if effect.label.startswith(request.token)]
     direct_effects = [effect for effect in effects if effect.label == request.token]
     is_stored = any(effect.token == request.result and effect.at <= request.ended for effect in direct_effects)
-    if request.result and not (is_stored or judge.may_miss_account_writes):
+    if request.result and not (is_stored or judge.may_miss_write(request.result)):
         return "a result means that the call is stored"
     if isinstance(request.error, (NotHappened, InvalidArgument)) and effects and _has_unique_token(judge, request):
         return "NotHappened means that nothing is stored"
@@ -135,15 +135,12 @@ def _rule_broken_by_run_request(judge, request):
             for segment in history.segments[1:]:
                 previous_segment = history.segment_at(segment.since - 1e-9)
                 has_compensated = any(
-                    attempt.step in compensations and attempt.how_ended != "canceled"
+                    attempt.step in compensations
+                    and attempt.how_ended != "canceled"
+                    and not judge.stage.had_fault(attempt.began, segment.since)
                     for attempt in judge.attempts_in(previous_segment)
                 )
-                if (
-                    has_compensated
-                    and segment.repair
-                    and segment.repair.get("from_step", 1) > 1
-                    and not judge.stage.had_fault(previous_segment.since, segment.since)
-                ):
+                if has_compensated and segment.repair and segment.repair.get("from_step", 1) > 1:
                     return "a run that has compensated can only begin again"
     if request.action == "signal" and not any(request.token in history.signals for history in histories):
         return "a signal that is acknowledged is stored"

@@ -21,8 +21,8 @@ class Network:
     def __init__(self, world, latency):
         self.world = world
         self.latency = latency
-        self.longest_delays = {}
-        """By sender and receiver, the longest time that a frame has taken."""
+        self.frames = collections.defaultdict(list)
+        """By sender and receiver, when each frame was sent and when it has arrived."""
         self.listeners = {}
         self.sockets = {}
 
@@ -44,6 +44,11 @@ class Network:
         client_end.other, server_end.other = server_end, client_end
         client_end.start(new_protocol())
         listener.process.loop.call_soon(listener.accept, server_end)
+
+    def longest_delay(self, sender, receiver, begin, end):
+        """Return the longest time that a frame has taken, among those on their way between ``begin`` and ``end``."""
+        frames = self.frames[sender, receiver]
+        return max((until - since for since, until in frames if since <= end and until >= begin), default=0.0)
 
     def is_linked(self, first, second):
         return self.world.now >= max(first.isolated_until, second.isolated_until)
@@ -113,8 +118,7 @@ class Socket(asyncio.Transport):
     def _send(self, data):
         other, world = self.other, self._network.world
         arrives_at = world.now + max(end.process.latency(self._network.latency) for end in (self, other))
-        delays, way = self._network.longest_delays, (self.process, other.process)
-        delays[way] = max(delays.get(way, 0.0), arrives_at - world.now)
+        self._network.frames[self.process, other.process].append((world.now, arrives_at))
         other._incoming.append((arrives_at, data))
         world.at(arrives_at, other.process.loop.call_soon, other._read)
 

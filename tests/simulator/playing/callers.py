@@ -57,6 +57,15 @@ class Request:
     def has_succeeded(self):
         return self.ended < math.inf and self.error is None
 
+    @property
+    def last_try(self):
+        """The earliest time at which a long wait can have sent the request that has ended it."""
+        return max(self.began, self.ended - REQUEST_SECONDS)
+
+    def may_act(self, begin, end):
+        """Return whether the request may have taken effect between two times. After an error it may do so later."""
+        return self.began <= end and (begin <= self.ended or self.error is not None)
+
     def __str__(self):
         return f"{self.action}({', '.join(f'{name}={value!r}' for name, value in self.options.items())})"
 
@@ -242,6 +251,8 @@ class Caller:
     async def resume_limit(self, limit):
         if self._globals.get(limit):
             await self._globals[limit].resume()
+            return True
+        return False
 
     async def pause_queue(self, task=None, seconds=2.5):
         """Pause the queue "jobs" or one task, and resume it. ``Request.items`` gets the times of the pause."""

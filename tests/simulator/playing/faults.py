@@ -215,9 +215,8 @@ class Faults:
     def jump(self, worker=None, seconds=1.0):
         """Shift a worker's wall clock. All clocks stay within a minute of each other, as Quorate requires."""
         if process := self._choose_worker(worker):
-            process.clock_error = min(max(process.clock_error + seconds, -25.0), 25.0)
+            self._stage.clocks.set(process, min(max(process.clock_error + seconds, -25.0), 25.0), self._world.now)
             self._stage.clocks_set_at.append(self._world.now)
-            self._stage.clock_errors.append(process.clock_error)
             self._world.note(f"has its wall clock moved by {seconds} s", process)
 
     def pass_hours(self, hours=2):

@@ -23,6 +23,7 @@ from simulator.machines.network import Network
 from simulator.machines.world import Process, World
 from simulator.playing import incoming, shortcuts
 from simulator.playing.faults import Fate
+from simulator.recording.clocks import Clocks
 from simulator.recording.presence import Presence
 from simulator.recording.stall_marks import StallMarks
 from simulator.recording.store_history import StoreHistory
@@ -128,8 +129,7 @@ class Stage:
         StepPolicy.keeps_late = StepPolicy.keep_late  # also for async steps; see policies.py
         self.clocks_set_at = []
         """The true times at which a clock has jumped."""
-        self.clock_errors = [0.0]
-        """Each offset from the true time that a process's wall clock has had, in seconds."""
+        self.clocks = Clocks()
         self._globals_by_version = {}
         self.caller = self.admin = None
         self.placement = Placement(self)
@@ -140,7 +140,7 @@ class Stage:
 
     def _note_placement(self, event):
         self.placement.on_change(event)
-        self.stall_marks.on_change(event)
+        self.stall_marks.on_change(event, self.cluster.sender[1])
         self.presence.on_change(event, self.cluster.sender[0])
 
     def _note_wait(self, term):
@@ -199,8 +199,7 @@ class Stage:
 
     def _boot(self, process):
         """Give a new process its clock skew and its network, and return its client of the cluster."""
-        process.clock_error = self.story.skew * process.rng.uniform(-1, 1)
-        self.clock_errors.append(process.clock_error)
+        self.clocks.set(process, self.story.skew * process.rng.uniform(-1, 1), self.world.now)
         self.network.attach(process)
         return self.cluster.connect(process)
 
@@ -287,6 +286,16 @@ class Stage:
                 begin = max(begin, until)
         return begin
 
+    def postpone(self, begin, seconds, process=None):
+        """Return the deadline of something that takes ``seconds``, and may begin again after each fault.
+
+        Only the faults that affect ``process`` count, or by default all.
+        """
+        for fault in self.fault_intervals:
+            if fault.since <= begin + seconds and (process is None or fault.process in (None, process)):
+                begin = max(begin, fault.until)
+        return begin + seconds
+
     def had_fault(self, begin, end, process=None):
         """Return whether a fault has affected ``process``, or by default any process, between ``begin`` and ``end``."""
         return any(
@@ -330,11 +339,6 @@ class Stage:
             if worker.ready_at < time < min(worker.stop_began, worker.died_at)
             for session in worker.connection.sessions
         )
-
-    @property
-    def clock_spread(self):
-        """The largest difference between any two wall clocks during the story, in seconds."""
-        return max(self.clock_errors) - min(self.clock_errors) + 1e-3
 
     def jump_clock(self, seconds):
         """Advance the clock in one jump. Timers that were due meanwhile fire late, but no session is lost."""

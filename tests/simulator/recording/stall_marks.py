@@ -10,6 +10,7 @@ from quorate.store.views import EventKind
 class StallMark:
     worker: object
     author: object
+    sent_at: float
     since: float
     until: float = math.inf
 
@@ -24,12 +25,14 @@ class StallMarks(list):
         super().__init__()
         self._world, self._workers = world, workers
 
-    def on_change(self, event):
+    def on_change(self, event, wall_time):
+        """``wall_time`` is when the command was sent, by the clock of its sender."""
         if not (name := event.name.decode().partition("/live/stalls/")[2]):
             return
         workers = {worker.name: worker for worker in self._workers}
         if event.kind is EventKind.PUT:
-            self.append(mark := StallMark(workers[name], workers[event.value.decode()], self._world.now))
+            author, now = workers[event.value.decode()], self._world.now
+            self.append(mark := StallMark(workers[name], author, now - abs(author.wall_time() - wall_time), now))
             self._world.note(f"gets a stall mark from {mark.author.name}", mark.worker)
         else:
             mark = next(mark for mark in reversed(self) if mark.worker.name == name)

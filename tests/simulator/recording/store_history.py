@@ -148,8 +148,8 @@ class StoreHistory:
         """An ``Effect`` for each write that a call or message has stored in an account, in order."""
         self.reminder_removed_at = {}
         """For each reminder's name, the time at which its row was last deleted."""
-        self.given_up_messages = []
-        """The stored bytes of each message that Quorate stopped delivering because it failed too often."""
+        self.given_up_messages = {}
+        """By the stored bytes of each message that has failed too often, when Quorate stopped delivering it."""
         self.failed_messages = []
         """The time, the receiver and the method of each stored failure of a message."""
         self.values = {}
@@ -188,7 +188,7 @@ class StoreHistory:
             for token in _TOKEN_BYTES.findall(value[:5000]):
                 self.token_stored_at.setdefault(token.decode(), world.now)
             if kind == "failed":
-                self.given_up_messages.append(value)
+                self.given_up_messages.setdefault(value, world.now)
             elif kind == "message" and (message := self.read_message(value))[2]:
                 self.failed_messages.append((world.now, *message[:2]))
         for (component, key), rows in rows_by_key.items():

@@ -122,6 +122,8 @@ class Witness(logging.Handler):
         """``reminders`` maps names to due times. ``delivered_reminders`` lists (name, simulated time, wall time)."""
         self.log_lines = []
         """The time, the process, the run and the text of each line that ``run()`` has logged."""
+        self.closed_effects = []
+        """The label and the token of each write that the ``close()`` of an account has deleted."""
         self.overlapping_labels = []
         """The unique label of each call that began while another call of the same component instance was running."""
         self._execution_counts = collections.Counter()

@@ -181,6 +181,7 @@ def declare_accounts(
 
         @q.call(idempotent=True)
         async def close(self, label: str, erases: bool) -> str:
+            witness.closed_effects += self.effects
             self.effects = []
             await (self.state.erase() if erases else self.state.delete())
             return ""

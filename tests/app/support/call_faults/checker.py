@@ -16,11 +16,13 @@ class CallChecker:
         self.plot = plot
         self.violations = []
         self.inside = []
-        """The worker, key and kind of all code that is running."""
+        """The worker, session, key and kind of all code that is running."""
         self.shown = []
         """The key, log and witness of each state that must be durable."""
         self.results = {}
         self.errors = {}
+        self.faults_before = {}
+        """For each error, the faults that can have caused it."""
         self._started = set()
 
     def expect(self, condition, violation):
@@ -28,16 +30,18 @@ class CallChecker:
             self.violations.append(violation)
 
     @contextlib.contextmanager
-    def running(self, worker, key, kind, id=None):
-        for other, other_key, other_kind in self.inside:
-            if other_key == key and (other is worker or not (worker.is_cut_off or other.is_cut_off)):
+    def running(self, worker, instance, kind, id=None):
+        key, session = instance.key, instance.session
+        for other, other_session, other_key, other_kind in self.inside:
+            is_cut_off = worker.is_cut_off(session) or other.is_cut_off(other_session)
+            if other_key == key and (other is worker or not is_cut_off):
                 self.expect(kind == other_kind == "read", f"overlap in {key}: {kind} {id} beside a {other_kind}")
         self._started.add(id)
-        self.inside.append((worker, key, kind))
+        self.inside.append((worker, session, key, kind))
         try:
             yield
         finally:
-            self.inside.remove((worker, key, kind))
+            self.inside.remove((worker, session, key, kind))
 
     def durable_length(self, key):
         return max((len(log) for shown_key, log, _ in self.shown if shown_key == key), default=0)
@@ -87,6 +91,7 @@ class CallChecker:
             return
         if faults <= {"cancel", "delay"} and invocation.id in self._started:
             self.expect(all(stored), f"{invocation} started, and did not finish")
+        faults = self.faults_before.get(invocation.id, faults)
         if faults <= {"cancel", "delay"} or (faults <= {"move", "disconnect"} and self._is_repeatable(invocation)):
             self.expect(error is None, f"{invocation} failed without a cause: {error!r}")
 

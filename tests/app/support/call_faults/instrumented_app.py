@@ -30,13 +30,14 @@ def declare(story, worker=None):
     @app.sharded(slots=SLOTS, **plot.options)
     class Ledger(q.Component[str]):
         async def on_activate(self) -> None:
-            with referee.running(worker, self.key, "activation"):
+            self.session = worker.session
+            with referee.running(worker, self, "activation"):
                 await point(f"activate {self.key}")
                 self.log = await self.state.get(list[str], default=[])
                 await self.hook("activated")
 
         async def on_deactivate(self, reason: str, deadline: float) -> None:
-            with referee.running(worker, self.key, "deactivation"):
+            with referee.running(worker, self, "deactivation"):
                 await point(f"deactivate {self.key}")
                 if hasattr(self, "log"):
                     await self.hook("deactivated")
@@ -57,12 +58,12 @@ def declare(story, worker=None):
 
         async def compare_items(self):
             items = [name async for name, _ in self.state.map("items", int).items()]
-            is_right = items == plot.expected_items(self.log) or worker.is_cut_off
+            is_right = items == plot.expected_items(self.log) or worker.is_cut_off(self.session)
             referee.expect(is_right, f"the map of {self.key} has {items} after {self.log}")
 
         async def perform(self, id):
             invocation = plot.invocations[id]
-            with referee.running(worker, self.key, invocation.kind, id):
+            with referee.running(worker, self, invocation.kind, id):
                 await self.compare()
                 before = self.log
                 await point(f"start {id}")
@@ -151,7 +152,7 @@ def declare(story, worker=None):
 
         @q.call
         async def audit(self) -> list[str]:
-            with referee.running(worker, self.key, "call"):
+            with referee.running(worker, self, "call"):
                 await self.compare()
                 await self.compare_items()
                 return self.log

@@ -73,7 +73,8 @@ class Worker:
 
     def __init__(self, story):
         self.name = f"w{len(story.workers) + 1}"
-        self.has_crashed = self.is_cut_off = self.is_drained = False
+        self.has_crashed = self.is_drained = False
+        self.running, self._ended_sessions = None, []
         self.started, self.stopping = asyncio.Event(), asyncio.Event()
         self.task = story.spawn(self._run(story))
 
@@ -86,15 +87,24 @@ class Worker:
                 self.started.set()
                 await self.stopping.wait()
 
+    @property
+    def session(self):
+        """The current session, or None while the worker starts or joins again."""
+        return self.running and self.running.membership._session
+
+    def is_cut_off(self, session):
+        """Return whether the instances that were activated in a session may have lost their slots."""
+        return self.has_crashed or any(session in (None, ended) for ended in self._ended_sessions)
+
     async def expire(self):
         """End the session. The worker joins again."""
         await self.started.wait()
-        self.is_cut_off = True
+        self._ended_sessions.append(self.session)
         await end_session(self.running)
 
     async def crash(self):
         await self.started.wait()
-        self.has_crashed = self.is_cut_off = self.link.is_refusing = True
+        self.has_crashed = self.link.is_refusing = True
         self.link.reset()
         await self.client.close()
         self.stopping.set()
@@ -228,6 +238,8 @@ class Story:
             self.trace.append(f"caller: {id} raised {error!r}")
             if kind != "keyed":  # made twice, so that one error says nothing about the store
                 referee.errors[id] = error
+                # A planned timeout shortens the calls before it too.
+                referee.faults_before[id] = {*self.injected} | ({"timeout"} & {*self.faults.values()})
 
     async def _audit(self, key):
         deadline = time.monotonic() + PATIENCE

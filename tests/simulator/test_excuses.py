@@ -1,0 +1,73 @@
+"""An excuse lasts only as long as its cause: each story has a cause at one time, and a bug at another."""
+
+import pytest
+
+from simulator.bugs.mutations import Edit, Mutation, applied
+from simulator.bugs.old_bugs import OLD_BUGS
+from simulator.machines.world import BOOT_TIME
+from simulator.playing.play import judge
+from simulator.stories.story import Event, Node, Story
+from simulator.subjects import stalls
+from simulator.test_schedules import BUGS as SCHEDULE_BUGS
+
+EDITS = {mutation.name: mutation.edits for mutation in OLD_BUGS}
+IS_LATE = f"time.monotonic() > {BOOT_TIME + 10}"
+START = Event(0, "start", run="A/r1")
+
+
+def story(statements, *events, **settings):
+    return Story({"A": Node("workflow", statements, retention=5)}, list(events), **settings)
+
+
+def starts(at):
+    return [Event(at, "start", run=f"T/r{number}") for number in range(9)]
+
+
+CASES = {
+    "a worker that answers gets no stall mark": (
+        [Edit("quorate.app.tasks.dispatch.pings", "verdict.done() and not verdict.result()", IS_LATE)],
+        stalls.build_story(
+            [Event(1, "lag", seconds=0.5), *starts(1), *starts(11)],
+            workers=2, retention=0, knobs={"tasks.dispatch.link.CHECK_SECONDS": 0.005}, latency=0.01,
+        ),
+    ),
+    "a stalled worker stops no queue": (
+        EDITS["roster-ignores-stall-marks"],
+        stalls.build_story([Event(1, "reset"), Event(9, "pause", worker="dispatcher", seconds=4), *starts(9.1)]),
+    ),
+    "no attempt begins before its pause has passed": (
+        EDITS["retry-has-no-pause"],
+        story([Node("step", attempts=2, plan=("fail",))], START, Event(3, "jump", seconds=20), seconds=4),
+    ),
+    "an acknowledged pause holds": (
+        [Edit("quorate.app.limits.server", "0.0 if seconds is None else max(", "0.0 if True else max(")],
+        story(
+            [Node("step", limit=True)], Event(0, "resume_limit", limit="pool"),
+            Event(1, "pause_limit", limit="pool", seconds=3), Event(2, "start", run="A/r1"),
+            pool={"concurrency": 1}, seconds=3,
+        ),
+    ),
+    "runs overlap only if that is allowed": (
+        [SCHEDULE_BUGS["runs overlap only if that is allowed"][0]],
+        story(
+            [], Event(0, "schedule", every=1, overlap="allow"), Event(0.2, "schedule", how="delete"),
+            Event(0.4, "schedule", every=1, seconds=2.5), schedules={"retention": 0.01}, seconds=6,
+        ),
+    ),
+    "a result means that the call is stored": (
+        [Edit("simulator.stories.accounts", "await self.state.put(self.effects)", "pass")],
+        story(
+            [], Event(0, "call", method="close", arguments=(False,)), Event(1, "call"),
+            accounts={"pipeline": True}, seconds=2,
+        ),
+    ),
+}  # fmt: skip
+"""For each rule: the edits that break it, and a story."""
+
+
+@pytest.mark.parametrize("rule", CASES)
+def test_cause_at_another_time_hides_no_bug(rule):
+    edits, story = CASES[rule]
+    assert not judge(story).violations
+    with applied(Mutation(rule, rule, "", tuple(edits))):
+        assert rule in {violation.rule for violation in judge(story).violations}
