@@ -207,7 +207,7 @@ async def test_time_limit_does_not_discard_an_outcome_that_waits_for_its_items()
 
 @in_world(workers=2)
 async def test_stopping_worker_keeps_its_outcome_for_an_owner_that_may_come_back(world, monkeypatch):
-    monkeypatch.setattr("quorate.app.workflows.attempts.stopping.REJOIN_SECONDS", 0.01)
+    monkeypatch.setattr("quorate.app.worker.stopping.REJOIN_SECONDS", 0.01)
     run, worker = await start_at_gate(world)
     world.rig.workers.remove(worker)
     stopping = asyncio.ensure_future(worker.__aexit__(None, None, None))

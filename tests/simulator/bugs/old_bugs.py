@@ -294,7 +294,7 @@ SLOT_MOVE_BUGS = (
         "stop-repeats-step",
         "A stopping worker does not wait for its steps within stop_seconds, so they are repeated.",
         "9c7db4d6",
-        (Edit("quorate.app.workflows.attempts.stopping", "while engine.waits_for_attempts and", "while False and"),),
+        (Edit("quorate.app.worker.stopping", "while self._may_wait() and", "while False and"),),
     ),
     Mutation(
         "outage-counts-as-attempt",

@@ -115,7 +115,7 @@ class SlotHost(Protocol):
 
 
 class UnfinishedWork(Protocol):
-    """The attempts for which a stopping worker waits; see workflows/attempts/stopping.py."""
+    """The attempts for which a stopping worker waits; see worker/stopping.py."""
 
     @property
     def keeps_attempts(self) -> bool:

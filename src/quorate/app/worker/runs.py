@@ -39,12 +39,12 @@ from quorate.app.tasks.programs import store_workflows_and_tasks
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.setup import WorkerSetup
+from quorate.app.worker.stopping import UnfinishedAttempts
 from quorate.app.workflows.attempts.awaited import find_awaited_workers
 from quorate.app.workflows.attempts.detached import DetachedAttempts
 from quorate.app.workflows.attempts.engine import Engine
 from quorate.app.workflows.attempts.inquiries import Inquiries
 from quorate.app.workflows.attempts.running import LeasedRun
-from quorate.app.workflows.attempts.stopping import UnfinishedAttempts
 from quorate.app.workflows.operations.deadlock import find_deadlocks
 from quorate.app.workflows.operations.deployment import DeploymentCheck
 from quorate.app.workflows.replay.program import Program
@@ -106,7 +106,12 @@ class WorkerRuns:
             self.process,
         )
         engine.app_version = setup.options.worker.version
-        self.unfinished, self.eraser = UnfinishedAttempts(engine), RunEraser(components.host, engine.retention)
+        self.unfinished = UnfinishedAttempts(
+            self.detached, engine.busy, setup.watcher.table, engine.absences, components.dispatcher.scheduler,
+            has_session=components.host.is_alive, has_owner=engine.has_owner,
+            may_wait=lambda: engine.waits_for_attempts,
+        )  # fmt: skip
+        self.eraser = RunEraser(components.host, engine.retention)
         if self._processes is not None:
             for program in filter(_runs_in_child, setup.programs):
                 definition = setup.definitions[program.name]
