@@ -50,3 +50,12 @@ async def test_canceled_statement_leaves_no_task_in_its_connection(postgres):
         assert await connection.driver.fetchval("SELECT 1") == 1
         await until(lambda: not connection.driver._cancellations)
         database.pool.release(connection, is_reusable=True)
+
+
+@in_event_loop
+async def test_new_connection_looks_up_no_array_type(postgres, monkeypatch):
+    monkeypatch.delattr(asyncpg.Connection, "_introspect_types")
+    arrays = [True, None], [b"\0", None], [[1, 2**62], [3, -4]], [0.5], ["a"]
+    with contextlib.closing(Database(parse_url(postgres.url))) as database:
+        query = "SELECT $1::boolean[], $2::bytea[], $3::bigint[], $4::float8[], $5::text[]"
+        assert tuple(*await database.fetch(query, *arrays)) == arrays

@@ -14,7 +14,7 @@ from typing import Any, final
 
 from quorate.engine.fork_delay import delay_forks
 from quorate.engine.handshakes import ForkSafeTls
-from quorate.postgres.driver_internals import abandon_tls_request, cancel_tasks_of
+from quorate.postgres.driver_internals import abandon_tls_request, cancel_tasks_of, declare_array_types
 
 try:
     import asyncpg
@@ -32,6 +32,7 @@ async def connect(dsn: str, timeout: float) -> tuple[Any, asyncio.Transport]:
         loop = _ConnectionLoop(before_socket=fork_delay.close)
         connection = await asyncpg.connect(dsn, timeout=timeout, statement_cache_size=0, loop=loop)
     loop.cancel_tasks = cancel_tasks_of(connection)
+    declare_array_types(connection)
     return connection, loop.newest_transport
 
 
