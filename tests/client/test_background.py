@@ -6,6 +6,7 @@ import asyncio
 import os
 import threading
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -124,3 +125,17 @@ def test_forked_child_cannot_use_the_loop() -> None:
             os._exit(code)
     assert os.waitpid(child, 0)[1] == 0
     loop.close()
+
+
+def test_timer_that_sets_itself_again_does_not_wake_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, ended = BackgroundLoop(), threading.Event()
+    soon = Mock(wraps=loop._soon)
+    monkeypatch.setattr(loop, "_soon", soon)
+
+    def tick(left: int) -> None:
+        loop.at(time.monotonic() + 0.001, (lambda: tick(left - 1)) if left else ended.set)
+
+    tick(10)
+    assert ended.wait(20)
+    loop.close()
+    assert soon.call_count == 1

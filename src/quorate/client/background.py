@@ -241,23 +241,41 @@ class BackgroundLoop:
 
     def _look(self) -> None:
         """Run the timers that are due, and set the alarm for the next one."""
+        is_busy = self._has_new_timers
+        self._wakes_at = -math.inf  # a timer that sets itself again need not wake the loop
+        try:
+            self._run_due_timers()
+        finally:
+            self._has_new_timers = False
+            self._set_alarm(is_busy)
+
+    def _take_fresh_timers(self) -> None:
+        with contextlib.suppress(KeyError):  # another thread has canceled the last one
+            while self._fresh:
+                heapq.heappush(self._timers, self._fresh.popitem()[1])
+
+    def _run_due_timers(self) -> None:
+        assert self._loop is not None, "it runs in this loop"
+        self._take_fresh_timers()
+        now = self._loop.time()  # the clock of time.monotonic()
+        while self._timers and self._timers[0][0] <= now:
+            task = heapq.heappop(self._timers)[2]
+            if (call := task._call) is not None and not task.cancelled:
+                task._call = None
+                task.done = True
+                self._call(call)
+
+    def _set_alarm(self, is_busy: bool) -> None:
         loop = self._loop
         assert loop is not None, "it runs in this loop"
-        due: list[BackgroundTask] = []
-        now = loop.time()  # the clock of time.monotonic()
-        is_busy, self._has_new_timers = self._has_new_timers, False
         while True:
-            with contextlib.suppress(KeyError):  # there are no more
-                while True:
-                    heapq.heappush(self._timers, self._fresh.popitem()[1])
-            while self._timers and (self._timers[0][0] <= now or self._timers[0][2].cancelled):
-                task = heapq.heappop(self._timers)[2]
-                if not task.cancelled:
-                    due.append(task)
+            self._take_fresh_timers()
+            while self._timers and self._timers[0][2].cancelled:
+                heapq.heappop(self._timers)
             following = self._timers[0][0] if self._timers else math.inf
             if is_busy:
                 # Short locks create and cancel many timers. The next ones should not wake the loop.
-                following = min(following, now + CALM_SECONDS)
+                following = min(following, loop.time() + CALM_SECONDS)
             self._wakes_at = following
             if not self._fresh:
                 break
@@ -268,12 +286,6 @@ class BackgroundLoop:
         if self._alarm is not None:
             self._alarm.cancel()
         self._alarm = None if math.isinf(following) else loop.call_at(following, self._look)
-        for task in due:
-            call = task._call
-            if call is not None:
-                task._call = None
-                task.done = True
-                self._call(call)
 
     def _call(self, function: Callable[..., Any], *arguments: Any) -> None:
         try:
