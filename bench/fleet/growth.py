@@ -19,8 +19,11 @@ from fleet.workers import SERVICES, WITHOUT_SLOTS, Workers, new_app, wait_until_
 IDLE_SECONDS = 5.0
 """The period of a worker's slowest frequent check."""
 ENQUEUE_SECONDS = 2.0
-REQUESTS = {"call": (10, 2.0, "a call to a new key"), "workflow": (4, 5.0, "a workflow of two steps")}
-"""How many requests each worker makes in how many seconds. A hundred workers must not saturate two cores."""
+REQUESTS = {"call": (25, "a call to a new key"), "workflow": (4, "a workflow of two steps")}
+"""How many requests each worker makes in ``IDLE_SECONDS``. A hundred workers must not saturate two cores.
+
+In a shorter time, that check would run in some workers and not in others, and outweigh the requests.
+"""
 BACKLOG = 500
 ENQUEUES_PER_SECOND = 150
 AFTERMATH_SECONDS = 0.5
@@ -58,9 +61,11 @@ class Pass:
         self.rows["an idle worker, each second"] = combine(statistics.median, self._idle.values())
 
     async def requests(self) -> None:
-        for kind, (count, seconds, title) in REQUESTS.items():
-            action = functools.partial(self._workers.ask, "request", kind, count, seconds)
-            costs = await self._net(kind, action, count * self._size)
+        async def request(kind: str, count: int) -> None:
+            await asyncio.gather(self._workers.ask("request", kind, count, IDLE_SECONDS), asyncio.sleep(IDLE_SECONDS))
+
+        for kind, (count, title) in REQUESTS.items():
+            costs = await self._net(kind, functools.partial(request, kind, count), count * self._size)
             self.rows[f"{title}, in the whole fleet"] = combine(sum, costs.values())
 
     async def membership(self) -> None:
@@ -105,7 +110,7 @@ class Pass:
 
 async def measure_size(workers: Workers, parts: list[str], profiles: str | None) -> dict[str, Cost]:
     await workers.ask("connect_to_all")
-    for kind, (count, _, _) in REQUESTS.items():  # the first requests fill caches
+    for kind, (count, _) in REQUESTS.items():  # the first requests fill caches
         await workers.ask("request", kind, count, 0.0)
     await asyncio.sleep(CALM_SECONDS)
     timed, counted = passes = [Pass(workers, counts_calls, profiles) for counts_calls in (False, True)]
