@@ -34,6 +34,8 @@ TOLERANCE_SECONDS: Final = 0.1
 """The difference up to which two clocks count as equal."""
 REFERENCE_WORKERS: Final = 3
 """Each worker compares clocks with this many of the oldest workers. Workers with tasks also compare with each other."""
+FIRST_COMPARISONS_MAX: Final = 4
+"""With how many older workers a new worker compares at a time. Each of them commits a stamp for the new connection."""
 
 _log = logging.getLogger("quorate.app")
 
@@ -60,6 +62,8 @@ class ClockComparison:
         self._own_name = own_name
         self._compare_at: dict[tuple[str, int], float] = {}
         """When the next comparison is due, on the monotonic clock, by the other worker's name and session."""
+        self._has_begun = False
+        self._first_comparisons = asyncio.Semaphore(FIRST_COMPARISONS_MAX)
         self._seen_changes = -1
         self._wall_minus_monotonic = self._clock.now() - time.monotonic()
         watcher.listen(self._wake_if_workers_have_changed)
@@ -86,9 +90,10 @@ class ClockComparison:
         now = time.monotonic()
         if abs((origin := self._clock.now() - now) - self._wall_minus_monotonic) > TOLERANCE_SECONDS:
             self._wall_minus_monotonic, self._compare_at = origin, dict.fromkeys(self._compare_at, -math.inf)
+        compare = self._compare if self._has_begun else self._compare_in_turn
         for peer in [peer for peer, due in self._compare_at.items() if due <= now]:
-            self._compare_at[peer] = now + REPEAT_SECONDS
-            self._tasks.start(self._compare(peer))
+            self._compare_at[peer], self._has_begun = now + REPEAT_SECONDS, True
+            self._tasks.start(compare(peer))
         return TICK_SECONDS
 
     def _choose_peers(self) -> None:
@@ -101,6 +106,11 @@ class ClockComparison:
         peers = {worker.name: worker.session for worker in workers if worker is not own}
         self._compare_at = {peer: self._compare_at.get(peer, -math.inf) for peer in peers.items()}
         self._offsets.replace({name: offset for name, offset in self._offsets.by_worker.items() if name in peers})
+
+    async def _compare_in_turn(self, peer: tuple[str, int]) -> None:
+        async with self._first_comparisons:
+            if peer in self._compare_at:
+                await self._compare(peer)
 
     async def _compare(self, peer: tuple[str, int]) -> None:
         name, _ = peer

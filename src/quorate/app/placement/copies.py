@@ -16,6 +16,7 @@ import msgspec
 
 from quorate.aio import Client
 from quorate.app.core._core import Deadlines
+from quorate.app.core.records.processes import process_id
 from quorate.app.placement.table import CERTIFICATES, SECRET, STAMPS, Table
 from quorate.app.stores.binding import Binding, StoreRecord, postgres_of
 from quorate.app.transport.encryption import Encryption
@@ -48,6 +49,13 @@ class ClusterStamps:
         """See ``StampSource``."""
         row = await self._client.get(STAMPS + worker)
         return b"" if row is None else row.value
+
+    def has_seen_write(self, worker: str, stamp: bytes) -> bool:
+        """See ``StampSource``. Only on PostgreSQL do clients see the sessions of others."""
+        service, row = postgres_of(self._client), self._table.workers.get(worker)
+        if service is None or row is None or row.id != process_id(stamp):
+            return False
+        return service.was_renewed(row.session) or service.was_opened(row.session, row.joined)
 
     async def is_copied(self, worker: str) -> bool:
         """See ``StampSource``. Only PostgreSQL shows whether a session has been renewed since a restore."""

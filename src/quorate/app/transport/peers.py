@@ -513,7 +513,7 @@ class Peers:
         # Skip the check for a probe, which sends no requests, and for the tunnel, which leads only to workers that use
         # the same database.
         checker = self._checker if caller and not peer.is_tunneled else None
-        wants_stamp = checker is not None and checker.needs_check(challenge.stamp)
+        wants_stamp = checker is not None and checker.needs_check(peer.name, challenge.stamp)
         connection.greet(Hello(self._app, self._name, proof, caller, next(self._numbers), wants_stamp))
         if checker is not None:
             try:

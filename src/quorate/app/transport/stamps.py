@@ -10,6 +10,9 @@ so the caller needs only read access.
 A stamp is the random id of one ``app.run()``, followed by a number. A higher number also serves the callers that wait
 for a lower one, so a worker needs only one row, and concurrent callers share a write.
 
+A caller that has seen the worker open or renew its session needs no stamp, because that is such a write too. Otherwise
+a fleet would need a commit for each pair of its workers.
+
 A full cluster may have no room for a stamp, but callers must still be able to read and delete. The worker is then
 treated like a worker of an earlier release, which writes no stamps, and is checked again at the next connection.
 """
@@ -54,6 +57,9 @@ class StampSource(Protocol):
 
     async def read(self, worker: str) -> bytes:
         """Return the current stamp of a worker, or empty bytes."""
+
+    def has_seen_write(self, worker: str, stamp: bytes) -> bool:
+        """Return whether the process that offers a stamp is known to have written here since this caller connected."""
 
     async def is_copied(self, worker: str) -> bool:
         """Return whether a worker without stamps, as in Quorate 0.6, is known to use another copy of the cluster."""
@@ -102,8 +108,10 @@ class StampChecker:
         self._refused_until: dict[bytes, float | None] = {}
         """By worker id, oldest first: when a failed check expires, or None if the worker has passed the check."""
 
-    def needs_check(self, stamp: bytes) -> bool:
+    def needs_check(self, name: str, stamp: bytes) -> bool:
         """Return whether the worker that offers this stamp has to write it."""
+        if stamp and self._source.has_seen_write(name, stamp):
+            self._remember(stamp[:ID_BYTES], has_passed=True)
         until = self._refused_until.get(stamp[:ID_BYTES], 0.0)
         return bool(stamp) and until is not None and until <= time.monotonic()
 
@@ -122,8 +130,10 @@ class StampChecker:
             if (writer := msgspec.msgpack.decode(reply.value, type=str | None)) is None:
                 return id not in self._refused_until and not await self._source.is_copied(name)
             stored = await self._source.read(writer)
-            has_passed = stored.startswith(id) and stored >= stamp
-            self._refused_until[id] = None if has_passed else time.monotonic() + REFUSAL_SECONDS
-            if len(self._refused_until) > WORKERS_MAX:
-                del self._refused_until[next(iter(self._refused_until))]
+            self._remember(id, has_passed=stored.startswith(id) and stored >= stamp)
         return self._refused_until.get(id, 0.0) is None
+
+    def _remember(self, id: bytes, *, has_passed: bool) -> None:
+        self._refused_until[id] = None if has_passed else time.monotonic() + REFUSAL_SECONDS
+        if len(self._refused_until) > WORKERS_MAX:
+            del self._refused_until[next(iter(self._refused_until))]

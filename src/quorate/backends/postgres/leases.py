@@ -94,6 +94,11 @@ class _Sighting(NamedTuple):
     """Whether this client has seen the count change since the server last restarted or was replaced."""
 
 
+class _Poll(NamedTuple):
+    revision: int
+    sessions: frozenset[int]
+
+
 @final
 class LeaseSupervisor:
     """Renews the leases of one client, and ends the expired sessions of other clients.
@@ -118,6 +123,8 @@ class LeaseSupervisor:
         self._abandoned: set[int] = set()
         """Sessions of this client that could not be ended yet."""
         self._sightings: dict[int, _Sighting] = {}
+        self._first_poll: _Poll | None = None
+        """What the database had when this client first polled its current server."""
         self._polled_at = 0.0
         self._overdue: set[int] = set()
         self._wake = asyncio.Event()
@@ -129,6 +136,7 @@ class LeaseSupervisor:
     def follow(self, has_lost: bool) -> None:
         """Start over after the server has restarted or was replaced. ``has_lost`` says whether it has lost commits."""
         self._sightings, self._may_tidy, self._is_counted_down = {}, True, False
+        self._first_poll = None
         for lease in [lease for lease in self._leases if lease.id and has_lost]:
             self._lose(lease)  # its keys may differ from what its owner believes
         self._wake.set()
@@ -231,7 +239,7 @@ class LeaseSupervisor:
 
         shortest = min((lease.ttl for lease in self._leases), default=math.inf)
         has_session = any(lease.id for lease in self._leases)
-        [(_, rows)] = await self._channel.fetch(
+        [(revision, rows)] = await self._channel.fetch(
             _RENEW, arguments, urgent_seconds=max(shortest * SILENCE_SHARE, 1.0), is_renewal=has_session
         )
         now, answered = time.monotonic(), lease_clock()
@@ -247,6 +255,7 @@ class LeaseSupervisor:
         self._report(is_connected=True)
         self._on_contact()
         self._abandoned.intersection_update(sessions)
+        self._first_poll = self._first_poll or _Poll(revision, frozenset(sessions))
         self._update_sightings(sessions, now)
         expiries = [sighting.expires for sighting in self._sightings.values()] if self._may_tidy else []
         is_untidy = self._abandoned or not self._is_counted_down or min(expiries, default=math.inf) <= now
@@ -265,6 +274,11 @@ class LeaseSupervisor:
             self._channel.trouble = ""
 
     # The sessions of other clients
+
+    @property
+    def session_count(self) -> int:
+        """How many sessions all clients had at the last poll."""
+        return len(self._sightings)
 
     def doubts(self, row: KeyRow) -> bool:
         """Return whether ``row``, the first entry in a permit's queue, might not hold the permit.
@@ -285,6 +299,14 @@ class LeaseSupervisor:
         """Return whether this client has seen a renewal of a session on this server. Any thread may call this."""
         sighting = self._sightings.get(session)
         return sighting is not None and sighting.was_renewed
+
+    def was_opened(self, session: int, wrote_at: int) -> bool:
+        """Return whether a session was opened since this client first polled this server. Any thread may call this.
+
+        ``wrote_at`` is a revision of the session, which tells it from one that had already ended by then.
+        """
+        first = self._first_poll
+        return first is not None and session not in first.sessions and wrote_at > first.revision
 
     async def outlast(self, sessions: Iterable[int]) -> None:
         """Wait until each session has been renewed or has ended. Give up if this client cannot end sessions now."""

@@ -46,10 +46,11 @@ class Postgres:
         self._layout = Layout(url.namespace.encode())
         self._thread = thread = LoopThread(self._close_watches_and_database)
         self._channel = channel = StatementChannel(database, self._on_new_head)
-        self._watcher = watcher = Watcher(thread, channel)
-        self._supervisor = LeaseSupervisor(thread, channel, watcher.catch_up, watcher.end_all)
+        self._watcher = watcher = Watcher(thread, channel, lambda: self._supervisor.session_count)
+        self._supervisor: LeaseSupervisor = LeaseSupervisor(thread, channel, watcher.catch_up, watcher.end_all)
         self.doubts: Final = self._supervisor.doubts
         self.was_renewed: Final = self._supervisor.was_renewed
+        self.was_opened: Final = self._supervisor.was_opened
 
     @property
     def trouble(self) -> str:

@@ -4,6 +4,10 @@ A notification only says when to read. It has a revision, and the lowest and the
 listens on one of the connections that run its statements. If it cannot listen, as behind PgBouncer, the task polls. The
 supervisor's rounds wake it too, in case notifications stop, or wait behind a slow statement.
 
+Each notification wakes every client, and every process of an app watches its claims. So two kinds of an app's keys,
+whose writes grow with the number of workers, would cost the database the square of that number. Claims are read at the
+pace that `claim_pace.py` sets. Stamps, which no process watches, send no notification.
+
 Only the thread of the client's loop uses this file.
 """
 
@@ -14,12 +18,16 @@ import contextlib
 import dataclasses
 import itertools
 import logging
-from collections.abc import Sequence
+import re
+import time
+from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
 from quorate._untraced import starts_no_trace
 from quorate.backends.history import Change
+from quorate.backends.interpreter import CLAIM_KEY
 from quorate.backends.postgres.channel import StatementChannel
+from quorate.backends.postgres.claim_pace import ClaimPace
 from quorate.backends.postgres.thread import LoopThread, wait_until_set
 from quorate.backends.service import Feed, KeyRow
 from quorate.client.waiting import wait_for
@@ -39,6 +47,8 @@ LISTENER_SECONDS: Final = 5.0
 HINT_BYTES: Final = 1000
 """The length of a key in a notification, which may have 8,000 bytes."""
 
+_STAMP_KEY: Final = re.compile(rb"\.quorate/app/[^/]+/stamps/")
+
 _RANGE_AT: Final = "SELECT * FROM {schema}.quorate_kv_range_at($1, $2, $3, $4, $5)"
 _CHANGES: Final = "SELECT * FROM {schema}.quorate_kv_changes($1, $2, $3, $4, $5)"
 
@@ -53,7 +63,7 @@ def row_of(record: Any) -> KeyRow:
 
 def hint_of(keys: Sequence[bytes]) -> str | None:
     """Return what a notification says about changed keys. An empty text stands for any keys, and None for none."""
-    if not keys:
+    if not keys or (len(keys) == 1 and _STAMP_KEY.search(keys[0])):
         return None
     low, high = min(keys), max(keys)
     return "" if max(len(low), len(high)) > HINT_BYTES else f"{low.hex()} {high.hex()}"
@@ -75,9 +85,12 @@ class Watch:
 class Watcher:
     """Passes states and changes to the feeds of one client."""
 
-    def __init__(self, thread: LoopThread, channel: StatementChannel) -> None:
+    def __init__(self, thread: LoopThread, channel: StatementChannel, count_sessions: Callable[[], int]) -> None:
         self._thread = thread
         self._channel = channel
+        self._count_sessions = count_sessions
+        self._claim_pace = ClaimPace()
+        self._claim_alarm: asyncio.TimerHandle | None = None
         self._watches: dict[Watch, None] = {}
         self._wake = asyncio.Event()
         self._listen_again = asyncio.Event()
@@ -120,8 +133,8 @@ class Watcher:
         if any(watch.after < self._channel.revision for watch in self._watches):
             self._wake.set()
 
-    def announce(self, revision: int, hint: str) -> None:
-        """Handle a change of the keys that :func:`hint_of` has described."""
+    def announce(self, revision: int, hint: str, *, is_own: bool = True) -> None:
+        """Handle a change of the keys that :func:`hint_of` has described. ``is_own`` is False for a notification."""
         if not self._watches:
             return
         low, high = map(bytes.fromhex, hint.split(" ")) if hint else (b"", NO_END)
@@ -129,8 +142,15 @@ class Watcher:
             if watch.after < revision and watch.start <= high and low < watch.end:
                 if isinstance(watch.feed, Change):
                     self._end(watch)  # a waiter reads its queue next, and needs no events
+                elif not is_own and CLAIM_KEY.search(low) and CLAIM_KEY.search(high):
+                    self._wake_for_claims()
                 else:
                     self._wake.set()
+
+    def _wake_for_claims(self) -> None:
+        if self._claim_alarm is None and not self._wake.is_set():
+            seconds = self._claim_pace.reserve_read(time.monotonic(), self._count_sessions())
+            self._claim_alarm = asyncio.get_running_loop().call_later(seconds, self._wake.set)
 
     # Reading
 
@@ -141,6 +161,9 @@ class Watcher:
             # A listener that has had no notification yet polls only shortly after a change.
             can_wait = self._is_notified or (self._listener is not None and pause == longest)
             await wait_until_set(self._wake, None if can_wait or not self._watches else pause)
+            if self._claim_alarm is not None:  # this read includes those claims
+                self._claim_alarm.cancel()
+                self._claim_alarm = None
             try:
                 has_news = any([await self._read_state(watch) for watch in list(self._watches) if not watch.has_state])
                 has_news |= await self._read_changes()
@@ -174,6 +197,8 @@ class Watcher:
             _CHANGES, lambda: (after, starts, ends)
         )
         rows = list(map(row_of, records))
+        if self._claim_pace.note_changes(rows, time.monotonic()) and self._claim_alarm is not None:
+            self._wake.set()
         for watch in watches:
             if watch in self._watches:
                 self._pass_on(watch, rows, oldest, complete)
@@ -244,4 +269,4 @@ class Watcher:
         self._is_notified = self._listener is not None
         revision, _, hint = payload.partition(" ")
         with contextlib.suppress(ValueError):  # another program has sent it
-            self.announce(int(revision), hint)
+            self.announce(int(revision), hint, is_own=False)
