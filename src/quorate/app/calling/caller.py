@@ -595,7 +595,7 @@ class Caller(BaseCaller):
     async def hand_over(self, worker: str, message: HandOver) -> Sequence[int]:
         """Let a worker replace the claims of closed slots. Returns the new epochs, and 0 for each slot that it did not
         take. See :class:`HandOver`."""
-        answer = await self.ask(worker, message, HAND_OVER_SECONDS)
+        answer = await self.ask(worker, message, HAND_OVER_SECONDS * self._table.wait_factor)
         return _epochs_decoder.decode(answer.value) if isinstance(answer, Reply) else ()
 
     async def ask(self, worker: str, message: Publish | HandOver | Call, seconds: float) -> Message:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import logging
 import math
@@ -42,6 +43,7 @@ from quorate.app.placement.table import (
     put_declaration,
     put_finalize_requests,
 )
+from quorate.app.placement.take_overs import ReplaceClaims, share_transactions
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.stores.reserve import commit_with_reserve
 from quorate.app.transport.stamps import BLANK_STAMP
@@ -167,6 +169,7 @@ class Membership:
         self._ask_to_take_over = hand_over
         self._pause = pause
         self._placer: Placer | None = None
+        self._replace_in_session: ReplaceClaims | None = None
         self._changed = asyncio.Event()
         self._session: Session | None = None
         self._row_session: Session | None = None
@@ -424,6 +427,7 @@ class Membership:
             self._pause.applies_to,
         )
         self._placer = placer
+        self._replace_in_session = share_transactions(functools.partial(self._replace_claims, session, placer), service)
         while session.alive:
             self._changed.clear()
             pause_at = time.monotonic() + PLANNING_SECONDS
@@ -638,8 +642,8 @@ class Membership:
 
     async def _take_over(self, message: HandOver, answer: SendAnswer) -> None:
         epochs = {(component, slot): epoch for component, slot, epoch in message.slots}
-        session, placer, table = self._session, self._placer, self._watcher.table
-        if session is not None and placer is not None:
+        replace, placer, table = self._replace_in_session, self._placer, self._watcher.table
+        if self._session is not None and replace is not None and placer is not None:
             until = time.monotonic() + PLAN_SECONDS
             while (
                 table.revision < message.revision  # the owner has seen a later plan than this worker
@@ -649,7 +653,7 @@ class Membership:
                 await self._watcher.change(PLAN_SECONDS)
             if slot_ids := [slot_id for slot_id in epochs if placer.is_expected(slot_id, table)]:
                 placer.claiming.update(slot_ids)
-                await self._replace_claims(session, placer, {slot_id: epochs[slot_id] for slot_id in slot_ids})
+                await replace({slot_id: epochs[slot_id] for slot_id in slot_ids})
         new_epochs = []
         for slot_id, epoch in epochs.items():
             owned = self._host.owned.get(slot_id)

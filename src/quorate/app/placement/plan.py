@@ -493,7 +493,7 @@ class Placer:
             outdated = self._outdated[component] = _OutdatedPlan(revision, now, now)
         at = outdated.since
         if targets.rank:  # a new plan of any component shows that an older worker is at work
-            at = max(at, self._last_plan_at) + targets.rank * RANK_PAUSE_SECONDS
+            at = max(at, self._last_plan_at) + targets.rank * RANK_PAUSE_SECONDS * table.wait_factor
         if targets.outlook.is_growing:
             at += JOIN_PAUSE_SECONDS
         at = max(at, outdated.retry_at)

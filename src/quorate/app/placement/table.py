@@ -63,6 +63,9 @@ SCANS: Final = "scans/"
 
 STAMPS: Final = "stamps/"
 """The prefix of the rows ``stamps/<worker>``, outside the table and owned by sessions; see ``copies.py``."""
+SMALL_FLEET_WORKERS: Final = 16
+WAIT_FACTOR_MAX: Final = 5.0
+"""Beyond a small fleet, ``Table.wait_factor`` grows with the number of workers, up to this value."""
 
 LIVE: Final = "live/"
 WORKERS: Final = "live/workers/"
@@ -336,6 +339,14 @@ class Table:
         """
         self._last_claim, self._last_owner = Claim("", 0, 0), b""
         """The claim that was parsed last, and its row's value. Slots claimed in one transaction share one ``Claim``."""
+
+    @property
+    def wait_factor(self) -> float:
+        """How many times as long as in a small fleet a worker waits for another's commit before it commits itself.
+
+        If the store is merely busy, all workers run out of patience together, and their commits make it slower still.
+        """
+        return min(max(len(self.workers) / SMALL_FLEET_WORKERS, 1.0), WAIT_FACTOR_MAX)
 
     def changed_since(self, count: int) -> list[str]:
         """Return the components whose claims, plan or indexes have changed since ``component_changes`` was ``count``.
