@@ -50,6 +50,7 @@ from quorate.app.tasks.slots import follow_stored_slots
 from quorate.app.transport.peers import Peers
 from quorate.app.worker.components import WorkerComponents
 from quorate.app.worker.features import open_databases, open_incoming_tasks, open_jobs, open_limits
+from quorate.app.worker.grants import advising_whole_prefix
 from quorate.app.worker.joining import describe_worker, join, new_membership
 from quorate.app.worker.listener import WorkerListener
 from quorate.app.worker.monitoring import (
@@ -132,7 +133,9 @@ class Running:
             stack.callback(threads.close)
             self.deadlines = Deadlines(loop)
             client = await self._connect(stack)
-            self.client = client.namespace(f".quorate/app/{self.app.name}/")
+            prefix = f".quorate/app/{self.app.name}/"
+            await stack.enter_async_context(advising_whole_prefix(client, prefix))
+            self.client = client.namespace(prefix)
             secret = await self._read_secret()
             self.watcher = TableWatcher(self.client)
             await self.watcher.start()
