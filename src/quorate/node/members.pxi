@@ -160,6 +160,14 @@ cdef int update_standing(Loop *loop) except -1 nogil:
     return 0
 
 
+cdef uint8_t shared_standing(Loop *loop) noexcept nogil:
+    """Return this node's standing to another thread."""
+    pthread_mutex_lock(&loop.shared.lock)
+    cdef uint8_t standing = loop.members.standing
+    pthread_mutex_unlock(&loop.shared.lock)
+    return standing
+
+
 cdef int describe_member(Loop *loop, string *out, const Configuration *configuration, uint64_t id, bint leads) except -1 nogil:
     """Append one member, in the form of describe_members()."""
     cdef ordered_map[uint64_t, Progress].iterator progress = loop.core.progress.end()

@@ -410,8 +410,8 @@ cdef class NodeRun:
             return NoQuorum(f"this node has lost its files: {self.loss}; its log says how to save a backup before you stop it")
         if outcome == OUTCOME_NO_LEADER and not self.forked and (refusal := <bytes>posted_refusal(self.loop)):
             return NoQuorum(refusal.decode())
-        if outcome == OUTCOME_NO_LEADER and self.loop.members.standing >= STANDING_JOINING:
-            return NoQuorum(STANDING_WORDS[self.loop.members.standing])
+        if outcome == OUTCOME_NO_LEADER and not self.forked and (standing := shared_standing(self.loop)) >= STANDING_JOINING:
+            return NoQuorum(STANDING_WORDS[standing])
         if outcome == OUTCOME_STOPPED_BEFORE or outcome == OUTCOME_STOPPED_AFTER:
             return stopped_error(outcome, "node", "stopped", self.failed)
         return outcome_error(outcome, self.names().get(leader))
