@@ -7,6 +7,7 @@ from quorate.errors import NodeFailed, QuorateError
 
 WINDOW_MAX: int
 COUNT_MAX: int
+FULL_LEASE_MARK: int
 
 class _Engine(Protocol):
     def request_queue(self) -> RequestQueue: ...
