@@ -50,8 +50,8 @@ def test_survivor_with_an_older_log_is_refused_and_later_keeps_its_files_aside(f
     fleet.kill("b")
     fleet.put("a", b"newer")
     fleet.lose("cde")
+    fleet.waits("a", "quorate recover")  # as long as a leads, it would send b the newer entry
     fleet.start("b")
-    fleet.waits("a", "quorate recover")
     assert f"a has a newer log; recover that node, at {fleet.address('a')}" in recover(fleet, "b", "--yes").output
     assert recover(fleet, "a", "--yes").exit_code == 0
     fleet.wait_ready("b")
