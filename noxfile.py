@@ -243,7 +243,8 @@ def sanitize_all(session: nox.Session) -> None:
 def debug(session: nox.Session) -> None:
     """Test the debug build, which checks heavy invariants, can reintroduce known bugs, and waits with poll(2)."""
     with special_build(session, "debug"):
-        run_tests(session, "tests/raft", "tests/testing/test_simulation.py")
+        simulations = [f"tests/testing/test_{name}.py" for name in ("simulation", "simulated_rollbacks")]
+        run_tests(session, "tests/raft", *simulations)
         session.run("python", "-c", "from quorate.node._node import poller_kind; assert poller_kind() == 'poll'")
         files = [f"tests/node/test_{name}.py" for name in ("cluster", "unknown_peers", "clients_wire")]
         run_tests(session, *files, "tests/client/test_remote.py")
