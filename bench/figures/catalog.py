@@ -83,7 +83,7 @@ COUNTED = {
     ),
     "balance": Page(["balance"], 5),
     "fleet": Page(["fleet --only requests membership tasks --on nodes --workers 4 10 100"], 3),
-    "fleet-postgres": Page(["fleet --only requests membership tasks --on postgres --workers 4 32"], 2),
+    "fleet-postgres": Page(["fleet --only requests membership tasks --on postgres --workers 4 10 100"], 5),
     "fleet-simulated": Page(["fleet --only simulation"], 1),
     "ceilings": Page(["fleet --only ceilings"], 1),
 }
