@@ -59,7 +59,7 @@ spec:
             matchLabels: {app: auction}
       containers:
         - name: quorate
-          image: example.org/quorate:0.8.0
+          image: example.org/quorate:0.9.0
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

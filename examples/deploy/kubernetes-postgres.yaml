@@ -68,7 +68,7 @@ spec:
             matchLabels: {app: auction}
       containers:
         - name: worker
-          image: example.org/quorate:0.8.0
+          image: example.org/quorate:0.9.0
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
