@@ -31,7 +31,9 @@ TIMED = {
         ["etcd", "ZooKeeper", "Consul", "Redis"],
     ),
     "failover": Page(
-        ["peers --peers quorate etcd --rows inherited killed paused --no-floor --outage 600 --rounds 5"], 2, ["etcd"]
+        ["elections --rounds 3", "peers --peers quorate etcd --rows inherited --no-floor --outage 600 --rounds 3"],
+        6.5,
+        ["etcd"],
     ),
     "autopilot": Page(["autopilot --rounds 3"], 2),
     "workflows": Page(["workflows --only production --restate restate-server --rounds 3"], 4.5),

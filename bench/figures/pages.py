@@ -14,6 +14,7 @@ SPEED_TABLE = re.compile(r"(?<=figures` writes these figures -->\n)(?:\|.*\n)*")
 DISK_SYNC = re.compile(r"(?<=disk sync )[\d,]+ µs")
 STANDBY_LOCKS = re.compile(r"(?<=<!-- standby -->).*?(?=\slocks)")
 SOCKETS = "Quorate, over sockets"
+EQUAL_TIMEOUTS = ("Quorate, 150 ms (default)", "etcd, 150 ms")
 
 
 def result(name: str) -> str:
@@ -66,7 +67,8 @@ def speed_table() -> str:
         "|---|---:|---:|---:|\n",
         speed_row("workflows a second, with three steps each", "workflows", ours, f"Restate, one node: {theirs}"),
         beside_etcd("acquire and release a lock", "peers", "acquire + release", SOCKETS, "etcd"),
-        speed_row("the leader hangs → next write", "failover", figure("failover", SOCKETS, "leader paused"), "–"),
+        beside_etcd("the leader is killed → next write", "failover", "leader killed", *EQUAL_TIMEOUTS),
+        beside_etcd("the leader hangs → next write", "failover", "leader paused", *EQUAL_TIMEOUTS),
     ]
     return "".join(rows)
 

@@ -2,7 +2,8 @@
 
     pytest -q bench/micro/test_core.py --benchmark-columns=median,iqr
 
-Every time in the output is the processor time of one operation, including the Python loop that calls it.
+Every time in the output is the processor time of one operation, including the Python loop that calls it. All rings
+hash with XXH3, which is faster than the MD5 that uhashring uses by default.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import Any
 
 import pytest
 from uhashring import HashRing
+from xxhash import xxh3_64_intdigest
 
 import quorate
 import quorate.aio
@@ -37,7 +39,7 @@ BATCH_ENTRIES = 1000
 BATCHES = [PAYLOADS[start : start + BATCH_ENTRIES] for start in range(0, OPERATIONS, BATCH_ENTRIES)]
 RINGS: dict[str, Callable[[], Any]] = {
     "Quorate": lambda: Ring(NODES, vnodes=VNODES),
-    "uhashring": lambda: HashRing(NODES, vnodes=VNODES),
+    "uhashring": lambda: HashRing(NODES, vnodes=VNODES, hash_fn=lambda key: xxh3_64_intdigest(key.encode())),
     "plain Python": lambda: ReferenceRing(dict.fromkeys(NODES, 1.0), vnodes=VNODES),
 }
 
