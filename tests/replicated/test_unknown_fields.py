@@ -8,6 +8,8 @@ import pytest
 
 import quorate
 from polling import until
+from quorate.client.flow import Pause
+from quorate.replicated.storage import Storage
 from replicated.objects import HOME, compact, latest, stored
 
 
@@ -86,7 +88,9 @@ def test_code_that_may_have_copied_a_value_leaves_the_snapshot_to_other_code(
     assert stored(threads, new).orders == {"a": NotedOrder(0, "fragile"), "b": NotedOrder(9)}
 
 
-def test_snapshot_that_lacks_a_field_is_replaced(threads: quorate.Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_snapshot_that_lacks_a_field_is_replaced(
+    threads: quorate.Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     @dataclass
     class Noting(Old):
         notes: list[str] = field(default_factory=list)
@@ -96,9 +100,17 @@ def test_snapshot_that_lacks_a_field_is_replaced(threads: quorate.Client, caplog
             super().put(name, value)
             self.notes.append(name)
 
+    def trim_slowly(storage: Storage, trim: Any = Storage.trim) -> Any:
+        """Let the first replacement last until the second one is due."""
+        yield from trim(storage)
+        while storage is replica._follower.storage and caplog.text.count("lacks values") < 2:
+            yield Pause(0.005)
+
     with threads.replicated("stock", Noting, timeout=60) as replica:
+        monkeypatch.setattr(Storage, "trim", trim_slowly)
         for count in (1, 2):  # the second time, the old code passes on a value that is out of date
             replica.call(Noting.put, "a", Order(1))
             compact(threads, Old)
             until(lambda count=count: caplog.text.count("lacks values of Noting.notes") == count)
             until(lambda count=count: stored(threads, Noting).notes == count * ["a"])
+            until(lambda: replica._follower._snapshots._may_compare)

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final, final
 
 from quorate.backends.reply import Reply
-from quorate.client.flow import Flow
+from quorate.client.flow import Flow, Pause
 from quorate.engine.slot import Slot
 from quorate.errors import AccessDenied, QuorateError, Rejected
 from quorate.mapping.spawner import Spawner
@@ -35,6 +35,8 @@ CAPTURE_SECONDS: Final = 300.0
 """How long a writer waits for its replica to reach the claim and encode the state."""
 FULL_STORE_SECONDS: Final = 5.0
 """The shortest time between two attempts of a replica to make room in a full store."""
+BUSY_WRITER_SECONDS: Final = 0.05
+"""How often a replica that must replace a snapshot checks whether its earlier write has ended."""
 
 _log = logging.getLogger("quorate.replicated")
 
@@ -193,4 +195,6 @@ class Snapshots:
         # Two classes may each lack a field of the other. Without new commands, they must not take turns forever.
         if not is_complete and snapshot.log_bytes >= self._replace_at:
             self._replace_at = snapshot.log_bytes + 1
+            while not self._may_write:  # an earlier snapshot of this replica is still being stored or trimmed
+                yield Pause(BUSY_WRITER_SECONDS)
             self._start_writing(snapshot.log_bytes, replaces=True)
