@@ -4,14 +4,19 @@ import itertools
 import shutil
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import quorate
 from node.clusters import PATIENT
 from polling import until
+from quorate.config import RaftConfig
+from quorate.node.autopilot import network
 from quorate.testing.processes import reserve_port
 
 PATIENCE = 90.0
 NAME = "nodes.test"
+STEADY = RaftConfig(election_timeout_min_ms=2500, election_timeout_max_ms=3500)
+"""For promises that hold only while the cluster keeps a leader."""
 
 
 class Fleet:
@@ -32,6 +37,9 @@ class Fleet:
             return [info for one in hosts for info in look_up(one, *arguments, **options)]
 
         monkeypatch.setattr(socket, "getaddrinfo", look_up_name)
+        # A node that runs must not pass for a silent one, however busy the machine is.
+        monkeypatch.setattr("quorate.cli.data.survey.GREETING_SECONDS", PATIENCE)
+        monkeypatch.setattr(network, "read_card", partial(network.read_card, seconds=PATIENCE))
 
     def __enter__(self):
         return self
@@ -87,6 +95,9 @@ class Fleet:
     def waits(self, name, words):
         """Wait until a node says that it waits for this."""
         until(lambda: words in self.card(name)["waits_for"], PATIENCE)
+
+    def has_read_card(self, reader, name):
+        return self.nodes[reader]._native._runner.pilot.survey.card_at(self.address(name)) is not None
 
     def members(self, asked):
         return self.nodes[asked]._native.members(timeout=PATIENCE, local=True)

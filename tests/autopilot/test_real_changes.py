@@ -5,12 +5,16 @@ import subprocess
 import sys
 
 import quorate
-from autopilot.fleet import PATIENCE
+from autopilot.fleet import PATIENCE, STEADY
+from node.clusters import transfer
 from polling import until
 from quorate.node.autopilot.documents import ROSTER_KEY
 
 
-def test_scaling_out_and_in_keeps_a_lock(fleet):
+def test_scaling_out_and_in_keeps_a_lock(fleet, monkeypatch):
+    for module in "pilot", "runner":  # on a slow machine, five hand-overs outlast the time that a node gives them
+        monkeypatch.setattr(f"quorate.node.autopilot.{module}.LEAVE_SECONDS", PATIENCE)
+    fleet.settings["config"] = STEADY
     fleet.run("abc")
     with quorate.connect(fleet.url("a"), timeout=PATIENCE) as client, client.lock("lock", lease=60) as lock:
         fleet.run("defgh")
@@ -22,6 +26,7 @@ def test_scaling_out_and_in_keeps_a_lock(fleet):
 
 
 def test_node_with_a_lost_disk_takes_the_vote_of_its_former_self(fleet):
+    fleet.settings["config"] = STEADY  # a new leader would count the silence of the former self anew
     fleet.run("abc")
     fleet.put("a", b"kept")
     former = fleet.card("c")["id"]
@@ -50,18 +55,18 @@ def test_spare_replaces_a_silent_voter_although_the_store_is_full(fleet):
     fleet.run("abc")
     fleet.put("a", bytes(4096))
     with fleet.nodes["a"].client() as client:
-        client.set_limits(store_bytes=1024)
+        client.set_limits(store_bytes=1024, timeout=PATIENCE)
     fleet.run("d")
     fleet.kill("c")
     fleet.settle("abd", "c")
 
 
 def test_voter_that_stopped_without_a_successor_is_replaced_without_a_wait(fleet):
-    fleet.settings["replace_after"] = 3600
+    fleet.settings |= {"replace_after": 3600, "config": STEADY}
     fleet.run("abc")
     fleet.stop("c")
     assert fleet.roles("a") == ("abc", "")
-    fleet.nodes["a"]._native.transfer_leadership(timeout=PATIENCE)
+    transfer(fleet.nodes["a"]._native)
     fleet.run("d")
     fleet.settle("abd")
 

@@ -44,7 +44,7 @@ def test_node_with_a_cluster_id_founds_none_and_joins_no_other(fleet):
     fleet.start("b", size=1, cluster="0A" * 16)
     fleet.waits("b", "0a" * 16)
     fleet.run("a", size=1, peers=f"127.0.0.3:{fleet.port}")
-    until(lambda: fleet.nodes["b"]._native._runner.pilot.survey.card_at(fleet.address("a")))
+    until(lambda: fleet.has_read_card("b", "a"))
     assert fleet.card("b")["cluster"] == ""
     fleet.stop("b")
     fleet.run("b", size=1, cluster=fleet.card("a")["cluster"])

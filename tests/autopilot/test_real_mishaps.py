@@ -70,7 +70,8 @@ def test_newcomer_with_a_full_disk_says_so_and_joins_later(fleet, monkeypatch, c
 
 def test_shared_node_stays_with_its_process_during_a_recovery(fleet, caplog):
     holder = fleet.start("a", shared=True, size=2)
-    fleet.run("b", size=2)
+    fleet.start("b", size=2)
+    fleet.wait_ready("ab")
     fleet.put("a", b"kept")
     place = {"listen": fleet.address("a"), "data_dir": fleet.folder / "a"}
     with quorate.Node(peers=f"{NAME}:{fleet.port}", shared=True, **place) as other:

@@ -32,6 +32,8 @@ def test_one_command_recovers_and_empty_nodes_follow(fleet):
     old = fleet.card("a")["cluster"]
     fleet.start("bc", cluster=old)
     fleet.waits("b", "a leader")
+    until(lambda: all(fleet.has_read_card("a", name) for name in "bc"))
+    fleet.waits("a", "quorate recover")  # it gives no advice while it has yet to ask a new address
     unconfirmed = recover(fleet, "bca")
     assert unconfirmed.exit_code != 0
     assert "the data of b, c" in unconfirmed.output

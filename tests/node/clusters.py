@@ -13,6 +13,7 @@ from polling import until as until
 from quorate._system import USES_LINUX
 from quorate.client._requests import LoopAnswers
 from quorate.config import RaftConfig
+from quorate.errors import Rejected
 from quorate.node.node import NativeNode
 from quorate.storage import Faults
 
@@ -92,6 +93,17 @@ class Cluster:
             return None
 
         return until(agreed, timeout)
+
+
+def transfer(client: Any, to: str | None = None) -> None:
+    """Transfer the leadership. A leader gives that up after one election timeout, which a slow disk can exceed."""
+
+    def attempt() -> object:
+        with contextlib.suppress(Rejected):
+            return client.transfer_leadership(to, timeout=60.0)
+        return None
+
+    until(attempt)
 
 
 def closed(connection: socket.socket) -> bool:

@@ -64,5 +64,10 @@ class Served(contextlib.ExitStack):
 
         return until(leader)
 
+    def verify(self):
+        """Assert that all members have the same state. During an election, they cannot be compared."""
+        result = until(lambda: (result := self.command("status", "--verify")).exit_code != 1 and result)
+        assert result.exit_code == 0, result.output
+
     def command(self, *arguments):
         return invoke(*arguments, cwd=self.folder, QUORATE_URL=self.url)

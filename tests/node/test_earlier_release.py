@@ -12,6 +12,7 @@ import pytest
 import quorate
 from cli.running import PATIENCE
 from earlier import release
+from node.clusters import transfer
 from node.served import SHORT_LOGS, Served
 from polling import until
 from quorate.errors import Unsupported
@@ -35,7 +36,7 @@ def test_nodes_are_upgraded_rolled_back_and_upgraded_again(tmp_path, old_python)
                 cluster.start(name, python)
                 cluster.settle("abc")
                 assert not any(any(status.get("history", {}).values()) for status in cluster.statuses("abc"))
-        assert cluster.command("status", "--verify").exit_code == 0
+        cluster.verify()
         assert all(cluster.command("get", f"{round}/{name}").exit_code == 0 for round in range(3) for name in "abc")
 
 
@@ -51,7 +52,7 @@ with quorate.connect(sys.argv[1], timeout=60) as client, client.lock("lock"):
 def lead(cluster, name):
     if cluster.settle("abc") != name:
         with quorate.connect(cluster.url) as client:
-            client.transfer_leadership(name, timeout=PATIENCE)
+            transfer(client, name)
 
 
 @pytest.mark.parametrize("old_python", [release("8ff98b20")])
@@ -80,7 +81,7 @@ def test_node_can_be_rolled_back_until_the_first_key_with_a_ttl(tmp_path, old_py
             revision = client.put("short", b"", ttl=0.1)
         old_client = [old_python, "-I", "-c", OLD_CLIENT, cluster.url, str(revision)]
         assert subprocess.check_output(old_client, text=True, timeout=2 * PATIENCE) == "EXPIRE value\n"
-        assert cluster.command("status", "--verify").exit_code == 0
+        cluster.verify()
 
 
 @each_release
@@ -101,7 +102,7 @@ def test_upgraded_member_gets_the_ttl_by_a_snapshot_and_keeps_it_over_a_restart(
         lead(cluster, "c")
         until(lambda: client.get("short") is None)
         assert client.get("long")
-        assert cluster.command("status", "--verify").exit_code == 0
+        cluster.verify()
 
 
 @each_release
@@ -159,7 +160,7 @@ def test_cluster_moves_to_peers_under_load_and_can_be_rolled_back_until_the_poli
         def leads_with_paused_policy(name):
             with contextlib.suppress(quorate.QuorateError):
                 client.transfer_leadership(name)
-            return cluster.statuses(name)[0]["peers"]["is_paused"]
+            return cluster.statuses(name)[0].get("peers", {}).get("is_paused")
 
         def voters():
             return {member.id for member in client.members() if member.voter}
@@ -180,4 +181,4 @@ def test_cluster_moves_to_peers_under_load_and_can_be_rolled_back_until_the_poli
             assert voters() == founders
             restart("a", has_peers=True, loses_disk=True)
             until(lambda: len(ids := voters()) == len(client.members()) == 3 and ids != founders)
-        assert cluster.command("status", "--verify").exit_code == 0
+        cluster.verify()

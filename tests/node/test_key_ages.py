@@ -10,7 +10,7 @@ import pytest
 import quorate
 from cli.running import PATIENCE
 from earlier import release
-from node.clusters import Cluster
+from node.clusters import Cluster, transfer
 from node.served import SHORT_LOGS, Served
 from node.test_earlier_release import lead
 from node.test_key_ttl import connect, followers
@@ -49,7 +49,7 @@ def test_key_expires_although_no_leader_lasts_for_its_ttl():
         client.put("k", b"", ttl=1)
 
         def is_gone_after_a_transfer():
-            client.transfer_leadership(timeout=PATIENCE)
+            transfer(client)
             return client.get("k") is None
 
         until(is_gone_after_a_transfer)
@@ -88,14 +88,14 @@ def test_members_learn_of_the_time_that_they_have_missed(tmp_path):
 
         def is_gone_in_a_new_term():
             leader = next(node for node in followers(cluster) if node is not witness)
-            client.transfer_leadership(leader.name, timeout=PATIENCE)
+            transfer(client, leader.name)
             return b"due" not in survivors(client)
 
         until(is_gone_in_a_new_term)
         assert survivors(client) == [b"long", b"young"]
         successor.stop()
         (tmp_path / successor.name / "AGES").unlink()
-        client.transfer_leadership(witness.name, timeout=PATIENCE)
+        transfer(client, witness.name)
         successor.start()
         until(lambda: any(age >= HOUR * 1000 for _, age in checkpoints(tmp_path / successor.name)))
 
@@ -139,7 +139,7 @@ def test_nodes_can_be_rolled_back_until_the_first_increment_with_a_ttl(tmp_path,
                         direct.submit(op.increment("refused", ttl=HOUR)).result()
                     assert survivors(direct) == [b"due", b"filler", b"long"]
         for python in (old_python, sys.executable):
-            assert cluster.command("status", "--verify").exit_code == 0
+            cluster.verify()
             cluster.stop("abc")
             assert not [line for node in cluster.nodes.values() for line in node.lines() if " ERROR " in line]
             cluster.start("abc", python)
@@ -148,4 +148,4 @@ def test_nodes_can_be_rolled_back_until_the_first_increment_with_a_ttl(tmp_path,
         until(lambda: survivors(client) == [b"filler", b"long"])  # the note has outlasted the rollback
         assert client.submit(op.increment("long", ttl=0.001)).result() == 2
         assert survivors(client) == [b"filler", b"long"]
-        assert cluster.command("status", "--verify").exit_code == 0
+        cluster.verify()

@@ -13,7 +13,7 @@ import pytest
 import quorate
 from cli.running import PATIENCE, invoke
 from earlier import release
-from node.clusters import PATIENT, STORE_VERSION, until
+from node.clusters import PATIENT, STORE_VERSION, transfer, until
 from node.served import SHORT_LOGS, Served
 from quorate.client._client import NativeClient
 from quorate.engine.messages import Kind
@@ -43,8 +43,16 @@ class Hosts(contextlib.ExitStack):
         self.client(names[0]).put("k", value, timeout=PATIENCE)
         for name in names:
             self.nodes[name].wait_ready(PATIENCE)
+            until(lambda name=name: self.known_disks(name) >= set(names))
             if names == members:
                 until(lambda name=name: self.nodes[name].status()["store"]["version"] >= STORE_VERSION)
+
+    def known_disks(self, name):
+        """Return the members whose loss of a disk this node would notice. A slow founder is recorded late."""
+        node = self.nodes[name]._native
+        view = node._manager().members(timeout=PATIENCE, local=True)
+        is_applied = view.index <= node.status()["applied"]
+        return {member.name for member in view.members if member.incarnation and is_applied}
 
     def stop(self, names, wipe=""):
         for name in names:
@@ -72,6 +80,8 @@ class Hosts(contextlib.ExitStack):
 @pytest.fixture
 def hosts(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr(lookout, "PAUSE_SECONDS", 0.2)
+    monkeypatch.setattr(lookout, "ASK_SECONDS", PATIENCE)  # a slow node must not pass for a silent one
+    monkeypatch.setattr("quorate.cli.data.survey.GREETING_SECONDS", PATIENCE)
     monkeypatch.setattr(warnings, "CHECK_SECONDS", 0.2)
     with Hosts(tmp_path, caplog) as hosts:
         yield hosts
@@ -135,7 +145,8 @@ def test_empty_directory_of_a_founder_that_met_nobody_can_join(hosts):
     hosts.client("a").add_member("b", hosts.at["b"], promote=True, timeout=PATIENCE)
 
 
-def test_silent_address_does_not_prevent_a_founding(hosts):
+def test_silent_address_does_not_prevent_a_founding(hosts, monkeypatch):
+    monkeypatch.setattr(lookout, "ASK_SECONDS", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         hosts.at["a"] = f"127.0.0.1:{silent.getsockname()[1]}"
         hosts.found("bc", "abc", b"new")
@@ -194,14 +205,14 @@ def test_second_founding_with_the_same_id_is_reported_by_all(hosts, founders, is
     client = hosts.client("b")
     if is_ahead:
         while hosts.nodes["b"].status()["term"] < old["term"] + 4:
-            client.transfer_leadership(timeout=PATIENCE)
+            transfer(client)
         until(lambda: client.put("filler", b"", timeout=PATIENCE) > old["last_index"] + 5)
         client.add_member("d", hosts.at["d"], promote=False, timeout=PATIENCE)
         client.remove_member("d", timeout=PATIENCE)
     hosts.start("a", "abc")
     until(lambda: all("The cluster of a is older" in hosts.log(name) for name in "ab"))
     until(lambda: "two clusters" in hosts.log("c"))
-    client.transfer_leadership(timeout=PATIENCE)  # the younger cluster can still elect
+    transfer(client)  # the younger cluster can still elect
     assert client.get("k", timeout=PATIENCE).value == b"new"
     assert hosts.nodes["a"].status()["connections"]["received"] == 0
     assert hosts.client("a").get("k", consistency="local").value == b"old"
@@ -231,7 +242,7 @@ def test_survivor_without_its_first_mark_refuses_a_second_founding(tmp_path, pyt
         cluster.put("new", old["last_index"] + 10)
         with quorate.connect(cluster.url, timeout=PATIENCE) as client:
             for _ in range(old["term"] + 4):
-                client.transfer_leadership()
+                transfer(client)
             client.add_member("d", f"unix:{tmp_path}/d", promote=False)
             client.remove_member("d")
         cluster.start("a")
@@ -445,6 +456,7 @@ def test_learner_that_cannot_answer_the_leader_names_the_address(hosts):
     node.wait_ready(PATIENCE)
     hosts.start("d", join=hosts.at["a"])
     client = hosts.client("a")
+    client.add_member("d", hosts.at["d"], promote=False, timeout=PATIENCE)
 
     def names_the_address():
         with pytest.raises(RequestTimeout) as caught:
