@@ -16,6 +16,7 @@ import quorate.aio
 from node.clusters import until
 from quorate import ConfigError, InvalidArgument, op
 from quorate.mapping.follower import PrefixFollower
+from quorate.store import commands
 from quorate.testing import ProcessCluster
 
 PATIENCE = 30.0
@@ -183,3 +184,19 @@ def test_closed_follower_ignores_a_read_that_was_under_way(threads: quorate.Clie
     with pytest.raises(StopIteration):
         reading.send(answer.wait(PATIENCE))
     subscriber.apply.assert_not_called()
+
+
+def test_mapping_is_read_again_after_its_history_was_compacted(monkeypatch: pytest.MonkeyPatch) -> None:
+    with quorate.local() as client:
+        backend, may_poll = client._core.backend, threading.Event()
+        events = backend.events
+        monkeypatch.setattr(backend, "events", lambda *arguments: may_poll.wait(PATIENCE) and events(*arguments))
+        client.put_many({"config/changed": b"1", "config/deleted": b"1", "config/kept": b"1"})
+        with client.mapping("config/") as settings:
+            client.delete("config/deleted")
+            client.put("config/changed", b"2")
+            backend._engine().propose(commands.compact_history(client.put("other", b"")), PATIENCE).wait()
+            may_poll.set()
+            assert until(lambda: settings.value == {"changed": 2, "kept": 1}, PATIENCE)
+            client.put("config/later", b"3")
+            assert until(lambda: settings.get("later") == 3, PATIENCE)
