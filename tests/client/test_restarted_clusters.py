@@ -110,3 +110,17 @@ def test_watch_from_a_future_revision_raises_compacted(node: quorate.Node, clien
 def test_watch_refuses_an_invalid_revision(client: quorate.Client, revision: Any) -> None:
     with pytest.raises(quorate.InvalidArgument, match="invalid revision"):
         client.watch("k", revision=revision)
+
+
+def test_embedded_watch_raises_compacted_although_a_new_cluster_has_passed_it(
+    node: quorate.Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    with node.client() as client:
+        watch = client.watch("k", revision=client.put("k", b"old"))
+        restart(node)
+        with quorate.connect(f"quorate://{node.address}?timeout=20") as other:
+            for _ in range(watch.revision + 20):
+                other.put("k", b"new")
+        with pytest.raises(Compacted):
+            watch.next(30)
+        assert until(lambda: "the cluster was replaced" in caplog.text, 30)

@@ -15,6 +15,7 @@ from quorate.engine.fork_delay import lazy_import
 from quorate.engine.messages import Kind
 from quorate.errors import Indeterminate, NoQuorum, NotLeader, Overloaded, Rejected, RequestTimeout
 from quorate.node.node import NativeNode
+from quorate.node.sightings import foundings_differ
 from quorate.store import KeyValue, Reader
 from quorate.store.views import Acquisition, Permit, SessionView
 
@@ -36,6 +37,7 @@ class EmbeddedBackend(NativeBackend):
         self._heard: Any = None  # the run of the node whose events reach the callbacks
         self._asked: dict[object, PendingReply] = {}  # long polls, above all
         self._unverified = 0  # the revision before the node's restart, until a barrier was compared with it
+        self._founding = (b"", 0)  # the id and the fingerprint of the cluster that had this revision
         self._rollbacks = 0
 
     def _engine(self) -> Any:
@@ -46,13 +48,15 @@ class EmbeddedBackend(NativeBackend):
             self._follow_restart(run)
         return run
 
-    # Restarts of the node, which end all sessions. It may return with an older copy of its directory.
+    # Restarts of the node, which end all sessions. It may return with an older copy of its directory, or with none.
 
     def _follow_restart(self, run: Any) -> None:
         with self._turn.taken():
             if run is self._heard:
                 return
             if self._heard is not None:
+                if not self._unverified:
+                    self._founding = self._heard.founding()
                 self._unverified = max(self._unverified, self._heard.reader.revision)
             self._heard, self._dispatcher = run, None
         self._listen(run)
@@ -72,16 +76,26 @@ class EmbeddedBackend(NativeBackend):
         self._check_open()
         self._engine()
         seen = self._unverified
+        if not seen:
+            return (yield from super().barrier(timeout))
+        deadline = time.monotonic() + timeout
         revision = yield from super().barrier(timeout)
-        if seen:
-            with self._turn.taken():
-                if seen != self._unverified:
-                    return revision  # another barrier was faster
-                self._rollbacks += revision < seen
-                self._unverified = 0
-            if revision < seen:
-                log_rollback(seen, revision)
+        if not self._heard.founding()[1]:  # a node that has just caught up gets its fingerprint later in that turn
+            yield from super().barrier(deadline - time.monotonic())
+        with self._turn.taken():
+            if seen != self._unverified:
+                return revision  # another barrier was faster
+            is_lost = revision < seen or self._was_founded_again()
+            self._rollbacks += is_lost
+            self._unverified = 0
+        if is_lost:
+            log_rollback(seen, revision)
         return revision
+
+    def _was_founded_again(self) -> bool:
+        """Whether the same members have begun a new cluster. A recovered one has another id, and keeps the data."""
+        (old_id, old_fingerprint), (new_id, new_fingerprint) = self._founding, self._heard.founding()
+        return old_id == new_id and bool(foundings_differ(old_fingerprint, new_fingerprint))
 
     @property
     def rollbacks(self) -> int:

@@ -13,11 +13,19 @@ from quorate.node.membership import OWN_VIEW, REQUEST_MEMBERS, Membership
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret
 
-__all__ = ["Sighting", "describe_clusters", "sight"]
+__all__ = ["Sighting", "describe_clusters", "foundings_differ", "sight"]
 
 ORIGIN_BITS: Final = 0xFFFFFFFF_00000000
 MARK_BITS: Final = 0x00000000_FFFFFFF0
 """The two parts of a fingerprint (engine/_fingerprints.pxd)."""
+
+
+def foundings_differ(own: int, other: int) -> bool | None:
+    """Return whether two fingerprints are of different foundings, or None if they have no part to compare."""
+    for bits in (ORIGIN_BITS, MARK_BITS):
+        if own & bits and other & bits:
+            return own & bits != other & bits
+    return None
 
 
 @dataclass(frozen=True)
@@ -48,10 +56,8 @@ class Sighting:
         """Return whether two nodes belong to different clusters. Without evidence, they belong to one."""
         if self.welcome.cluster != other.welcome.cluster:
             return True
-        for bits in (ORIGIN_BITS, MARK_BITS):
-            ours, theirs = self.welcome.fingerprint & bits, other.welcome.fingerprint & bits
-            if ours and theirs:
-                return ours != theirs
+        if (is_apart := foundings_differ(self.welcome.fingerprint, other.welcome.fingerprint)) is not None:
+            return is_apart
         # Without fingerprints to compare: two sets of members that share no data directory.
         own_disks, other_disks = self._disks(), other._disks()
         return bool(own_disks and other_disks) and own_disks.isdisjoint(other_disks)
