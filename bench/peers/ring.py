@@ -298,8 +298,8 @@ def markdown(libraries: list[Contender], sizes: list[int], about: str, command: 
         "",
         f"`{command}` on {about} at the start."
         " Keys of 16 characters; medians of interleaved rounds; in brackets, how many times Quorate's"
-        " time. Vnodes and partitions are each library's default. A dash: the library has no such call, or would take"
-        " too long.",
+        " time. Vnodes and partitions are each library's default. A dash: not measured, because another column"
+        " has that call of the library, or the library lacks it, or it would take too long.",
     ]
     return "\n".join(lines) + "\n"
 
