@@ -17,6 +17,7 @@ from typing import Any, final
 
 from quorate._inherited import rest_if_forked
 from quorate.client.reporting.exits import hide_locals_in_record
+from quorate.engine.queues import get_within
 from quorate.engine.shutdown import is_over
 from quorate.engine.slot import Slot
 
@@ -83,7 +84,7 @@ class CallbackThread:
         process, calls = self._process, self._calls
         while True:
             try:
-                callback, arguments = calls.get(timeout=linger)
+                callback, arguments = get_within(calls, linger)
             except queue.Empty:  # noqa: PERF203
                 rest_if_forked(process)
                 self._idle.put(True)

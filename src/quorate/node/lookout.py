@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, final
 
 from quorate.engine.addresses import parse_address
+from quorate.engine.queues import get_within
 from quorate.errors import NodeFailed, QuorateError
 from quorate.node.bulletin import Bulletin
 from quorate.node.joining import Welcome
@@ -119,7 +120,7 @@ class _Watch:
         pause = 0.0 if self._is_guarding else EMPTY_PAUSE_SECONDS
         while True:
             with contextlib.suppress(queue.Empty):
-                self._ended.get(timeout=pause)
+                get_within(self._ended, pause)
                 return
             try:
                 if self._is_guarding:

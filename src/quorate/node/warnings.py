@@ -14,6 +14,7 @@ import weakref
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from quorate.engine.queues import get_within
 from quorate.errors import QuorateError
 from quorate.node.history import HistoryLog
 from quorate.node.lost_files import LossReporter
@@ -122,7 +123,7 @@ class WarningLog:
         history_log = HistoryLog(self._name)
         while True:
             with contextlib.suppress(queue.Empty):
-                self._ended.get(timeout=CHECK_SECONDS)
+                get_within(self._ended, CHECK_SECONDS)
                 return
             run = self._run()
             if run is None:

@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, final
 from quorate._inherited import block_sigpipe
 from quorate.backends.reply import Reply
 from quorate.engine.handshakes import start_tls
+from quorate.engine.queues import get_within
 from quorate.engine.slot import Slot
 from quorate.errors import (
     AccessDenied,
@@ -297,7 +298,7 @@ class Agents:
         self._waiting.put(True)
         while True:
             try:
-                job = self._jobs.get(timeout=IDLE_SECONDS)
+                job = get_within(self._jobs, IDLE_SECONDS)
             except queue.Empty:
                 job = None
                 self._waiting.take()

@@ -21,6 +21,7 @@ from quorate.backends.etcd.watch import WatchSet, WatchStream
 from quorate.backends.etcd.wire import PROXY_ADVICE, MemberConnection, message
 from quorate.backends.reply import Reply
 from quorate.backends.service import Use
+from quorate.engine.queues import get_within
 from quorate.engine.slot import Slot
 from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, QuorateError
 
@@ -240,7 +241,7 @@ class LeaseRenewer:
     def _wait(self, seconds: float) -> None:
         """Wait for ``seconds``, or until :meth:`_wake` is called."""
         try:
-            self._wake_ups.get(timeout=max(seconds, 0.0))
+            get_within(self._wake_ups, seconds)
             while True:
                 self._wake_ups.get_nowait()
         except queue.Empty:

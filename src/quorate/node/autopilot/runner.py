@@ -18,6 +18,7 @@ from random import SystemRandom
 from typing import TYPE_CHECKING, Final, Protocol, final
 
 from quorate.engine.addresses import Address
+from quorate.engine.queues import get_within
 from quorate.errors import ConfigError, LimitExceeded, NodeFailed, QuorateError, Rejected
 from quorate.node.autopilot import network
 from quorate.node.autopilot.documents import ROSTER_KEY, TOPIC, Card, Message, Record, Roster, from_json, to_json
@@ -142,7 +143,7 @@ class Runner:
 
     def _take_events(self, timeout: float) -> bool:
         try:
-            self._events.get(timeout=timeout)(time.monotonic())
+            get_within(self._events, timeout)(time.monotonic())
         except queue.Empty:
             return False
         while not self._events.empty():
