@@ -50,11 +50,11 @@ class Meter:
 
     def __init__(self, counts_calls: bool) -> None:
         self._segments = count_segments()
-        self._profile = cProfile.Profile(builtins=False)
+        self._profile = cProfile.Profile()
         self._wakeups = resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
         self._began_at, self._processor_seconds = time.monotonic(), time.process_time()
         if counts_calls:
-            self._profile.enable()
+            self._profile.enable(builtins=False)  # Python 3.14 ignores the same argument of the constructor
 
     def stop(self, profile_file: str | None) -> tuple[Cost, float]:
         """Return the cost, and the seconds that have passed."""

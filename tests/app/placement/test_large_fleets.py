@@ -1,7 +1,7 @@
 """What a change of workers costs the others, and that the shortcuts for large fleets decide nothing differently."""
 
 import asyncio
-import cProfile
+import sys
 from unittest.mock import AsyncMock, Mock
 
 import msgspec
@@ -66,13 +66,17 @@ def test_younger_worker_computes_no_plan_for_a_join_until_its_turn(monkeypatch):
 def test_calls_for_a_change_of_workers_do_not_grow_with_the_fleet(change):
     def count_calls(size):
         table, placer = settled(size)
-        with cProfile.Profile(builtins=False) as profile:
+        events = []
+        sys.setprofile(lambda frame, event, argument: events.append(event))
+        try:
             change(table)
             Roster(table).dispatcher_of("default")
             placer.decide(table, 1.0)
             store_plans(table)
             placer.decide(table, 1.1)
-        return sum(entry.callcount for entry in profile.getstats())
+        finally:
+            sys.setprofile(None)
+        return events.count("call")
 
     assert count_calls(100) <= 1.5 * count_calls(10)
 
