@@ -95,4 +95,4 @@ def test_auction_takes_bids_and_sends_events(url, tmp_path):
 
 def test_auction_passes_strict_type_checks(tmp_path):
     result = run_mypy(tmp_path, AUCTION, "--config-file=", ".")
-    assert "Success: no issues found in 3 source files" in result.stdout, result.stdout + result.stderr
+    assert "Success: no issues found in 4 source files" in result.stdout, result.stdout + result.stderr

@@ -64,5 +64,7 @@ async def use(threads: quorate.Client, tasks: quorate.aio.Client) -> None:
         async with twin.read() as same:
             assert_type((stock, same), tuple[Stock, Stock])
 """
-    result = run_mypy(tmp_path, tmp_path, "-c", program, env={"MYPYPATH": str(Path(__file__).parents[2] / "src")})
+    environment = {"MYPYPATH": str(Path(__file__).parents[2] / "src")}
+    # As with an installed package, only the program is judged. The sources need the project's own settings.
+    result = run_mypy(tmp_path, tmp_path, "--follow-imports=silent", "-c", program, env=environment)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -6,7 +6,7 @@ import gc
 import pytest
 
 from quorate.app.runtime.slot import OwnedSlot
-from simulator.machines import seam
+from simulator.machines import seam, world
 from simulator.playing.play import judge
 from simulator.playing.stage import Stage
 from simulator.stories.story import Event, Node, Story
@@ -94,4 +94,5 @@ def replace_dead_workers(count, slots):
 @pytest.mark.parametrize(("count", "slots"), [(20, 64), pytest.param(500, 1024, marks=pytest.mark.slow)])
 def test_many_workers_share_the_slots_and_replace_those_that_die(count, slots, monkeypatch):
     monkeypatch.setattr(seam, "PROCESSOR_SECONDS_MAX", 3000)
+    monkeypatch.setattr(world, "PASSES_MAX", 3000 * count)  # each worker has a loop of its own
     seam.isolated(replace_dead_workers, count, slots)
