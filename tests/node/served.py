@@ -64,6 +64,11 @@ class Served(contextlib.ExitStack):
 
         return until(leader)
 
+    def logged(self, name, part):
+        """Wait for a line of a node's log. It may have come before the line that `start` has waited for."""
+        node = self.nodes[name]
+        return next((line for line in node.seen if part in line), None) or node.line(part)
+
     def verify(self):
         """Assert that all members have the same state. During an election, they cannot be compared."""
         result = until(lambda: (result := self.command("status", "--verify")).exit_code != 1 and result)

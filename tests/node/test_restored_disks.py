@@ -43,10 +43,10 @@ def test_member_that_knew_more_stops_and_its_advice_works(tmp_path, elects):
     with Served(tmp_path) as cluster:
         knowing, *majority = diverge(cluster, elects=elects)
         cluster.start(knowing)
-        error = cluster.nodes[knowing].line("a majority of the cluster has another history")
+        error = cluster.logged(knowing, "a majority of the cluster has another history")
         assert cluster.nodes[knowing].process.wait(PATIENCE) == 1
         for name in majority:
-            assert " ERROR " in cluster.nodes[name].line(f"the member {knowing} has another history")
+            assert " ERROR " in cluster.logged(name, f"the member {knowing} has another history")
         status = cluster.command("status", "--timeout=2")
         assert (status.exit_code, status.output.count(f"the member {knowing} has another history")) == (1, 2)
 
@@ -70,7 +70,7 @@ def test_difference_outlives_snapshots_and_restarts_and_needs_a_majority(tmp_pat
         assert all((tmp_path / name / "HISTORY").exists() for name in "abc")
         cluster.start(restored)
         with quorate.Node(knowing, members=cluster.addresses, data_dir=tmp_path / knowing) as node:
-            cluster.nodes[restored].line(f"the member {knowing} has another history")
+            cluster.logged(restored, f"the member {knowing} has another history")
             until(lambda: f"the member {restored} has another history" in caplog.text)
             metrics = cluster.command("status", "--prometheus", "--timeout=2").output
             assert f'quorate_history_differs{{node="{knowing}"}} 1.0' in metrics
@@ -111,7 +111,7 @@ def test_follower_from_an_older_copy_catches_up_under_the_same_leader(tmp_path, 
         cluster.restore(restored)
         cluster.start(restored)
         for name in (leader, restored):
-            assert "older copy" in cluster.nodes[name].line(f"the member {restored} lost entries")
+            assert "older copy" in cluster.logged(name, f"the member {restored} lost entries")
         cluster.settle("abc")
         status = cluster.command("status", "--verify")
         assert (status.exit_code, status.output.count("lost entries")) == (0, 1)
@@ -123,4 +123,4 @@ def test_follower_from_an_older_copy_catches_up_under_the_same_leader(tmp_path, 
         shutil.copy(tmp_path / restored / "ACKNOWLEDGED", tmp_path / f"{restored}.copy")
         cluster.restore(restored)
         cluster.start(restored)
-        cluster.nodes[restored].line("votes only for members that have them")
+        cluster.logged(restored, "votes only for members that have them")

@@ -246,7 +246,7 @@ def test_survivor_without_its_first_mark_refuses_a_second_founding(tmp_path, pyt
             client.add_member("d", f"unix:{tmp_path}/d", promote=False)
             client.remove_member("d")
         cluster.start("a")
-        cluster.nodes["a"].line("The cluster of a is older")
+        cluster.logged("a", "The cluster of a is older")
         [survivor] = cluster.statuses("a")
         assert (survivor["connections"]["received"], survivor["leader"]) == (0, None)
         assert "two clusters" in cluster.command("status").output
@@ -259,7 +259,7 @@ def test_served_node_waits_beside_a_single_node_and_then_joins_it(tmp_path, pyth
         cluster.start("a", python, ["--listen", cluster.addresses["a"]])
         cluster.put("old")
         cluster.start("b")
-        _, options, _, command, _ = cluster.nodes["b"].line("founds no cluster").split("`")
+        _, options, _, command, _ = cluster.logged("b", "founds no cluster").split("`")
         cluster.stop("b")
         cluster.start("b", joining=options.split())
         assert cluster.command(*command.split()[1:], f"--timeout={PATIENCE}").exit_code == 0
