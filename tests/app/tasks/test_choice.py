@@ -92,6 +92,18 @@ def test_frequent_changes_of_the_dispatcher_starve_no_group():
     assert ids == ["a1", "z1", "a2", "a3", "a4"]
 
 
+@pytest.mark.parametrize("stale", [["mail"], ["pdf"], ["mail", "pdf"], ["pdf", "mail", "pdf"]])
+def test_groups_keep_their_turns_when_tasks_are_read_again(stale):
+    desk, ids = Desk(), []
+    desk.start("mail", "a1 a2 a3 c1 c2")
+    desk.start("pdf", "b1 b2 a4")
+    for _ in range(8):
+        ids.append(desk.take(1))
+        for task in stale:
+            desk.backlog.reset(task, is_empty=False)
+    assert ids == ["a1", "c1", "b1", "a2", "c2", "b2", "a3", "a4"]
+
+
 def test_offer_that_comes_back_is_next():
     desk = Desk()
     desk.start("mail", "a1 a2 b1")

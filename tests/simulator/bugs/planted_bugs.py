@@ -72,6 +72,11 @@ DISPATCHER_BUGS = (
         Edit(BACKLOG, "self._order.move(*split_lane(lane.prefix))", "pass"),
     ),
     _plant(
+        "reread-forgets-turns",
+        "Whenever a dispatcher reads its tasks again, the group with the oldest task gets a further turn.",
+        Edit(BACKLOG, "self._close(lane, keeps_turn=True)", "self._close(lane)"),
+    ),
+    _plant(
         "new-task-overtakes-backlog",
         "An owner with room executes a new task itself, although older tasks wait.",
         Edit(QUEUES, "if rival.has_room_for_backlog():", "if False:"),

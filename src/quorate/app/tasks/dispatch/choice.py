@@ -88,6 +88,8 @@ class QueueBacklog:
         """The lanes that may have no rows in memory."""
         self._reread_groups: dict[tuple[int, str], None] | None = None
         """From a :meth:`reset` until the next choice, the priorities and groups that have joined the order."""
+        self._vacant_groups: dict[tuple[int, str], None] = {}
+        """The priorities and groups whose lanes a :meth:`reset` has closed. Each keeps its turn until that choice."""
 
     # Rows
 
@@ -96,7 +98,7 @@ class QueueBacklog:
         self._reread_groups = self._reread_groups or {}
         if task in self._windows:
             for lane in list(self._windows[task].lanes.values()):
-                self._close(lane)
+                self._close(lane, keeps_turn=True)
             del self._windows[task]
         if not is_empty:
             self._windows[task] = TaskWindow(task, self._add_to_order, self._offered, is_empty=False)
@@ -148,17 +150,22 @@ class QueueBacklog:
                 self._reread_groups[priority, group] = None
         lanes[lane.task], self._changed_lanes[lane] = lane, None
 
-    def _close(self, lane: LaneWindow) -> None:
+    def _close(self, lane: LaneWindow, *, keeps_turn: bool = False) -> None:
         window, (priority, group) = self._windows[lane.task], split_lane(lane.prefix)
         lanes = self._order.get(priority, group) or {}
         del window.lanes[lane.prefix], lanes[lane.task]
         self._changed_lanes.pop(lane, None)
-        if not lanes:
-            self._order.remove(priority, group)
-            if self._reread_groups:
-                self._reread_groups.pop((priority, group), None)
+        if keeps_turn:
+            self._vacant_groups[priority, group] = None
+        elif not lanes:
+            self._remove_from_order(priority, group)
         if lane.rows or lane.unread is not None:
             window.note_hidden(lane.prefix)
+
+    def _remove_from_order(self, priority: int, group: str) -> None:
+        self._order.remove(priority, group)
+        if self._reread_groups:
+            self._reread_groups.pop((priority, group), None)
 
     def _lanes_max(self, task: str) -> int:
         offers = self._limits.get(self.tasks[task].limit)  # lanes that wait at a limit must not hide others
@@ -193,19 +200,23 @@ class QueueBacklog:
         """Return the tasks that a worker with room would get."""
         return [task for task, window in self._windows.items() if not all(map(self._is_limited, window.lanes.values()))]
 
-    def _begin_turns_anew(self) -> None:
-        """Sort the groups that were read again by age. In the order of the index, the first names would always win."""
+    def _finish_reread(self) -> None:
+        """Remove the groups that are gone, and sort the new ones by age. In the order of the index, names would win."""
 
         def oldest_row(place: tuple[int, str]) -> bytes:
             return min(order_of(lane.rows[0].name) for lane in (self._order.get(*place) or {}).values())
 
+        for priority, group in self._vacant_groups:
+            if self._order.get(priority, group) == {}:
+                self._remove_from_order(priority, group)
         for priority, group in sorted(self._reread_groups or (), key=oldest_row):
             self._order.move(priority, group)
-        self._reread_groups = None
+        self._reread_groups, self._vacant_groups = None, {}
 
     def choose(self, room: Room) -> TaskRow | None:
         """Offer the next task that fits into a worker's room, and count it there. Returns None if there is none."""
-        self._begin_turns_anew()
+        if self._reread_groups is not None:
+            self._finish_reread()
         if room.free[OFFERS] <= 0 or not any(map(room.fits, self._windows)):
             return None
         for lanes in itertools.chain.from_iterable(self._order.levels()):
