@@ -7,6 +7,7 @@ import pytest
 import quorate.raft
 from quorate.raft import Propose
 from quorate.testing import Profile, SimCluster, SimulationFailed
+from quorate.testing.simulation.seeds import run_seed
 
 
 def copy_disk(cluster, id):
@@ -119,3 +120,34 @@ def test_script_catches_its_bug(mutation):
     script, law = SCRIPTS[mutation]
     with pytest.raises(SimulationFailed, match=law):
         play(script, mutation)
+
+
+def reunited_cluster():
+    """Two followers forget a command, and get it back from the leader, whose successor then unites all three."""
+    profile = Profile("scripted", "", rollback=1e6, vary_config=False)
+    cluster = SimCluster(Stateless, seed=1, profile=profile)
+    cluster.make_filler = lambda *_: b"filler"
+    _, *followers = leader_and_followers(cluster)
+    restores = [copy_disk(cluster, id) for id in followers]
+    commit(cluster, b"x")
+    for restore in restores:
+        restore()
+    assert cluster.quiet(2).checkers.is_lost
+    cluster.transfer(next(id for id in cluster.nodes if id != cluster.leader()))
+    return cluster.quiet(2)
+
+
+def test_properties_of_raft_hold_again_after_a_reunion():
+    cluster = reunited_cluster()
+    assert (cluster.stats()["majority_forgot"], cluster.stats()["reunions"]) == (True, 1)
+    commit(cluster, b"y")
+    cluster.heal(within=2).check()
+    _, follower, _ = leader_and_followers(cluster)
+    cluster.nodes[follower].machine.apply = lambda index, command: "another result"
+    with pytest.raises(SimulationFailed, match="deterministic state machine"):
+        commit(cluster, b"z")
+
+
+def test_snapshot_may_repair_a_node_before_its_loss_is_confirmed():
+    outcome = run_seed(99, nodes=5, seconds=7, profile="rollbacks")
+    assert outcome, outcome.detail

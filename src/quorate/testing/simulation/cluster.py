@@ -155,7 +155,7 @@ class SimCluster(World):
         """End all faults, start all nodes, and wait until the cluster has a leader and all nodes agree."""
         self._guarded(self._end_all_faults)
         deadline = self.now + int(within * SECOND)
-        committed_before = len(self.checkers.committed)
+        committed_before = len(self.checkers.committed) if self._checkers_after_loss() is None else 0
         missing = "there is no leader"
         while self.now < deadline:
             self._advance(0.05)
@@ -191,6 +191,8 @@ class SimCluster(World):
             commands = [data for _, (_, kind, data) in sorted(applied.items()) if kind == COMMAND]
             if effect := effect_of_snapshots(type(self._codec.state), commands):
                 raise self._failure("state machine safety", effect)
+        if self._count_reunions():
+            return  # the clients' history includes the time of the loss
         verdict = check(self.history)
         if verdict.linearizable is False:
             raise self._failure("linearizability", verdict.explain())
@@ -321,7 +323,8 @@ class SimCluster(World):
             "snapshots": self.snapshots,
             "snapshots_installed": self.installs,
             "changes": self.membership.done,
-            "majority_forgot": self._checkers_after_loss() is not None,
+            "majority_forgot": self._checkers_after_loss() is not None or self._count_reunions() > 0,
+            "reunions": self._count_reunions(),
             "outvoted": sum(node.is_outvoted for node in self.nodes.values()),
             "faults": dict(self.faults.counts),
             "network": dict(self.network.counts),
@@ -377,6 +380,9 @@ class SimCluster(World):
         """Return the checkers if a majority of the disks has forgotten something, so that Raft promises nothing."""
         checkers = self.checkers
         return checkers if isinstance(checkers, RollbackCheckers) and checkers.is_lost else None
+
+    def _count_reunions(self) -> int:
+        return self.checkers.reunions if isinstance(self.checkers, RollbackCheckers) else 0
 
     def _missing_recovery(self, committed_before: int) -> str:
         """Return what the cluster still lacks to count as healed, or an empty text."""

@@ -2,7 +2,8 @@
 
 While a majority still has every committed entry and every vote, all properties of Raft hold, and no node may find a
 difference. Once a majority has forgotten one, Raft promises nothing, and weaker laws remain: no node gives up the
-history that it has applied, and in a healed network the running nodes agree, or report that they do not.
+history that it has applied, and in a healed network the running nodes agree, or report that they do not. As soon as
+all nodes share one history again, under a leader of a new term, the properties of Raft hold again for that history.
 
 The laws compare the applied entries themselves, and not the marks by which the protocol compares histories.
 """
@@ -20,31 +21,41 @@ __all__ = ["DiskCopy", "RollbackCheckers"]
 
 
 class DiskCopy(NamedTuple):
-    """A copy of a node's disk, and the entries that the node had applied by then."""
+    """A copy of a node's disk, the entries that the node had applied by then, and the number of reunions before it."""
 
     disk: Disk
     trail: list[Any]
+    reunions: int
 
 
 @final
 class RollbackCheckers(Checkers):
-    """Checks the properties of Raft until a majority has forgotten something, and the weaker laws all the time."""
+    """Checks the weaker laws all the time, and the properties of Raft except between a loss and the next reunion."""
 
     __slots__ = (
         "_committing_terms",
         "_discarded",
+        "_doubtful_index",
+        "_doubtful_term",
         "_eligible",
         "_last_index",
         "_losable",
         "_sent_trails",
         "_trails",
         "is_lost",
+        "reunions",
     )
 
     def __init__(self, nodes: Mapping[int, ObservedNode], settings: Mapping[str, Any], log_bound: int) -> None:
         super().__init__(nodes, settings, log_bound)
         self.is_lost = False
-        """Whether a committed entry or a deciding vote has been missing from a majority of the disks."""
+        """Whether a majority of the disks has lacked a committed entry or a deciding vote since the last reunion."""
+        self.reunions = 0
+        """How often all nodes have come to share one history again after a loss."""
+        self._doubtful_term = 0
+        """The highest term at the last rollback. Up to it, a term may have had two leaders."""
+        self._doubtful_index = 0
+        """The highest index in any log at the last reunion. Up to it, a client may have seen an entry that is lost."""
         self._discarded: dict[int, list[Disk]] = {}
         """The disks that each node had before its rollbacks."""
         self._last_index = 0
@@ -63,10 +74,12 @@ class RollbackCheckers(Checkers):
 
     def copy_disk(self, node: ObservedNode) -> DiskCopy:
         """Return what is durable on a node now."""
-        return DiskCopy(node.disk.copy(), list(self._trails.get(node.id, ())))
+        return DiskCopy(node.disk.copy(), list(self._trails.get(node.id, ())), self.reunions)
 
     def is_harmless(self, node: ObservedNode, copy: DiskCopy) -> bool:
         """Whether a majority would still have every committed entry and vote if a node returned from this copy."""
+        if copy.reunions < self.reunions:
+            return False  # it may have another history
         disks = [copy.disk if id == node.id else self._nodes[id].disk for id in node.configuration.incoming]
         index, term = len(self.committed) - 1, max(self.leaders, default=0)
         with_entry = sum(disk.holds(index, self.committed[index]) for disk in disks)
@@ -78,7 +91,9 @@ class RollbackCheckers(Checkers):
         self.is_lost = self.is_lost or not self.is_harmless(node, copy)
         self._discarded.setdefault(node.id, []).append(node.disk)
         self._losable[node.id] = self._last_index
-        node.disk, self._trails[node.id] = copy
+        terms = [max(other.term, other.disk.term) for other in self._nodes.values()]
+        self._doubtful_term = max(self._doubtful_term, *terms)
+        node.disk, self._trails[node.id] = copy.disk, copy.trail
 
     def _has_majority(self, node: ObservedNode, has: Callable[[Disk], bool], *, ever: bool = False) -> bool:
         """Whether most voters have something on their disks, or ``ever`` had it before a rollback."""
@@ -90,6 +105,42 @@ class RollbackCheckers(Checkers):
         """A vote or an acknowledgement may be counted after the disk of its sender has gone back."""
         if not self._has_majority(node, has) and self._has_majority(node, has, ever=True):
             self.is_lost = True
+
+    # -- the end of a loss
+
+    def sample(self) -> None:
+        if self.is_lost and (leader := self._find_uniting_leader()) is not None:
+            self._reunite(leader)
+        super().sample()
+
+    def _find_uniting_leader(self) -> ObservedNode | None:
+        """Return the leader of a term after all rollbacks, once each node has stored and applied an entry of it."""
+        nodes = self._nodes.values()
+        leader = next((node for node in nodes if node.raft is not None and node.role == "leader"), None)
+        if leader is None or leader.term <= self._doubtful_term:
+            return None
+        for node in nodes:
+            trail = self._trail(node)
+            if node.raft is None or node.term != leader.term or not trail or trail[-1][0] != leader.term:
+                return None
+            if not node.disk.holds(len(trail), leader.term) or _differ(trail, self._trail(leader)):
+                return None
+        return leader
+
+    def _reunite(self, leader: ObservedNode) -> None:
+        """Forget what the checkers know of other histories, and take the leader's for the only one."""
+        trail, log = self._trail(leader), leader.raft.log
+        self.committed = [0, *(term for term, _, _ in trail)]
+        self.committed += map(log.term, range(len(self.committed), leader.raft.commit + 1))
+        self.committed_in = [0, *[leader.term] * (len(self.committed) - 1)]
+        self.leaders = {leader.term: (leader.id, leader.life)}
+        self.applied, self.results = dict(enumerate(trail, 1)), {}
+        self.entries = {
+            (index, term): (kind, data, self.committed[index - 1]) for index, (term, kind, data) in self.applied.items()
+        }
+        super().wrote(leader, len(trail) + 1, log.entries(len(trail) + 1, log.last_index + 1))
+        self._doubtful_index = self._last_index
+        self.is_lost, self.reunions = False, self.reunions + 1
 
     # -- the properties of Raft
 
@@ -126,7 +177,7 @@ class RollbackCheckers(Checkers):
             super().answered(node, index, result)
 
     def served_read(self, node: ObservedNode, index: int, floor: int) -> None:
-        super().served_read(node, index, 0 if self.is_lost else floor)
+        super().served_read(node, index, 0 if self.is_lost or floor <= self._doubtful_index else floor)
 
     def _check_leadership(self, node: ObservedNode, state: Any) -> None:
         if not self.is_lost:
@@ -174,7 +225,10 @@ class RollbackCheckers(Checkers):
             raise Violation("no false alarm", f"node {node.id} reports {report}, but a majority has everything")
         if report.is_outvoted and node.term not in self._committing_terms:
             raise Violation("outvoted by a majority", f"node {node.id} stops for a leader that has committed nothing")
-        if not self._discarded or report.acknowledged[0] > self._losable.get(node.id, 0):
+        # A snapshot may repair a node before its leader has confirmed the loss. The leader cannot tell that answer from
+        # a late one of the former process, so it names the snapshot's entry, which the node has.
+        is_repaired = node.id in self._discarded and node.disk.holds(*report.acknowledged)
+        if not self._discarded or (report.acknowledged[0] > self._losable.get(node.id, 0) and not is_repaired):
             super().reported(node, report)
 
     def _trail(self, node: ObservedNode) -> list[Any]:
