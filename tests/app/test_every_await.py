@@ -8,7 +8,7 @@ import random
 import pytest
 
 from app.support.call_faults.runner import Story, mixed_faults, single_faults
-from app.support.call_faults.workload import Plot
+from app.support.call_faults.workload import Invocation, Plot, Step
 from app.support.fault_rig import ignore_unaccepted_sockets, rigged
 from quorate.app.calling import caller
 from quorate.app.delivery.inbox import IncomingMessage
@@ -72,3 +72,22 @@ async def test_stories_find_a_bug_that_is_put_back(rig, bug, monkeypatch):
             if any(symptom in violation for violation in story.referee.violations):
                 return
     pytest.fail(f"no story reported {symptom!r}")
+
+
+@ignore_unaccepted_sockets()
+@rigged
+async def test_fault_excuses_no_error_after_its_key_has_recovered(rig):
+    plot = Plot(4)
+    plot.invocations, plot.steps = [], {}
+    for id in range(3):
+        plot.steps[f"{id}.0"] = step = Step(f"{id}.0", "put")
+        plot.invocations.append(Invocation(id, "idempotent", "a", [step]))
+    plot.callers = [plot.invocations]
+    assert not (await Story(rig.url, plot, {"start 0 #1": "raise"}).run()).referee.violations
+
+    class StoryWithBug(Story):
+        async def pass_point(self, worker, name):
+            return "raise" if name == "start 2" else await super().pass_point(worker, name)
+
+    story = await StoryWithBug(rig.url, plot, {"start 0 #1": "raise"}).run()
+    assert any("2: idempotent of a (put) failed without a cause" in text for text in story.referee.violations)

@@ -12,8 +12,8 @@ from quorate import CallFailed, InvalidArgument, NotHappened
 
 
 class CallChecker:
-    def __init__(self, plot):
-        self.plot = plot
+    def __init__(self, plot, excuses):
+        self.plot, self.excuses = plot, excuses
         self.violations = []
         self.inside = []
         """The worker, session, key and kind of all code that is running."""
@@ -36,7 +36,9 @@ class CallChecker:
             is_cut_off = worker.is_cut_off(session) or other.is_cut_off(other_session)
             if other_key == key and (other is worker or not is_cut_off):
                 self.expect(kind == other_kind == "read", f"overlap in {key}: {kind} {id} beside a {other_kind}")
-        self._started.add(id)
+        if id is not None:
+            self._started.add(id)
+            self.excuses.begin(self.plot.invocations[id])
         self.inside.append((worker, session, key, kind))
         try:
             yield
@@ -51,7 +53,7 @@ class CallChecker:
         first = self.results.setdefault(invocation.id, log)
         self.expect(log == first or invocation.kind not in ATOMIC, f"{invocation} returned {first}, and then {log}")
 
-    def judge(self, logs, reminders, faults):
+    def judge(self, logs, reminders):
         """Check the final logs by key, and the names of the reminders that are left."""
         for key, log, witness in self.shown:
             self.expect(logs[key][: len(log)] == log, f"{witness} showed {log}, and {key} ends with {logs[key]}")
@@ -62,7 +64,7 @@ class CallChecker:
             erases = [at for at, step in enumerate(map(self.plot.steps.get, log)) if step and step.action == "erase"]
             erased.update(log[: max(erases, default=0)])
         for invocation in self.plot.invocations:
-            self._check_outcome(invocation, counts, faults)
+            self._check_outcome(invocation, counts)
             for step in invocation.steps:
                 self._check_step(invocation, step, counts, scheduled, step.token in erased)
         for sender, receiver in itertools.product(KEYS, repeat=2):
@@ -71,7 +73,7 @@ class CallChecker:
             received = [token for token in logs[receiver] if token in sent]
             self.expect(sent == received, f"{sender} sent {sent}, and {receiver} received {received}")
 
-    def _check_outcome(self, invocation, counts, faults):
+    def _check_outcome(self, invocation, counts):
         stored = [counts[step.token] for step in invocation.steps]
         error = self.errors.get(invocation.id)
         if invocation.kind not in ("timer", "reminder"):
@@ -89,6 +91,7 @@ class CallChecker:
             return
         if self.plot.erases and invocation.kind == "stream":  # it ends with its instance
             return
+        faults = self.excuses.faults_for(invocation)
         if faults <= {"cancel", "delay"} and invocation.id in self._started:
             self.expect(all(stored), f"{invocation} started, and did not finish")
         faults = self.faults_before.get(invocation.id, faults)

@@ -18,6 +18,7 @@ import msgspec
 
 import quorate.aio
 from app.support.call_faults.checker import CallChecker
+from app.support.call_faults.excuses import Excuses
 from app.support.call_faults.instrumented_app import SLOTS, FaultyStore, declare
 from app.support.call_faults.workload import KEYS
 from app.support.fault_rig import PATIENCE, Link, end_session, until
@@ -114,13 +115,18 @@ class Story:
     def __init__(self, url, plot, faults, open_store=cluster_store):
         self.url, self.plot, self.faults = url, plot, faults
         self.name = f"story-{uuid.uuid4().hex[:12]}"
-        self.referee = CallChecker(plot)
-        self.workers, self.points, self.trace, self.injected, self.late_commits = [], [], [], [], {}
+        self.excuses = Excuses(faults.values())
+        self.referee = CallChecker(plot, self.excuses)
+        self.workers, self.points, self.trace, self.late_commits = [], [], [], {}
         self.is_over = False
         self._open_store = open_store
         self._pending = dict(faults)
         self._visits = Counter()
         self._tasks, self._calls = [], []
+
+    @property
+    def injected(self):
+        return [injection.fault for injection in self.excuses.injections]
 
     def spawn(self, coroutine):
         self._tasks.append(contextvars.Context().run(asyncio.ensure_future, coroutine))
@@ -140,7 +146,7 @@ class Story:
         self.trace.append(f"{worker.name}: {point}" + (f"  <- {fault}" if fault else ""))
         if fault is None:
             return await asyncio.sleep(0) if self.plot.seed % 4 < 2 else None  # half of the plots yield at each point
-        self.injected.append(fault)
+        injection = self.excuses.inject(fault)
         if fault == "cancel":
             for call in self._calls:
                 call.cancel()
@@ -153,6 +159,7 @@ class Story:
         elif fault in ("move", "crash"):
             await asyncio.shield(self.spawn(self._remove(worker, fault)))
         await asyncio.sleep(EFFECT_SECONDS + self.plot.short_seconds * (fault == "timeout"))
+        injection.has_ended = True
         return fault
 
     async def _remove(self, worker, fault):
@@ -168,7 +175,8 @@ class Story:
             self._space = client.namespace(f".quorate/app/{self.name}/")
             async with self._open_store(self._space, self.name) as self.store, app.connect(client) as caller:
                 try:
-                    await self._perform(caller.watcher.table)
+                    self._table = caller.watcher.table
+                    await self._perform()
                 except (QuorateError, TimeoutError) as error:
                     self.referee.violations.append(f"the app does not recover: {error!r}")
                 finally:
@@ -179,12 +187,12 @@ class Story:
                     await asyncio.gather(*self._tasks, return_exceptions=True)
         return self
 
-    async def _perform(self, table):
+    async def _perform(self):
         for _ in range(2):
             self.workers.append(Worker(self))
         for worker in self.workers:
             await asyncio.wait_for(worker.started.wait(), PATIENCE)
-        await until(lambda: self._is_placed(table))
+        await until(lambda: self._is_at_rest() or any(worker.is_drained for worker in self.workers))
         started = time.monotonic()
         await asyncio.gather(*map(self._make_calls, self.plot.callers))
         if not self.faults:
@@ -203,12 +211,14 @@ class Story:
             if earlier == logs == stored or time.monotonic() > deadline:
                 break
         self.referee.expect(logs == stored, f"attributes are {logs}, and the store has {stored}")
-        self.referee.judge(stored, reminders, set(self.faults.values()))
+        self.referee.judge(stored, reminders)
 
-    def _is_placed(self, table):
-        """Return whether each worker has its slot, so that only faults cause moves."""
-        owners = {claim.worker for claim in table.claims.get("Ledger", {}).values()}
-        return len(owners) == SLOTS or any(worker.is_drained for worker in self.workers)
+    def _is_at_rest(self):
+        """Return whether the workers that stay share all slots, so that only further faults cause moves."""
+        staying = [worker for worker in self.workers if not worker.is_drained]
+        owners = [claim.worker for claim in self._table.claims.get("Ledger", {}).values()]
+        is_shared = len(owners) == SLOTS and set(owners) == {worker.name for worker in staying}
+        return is_shared and not any(worker.is_cut_off(worker.session) for worker in staying)
 
     async def _make_calls(self, invocations):
         for invocation in invocations:
@@ -221,7 +231,8 @@ class Story:
         id, kind, referee = invocation.id, invocation.kind, self.referee
         options = {"idempotency_key": f"request {id}"} if kind == "keyed" else {}
         ledger = self._ledger.at(invocation.key, timeout=self.timeout(), **options)
-        durable = referee.durable_length(invocation.key)
+        durable, ended = referee.durable_length(invocation.key), self.excuses.list_ended(self._is_at_rest())
+        self.excuses.begin(invocation)
         try:
             if kind == "stream":
                 async for log in ledger.stream(id):
@@ -233,13 +244,13 @@ class Story:
             else:
                 referee.answered(invocation, log := await getattr(ledger, kind)(id))
                 referee.expect(len(log) >= durable, f"{invocation} answered with the stale {log}")
+                self.excuses.answered(invocation, ended)
             self.trace.append(f"caller: {id} answered")
         except QuorateError as error:
             self.trace.append(f"caller: {id} raised {error!r}")
             if kind != "keyed":  # made twice, so that one error says nothing about the store
                 referee.errors[id] = error
-                # A planned timeout shortens the calls before it too.
-                referee.faults_before[id] = {*self.injected} | ({"timeout"} & {*self.faults.values()})
+                referee.faults_before[id] = self.excuses.faults_for(invocation)
 
     async def _audit(self, key):
         deadline = time.monotonic() + PATIENCE

@@ -35,6 +35,10 @@ class Invocation:
             if step.child:
                 yield from step.child.tokens()
 
+    def called_keys(self):
+        """Return the key of this invocation, and those of the nested calls that it waits for."""
+        return {self.key}.union(*(step.child.called_keys() for step in self.steps if step.action == "call"))
+
     def __str__(self):
         steps = (f"{step.action} {step.child.id}" if step.child else step.action for step in self.steps)
         return f"{self.id}: {self.kind} of {self.key} ({', '.join(steps)})"
