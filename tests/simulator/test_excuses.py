@@ -12,6 +12,8 @@ from simulator.test_schedules import BUGS as SCHEDULE_BUGS
 
 EDITS = {mutation.name: mutation.edits for mutation in OLD_BUGS}
 IS_LATE = f"time.monotonic() > {BOOT_TIME + 10}"
+IGNORED_PAUSE = [Edit("quorate.app.limits.server", "0.0 if seconds is None else max(", "0.0 if True else max(")]
+MEMBERSHIP = "quorate.app.placement.membership"
 START = Event(0, "start", run="A/r1")
 
 
@@ -40,7 +42,7 @@ CASES = {
         story([Node("step", attempts=2, plan=("fail",))], START, Event(3, "jump", seconds=20), seconds=4),
     ),
     "an acknowledged pause holds": (
-        [Edit("quorate.app.limits.server", "0.0 if seconds is None else max(", "0.0 if True else max(")],
+        IGNORED_PAUSE,
         story(
             [Node("step", limit=True)], Event(0, "resume_limit", limit="pool"),
             Event(1, "pause_limit", limit="pool", seconds=3), Event(2, "start", run="A/r1"),
@@ -61,13 +63,39 @@ CASES = {
             accounts={"pipeline": True}, seconds=2,
         ),
     ),
+    "an acknowledged pause holds, after a request has failed": (
+        IGNORED_PAUSE,
+        story(
+            [Node("step", limit=True)], Event(0, "outage", seconds=40), Event(0.1, "resume_limit", limit="pool"),
+            Event(60, "pause_limit", limit="pool", seconds=3), Event(61, "start", run="A/r1"),
+            pool={"concurrency": 1}, seconds=62,
+        ),
+    ),
+    "steps with higher priorities go first": (
+        [Edit("quorate.app.limits.order", "self._priorities[-1]", "self._priorities[0]")],
+        story(
+            [Node("step", limit=True, seconds=8)], START,
+            *(Event(0.5, "start", run=f"A/p{priority}", priority=priority) for priority in (1, 2)),
+            Event(1, "pause", seconds=0.1), pool={"concurrency": 1}, workers=1,
+        ),
+    ),
+    "a stopping worker does not join again": (
+        [
+            Edit(MEMBERSHIP, "if self._is_stopping and not self._keeps_attempts():", "if False:"),
+            Edit(MEMBERSHIP, "if is_ready or not self._keeps_attempts() or", "if is_ready or"),
+        ],
+        story(
+            [Node("step")], START, Event(3, "outage", seconds=3), Event(3.1, "stop"), Event(5, "promote", seconds=1),
+            workers=1, stop_seconds=20,
+        ),
+    ),
 }  # fmt: skip
-"""For each rule: the edits that break it, and a story."""
+"""For each rule, and a remark after a comma: the edits that break it, and a story."""
 
 
-@pytest.mark.parametrize("rule", CASES)
-def test_cause_at_another_time_hides_no_bug(rule):
-    edits, story = CASES[rule]
+@pytest.mark.parametrize("case", CASES)
+def test_cause_at_another_time_hides_no_bug(case):
+    (edits, story), rule = CASES[case], case.partition(",")[0]
     assert not judge(story).violations
     with applied(Mutation(rule, rule, "", tuple(edits))):
         assert rule in {violation.rule for violation in judge(story).violations}

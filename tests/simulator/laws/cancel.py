@@ -52,7 +52,7 @@ def _requested_at(judge, segment):
 def _may_have_been_asked_for(judge, history, until):
     """Return whether a request or the run's parent may have canceled the run by then."""
     return any(
-        request.may_act(history.since, until)
+        request.may_act(judge.stage, history.since, until)
         if request.action in ("cancel", "end")
         else request.options.get("how") == "cancel" and request.began <= until  # a message may arrive much later
         for request in judge.requests

@@ -40,11 +40,6 @@ def _requests(judge, name=None, *methods):
     ]
 
 
-def _latest_effect_at(request):
-    """Return the latest time at which a request can have taken effect, or infinity if its outcome is unknown."""
-    return request.ended if request.has_succeeded or isinstance(request.error, InvalidArgument) else math.inf
-
-
 def _due_time(run):
     """Return the due time of a run in simulated seconds (``World.now``), or None if ``trigger()`` started it."""
     text = run.id.rpartition("@")[2]
@@ -54,7 +49,7 @@ def _due_time(run):
 def _may_be_deleted(judge, name, first, second):
     """Return whether a schedule may have been deleted between its decisions to start two runs."""
     begin = _decided_after(judge, first)
-    return any(request.may_act(begin, second.since) for request in _requests(judge, name, "delete"))
+    return any(request.may_act(judge.stage, begin, second.since) for request in _requests(judge, name, "delete"))
 
 
 def _decided_after(judge, run):
@@ -64,11 +59,11 @@ def _decided_after(judge, run):
     return due - judge.stage.clocks.spread(min(due, run.since), run.since)
 
 
-def _may_be_in_effect(requests, undoing_requests, begin, end):
+def _may_be_in_effect(judge, requests, undoing_requests, begin, end):
     """Return whether one of ``requests`` has begun before ``end``, and was not certainly undone before ``begin``."""
     undoings = [one for one in undoing_requests if one.has_succeeded and one.ended < begin]
     return any(
-        request.began < end and not any(_latest_effect_at(request) < one.began for one in undoings)
+        request.began < end and not any(request.latest_effect_at(judge.stage) < one.began for one in undoings)
         for request in requests
     )
 
@@ -94,9 +89,9 @@ def _check_schedule_was_active(judge, name, runs):
         around = due - spread, due + spread
         if run.since < due - spread:
             yield Violation(LAW, "no run starts early", f"{run.id} has started {due - run.since:.3f} s early")
-        if not _may_be_in_effect(sets, deletes, *around):
+        if not _may_be_in_effect(judge, sets, deletes, *around):
             yield Violation(LAW, "no due time after delete() starts a run", f"{run.id} has started")
-        elif not _may_be_in_effect(sets + resumes + deletes, pauses, *around):
+        elif not _may_be_in_effect(judge, sets + resumes + deletes, pauses, *around):
             yield Violation(LAW, "no due time in a pause starts a run", f"{run.id} has started")
 
 
@@ -104,14 +99,15 @@ def _check_overlap(judge, name, runs):
     sets = _requests(judge, name, "set")
     allowing = [request for request in sets if request.options.get("overlap") == "allow"]
     for first, second in itertools.pairwise(runs):
-        is_allowed = _may_be_in_effect(allowing, sets, _decided_after(judge, second), second.since)
+        is_allowed = _may_be_in_effect(judge, allowing, sets, _decided_after(judge, second), second.since)
         if second.since < first.until and not (is_allowed or _may_be_deleted(judge, name, first, second)):
             yield Violation(LAW, "runs overlap only if that is allowed", f"{second.id} has started beside {first.id}")
 
 
 def _check_triggers(judge, name, runs):
     triggers, triggered = _requests(judge, name, "trigger"), [run for run in runs if _due_time(run) is None]
-    if len(triggered) > sum(bool(request.result) or _latest_effect_at(request) == math.inf for request in triggers):
+    unknown = [one for one in triggers if not (one.has_succeeded or isinstance(one.error, InvalidArgument))]
+    if len(triggered) > sum(bool(request.result) for request in triggers) + len(unknown):
         yield Violation(LAW, "a trigger starts at most one run", f"{name} has {len(triggered)} triggered runs")
 
 
@@ -125,10 +121,10 @@ def find_missing_runs(judge):
         *earlier, last = _requests(judge, name, *CHANGES) or [None]
         if last is None or _method_of(last) != "set" or not last.has_succeeded:
             continue
-        if any(_latest_effect_at(request) > last.began for request in earlier):
+        if any(request.latest_effect_at(judge.stage) > last.began for request in earlier):
             continue
         pauses, undoings = _requests(judge, name, "pause"), _requests(judge, name, "resume", "delete")
-        if _may_be_in_effect(pauses, undoings, last.began, last.ended):
+        if _may_be_in_effect(judge, pauses, undoings, last.began, last.ended):
             continue
         options, runs = last.options, [run for run in schedule_history.runs.values() if run.name == name]
         every, due_times = options.get("every", 2), set(map(_due_time, runs))

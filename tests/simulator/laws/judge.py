@@ -211,7 +211,9 @@ class Judge:
         return self.is_limit_declared(limit) and any(
             request.action == "pause_limit" and request.options["limit"] == limit
             and self.world.now < request.began + request.options.get("seconds", 0.0) - 100
-            and not any(one.result and not request.may_act(one.began, math.inf) for one in self.resumes_of(limit))
+            and not any(
+                one.result and request.latest_effect_at(self.stage) < one.began for one in self.resumes_of(limit)
+            )
             for request in self.requests
         )  # fmt: skip
 

@@ -59,8 +59,7 @@ def _find_waits(judge, attempts):
                 writes = [write for write in segment.writes if write.at <= attempt.began]
                 runs_since = [write.at for write in writes if write.status == "running"]
                 if runs_since and not any(write.status == "stuck" for write in writes):
-                    record = segment.record
-                    due = record.begins or record.started if _is_task(judge, attempt) else operation.since
+                    due = queues.first_due(judge, attempt.history) if _is_task(judge, attempt) else operation.since
                     yield Wait(attempt, max(judge.earliest_begin(model, operation), runs_since[0]), due)
                 break
 
@@ -71,11 +70,7 @@ def _has_passed(judge, other, wait, executions):
     begin, end = other.began - 2 * seconds, other.began + seconds
     if not (wait.since < begin and end < attempt.began and _place_of(judge, other) == _place_of(judge, attempt)):
         return False
-    # After a fault, an attempt may keep its permit while it waits among the suspects.
-    span = min(wait.since, other.history.since), attempt.began
-    faults = blame.faults_between(judge.stage, *span)
-    is_disturbed = any(_may_delay(judge, fault, one, begin, span[1]) for fault in faults for one in (attempt, other))
-    if is_disturbed or queues.is_paused_or_moving(judge, attempt.step, *span):
+    if _is_suspect(attempt) or _is_suspect(other) or not _is_calm(judge, (attempt, other), begin, end):
         return False
     group = _record_of(attempt).group
     if judge.uses_pool(attempt) and "per_group" in judge.story.pool and _record_of(other).group != group:
@@ -89,13 +84,24 @@ def _has_passed(judge, other, wait, executions):
     )
 
 
+def _is_suspect(attempt):
+    """Return whether an attempt has waited among the suspects, where it keeps the permit that it has."""
+    writes = [write for write in attempt.history.writes if write.at <= attempt.began]
+    return attempt.step in writes[-1].suspects
+
+
+def _is_calm(judge, attempts, begin, end):
+    """Return whether nothing has disturbed the way of these attempts to their permits."""
+    faults = blame.faults_between(judge.stage, begin, end)
+    is_disturbed = any(_may_delay(judge, fault, attempt, begin, end) for fault in faults for attempt in attempts)
+    return not (is_disturbed or queues.is_paused_or_moving(judge, attempts[0].step, begin, end))
+
+
 def _may_delay(judge, fault, attempt, begin, end):
-    """Return whether a fault has hit an attempt's worker or owner, or, from ``begin`` on, the way to its permit."""
+    """Return whether a fault has hit an attempt's worker or owner, or the way to its permit."""
     stage = judge.stage
     if fault.process is attempt.process or blame.has_hit_owner(stage, fault, attempt.history, end):
         return True
-    if fault.until < begin:
-        return False
     servers = stage.placement.owners_of_slot(("limit:pool", 0), fault.since, end) if judge.uses_pool(attempt) else ()
     return fault.process.name in servers or (
         _is_task(judge, attempt) and queues.may_delay(judge, fault, attempt.history, begin, end)
@@ -120,6 +126,7 @@ def _check_order(judge, wait, passing, waits):
     own_turns = [one.began for one in judge.witness.attempts if _record_of(one).group == first.group]
     for group, others in turns.items():
         for one, third in zip(others, others[2:], strict=False):
-            if not any(one.began - seconds < began < third.began + seconds for began in own_turns):
+            begin, end = one.began - seconds, third.began + seconds
+            if _is_calm(judge, (attempt, one, third), begin, end) and not any(begin < at < end for at in own_turns):
                 text = f"the group {group!r} has had three turns, and that of the {attempt} none"
                 yield Violation("order", f"the groups of {subject} take turns", text)

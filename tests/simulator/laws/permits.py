@@ -173,7 +173,7 @@ def _check_pauses(judge, limit, holders):
             and request.result
             and request.ended < holder.requested_at
             and holder.since < until
-            and not any(one.may_act(request.began, holder.since) for one in judge.resumes_of(limit))
+            and not any(one.may_act(judge.stage, request.began, holder.since) for one in judge.resumes_of(limit))
             and _was_declared(judge, limit, request.began, holder.since)
         ):
             yield Violation(LAW, "an acknowledged pause holds", f"{holder.name} has begun during {request}")

@@ -5,6 +5,8 @@ slot. The checks run whenever a plan or a claim changes.
 """
 
 import collections
+import itertools
+import math
 
 import msgspec
 
@@ -17,6 +19,8 @@ from simulator.recording.tenures import Tenures
 LAW = "placement"
 FREE_SECONDS_MAX = 10.0
 """How long a slot may be without an owner when there is no fault. It allows for a session's expiry and a retry."""
+ANSWER_SECONDS = 1.0
+"""Without faults, a worker learns within this time that the outcome of its attempt is stored."""
 VALID_PLANS_MAX = 3
 """How many of a component's latest plans count as valid. A worker may follow a plan that was replaced a moment ago."""
 
@@ -66,12 +70,28 @@ class Placement:
 
     def check_sessions(self):
         for worker in (stage := self._stage).workers:
-            since = max(worker.stop_noticed_at, worker.ready_at) + 1
-            has_attempts = stage.program.transactional or any(one.process is worker for one in stage.witness.attempts)
-            if has_attempts and keeping.may_keep(stage, worker, worker.died_at):
-                since += stage.story.stop_seconds  # it needs a session to hand their outcomes over
-            if any(session.is_worker_session and session.opened_at > since for session in worker.connection.sessions):
-                self._report("a stopping worker does not join again", f"{worker.name} has opened a new session")
+            sessions = [session for session in worker.connection.sessions if session.is_worker_session]
+            for lost, session in itertools.pairwise(sessions):
+                since, lost_at = max(worker.stop_noticed_at, worker.ready_at) + 1, min(lost.ended_at, lost.lost_at)
+                if keeping.may_keep(stage, worker, worker.died_at) and self._may_hold_attempt(worker, lost_at):
+                    since += stage.story.stop_seconds  # it needs a session to hand the outcome over
+                if session.opened_at > since:
+                    self._report("a stopping worker does not join again", f"{worker.name} has opened a new session")
+
+    def _may_hold_attempt(self, worker, time):
+        """Return whether a worker may have an attempt then, or an outcome that it does not know to be stored."""
+        stage = self._stage
+        if stage.program.transactional and any(
+            "running" in history.statuses(time - ANSWER_SECONDS, time) for history in stage.store_history.histories
+        ):
+            return True  # an attempt may be waiting for the database, before any of its code has run
+        for attempt in [attempt for attempt in stage.witness.attempts if attempt.process is worker]:
+            stored_at = stage.store_history.token_stored_at.get(attempt.token, math.inf)
+            ended_at = next((write.at for write in attempt.history.writes if write.record.ended), math.inf)
+            settled_at = max(attempt.until, min(stored_at, ended_at))
+            if time < stage.first_calm(settled_at, ANSWER_SECONDS) + ANSWER_SECONDS:
+                return True
+        return False
 
     def _report(self, rule, text):
         self.violations.append(Violation(LAW, rule, text))

@@ -88,7 +88,7 @@ def _is_stuck_for_valid_reason(judge, segment, write):
 def _may_have_erased(judge, methods, begin, end):
     """Return whether an operator's erasure, or a call of one of ``methods``, may have taken effect in an interval."""
     requests = (one for one in judge.requests if one.action == "erase" or one.options.get("method") in methods)
-    return any(request.may_act(begin, end) for request in requests)
+    return any(request.may_act(judge.stage, begin, end) for request in requests)
 
 
 def _was_abandoned(judge, segment, attempt):

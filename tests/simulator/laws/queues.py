@@ -51,12 +51,18 @@ def find_stays(judge, stage):
     return [stay for history in histories for stay in _stays_of(judge, history) if stay.stage == stage]
 
 
+def first_due(judge, history):
+    """Return when the first attempt at a task became due."""
+    record = history.writes[0].record
+    rows = judge.stage.enqueued_rows + [row for row in judge.stage.sent_rows if row.options]
+    if record.due and any(row.label == history.input for row in rows):
+        return record.due  # it was due before its row was relayed; arrival.py checks that
+    return record.begins or record.started
+
+
 def _stays_of(judge, history):
     writes = [next(same) for _, same in itertools.groupby(history.writes, lambda write: write.stage)]
-    due = history.writes[0].record.begins or history.writes[0].record.started
-    rows = judge.stage.enqueued_rows + [row for row in judge.stage.sent_rows if row.options]
-    if any(row.label == history.input for row in rows):
-        due = history.writes[0].record.due or due  # it was due before its row was relayed; arrival.py checks that
+    due = first_due(judge, history)
     for write, until in zip(writes, [*(write.at for write in writes[1:]), judge.world.now], strict=True):
         if write.stage == "retrying" or write.record.repairs or write.has_retry:
             due = write.record.due

@@ -52,7 +52,7 @@ def _may_be_erased(judge, history):
     record, options = history.last.record, judge.story.workflows[history.workflow].options
     if record.ended is None:
         return False
-    requests = [request for request in judge.requests if request.may_act(history.last.at, history.until)]
+    requests = [request for request in judge.requests if request.may_act(judge.stage, history.last.at, history.until)]
     if any(request.action == "erase" and request.run == history.name for request in requests):
         return True
     if getattr(record, "parents", 0):

@@ -20,7 +20,7 @@ from quorate.app.admin.run_rows import RunFilter
 from quorate.app.admin.run_search import select_runs
 from quorate.app.admin.runs import control_runs
 from quorate.app.admin.state import address_of
-from quorate.errors import QuorateError
+from quorate.errors import InvalidArgument, NotHappened, QuorateError
 from simulator.playing import incoming
 from simulator.stories.library import Declined, with_options
 from simulator.stories.program import SHARED_ID, SHARED_INPUT
@@ -62,9 +62,19 @@ class Request:
         """The earliest time at which a long wait can have sent the request that has ended it."""
         return max(self.began, self.ended - REQUEST_SECONDS)
 
-    def may_act(self, begin, end):
-        """Return whether the request may have taken effect between two times. After an error it may do so later."""
-        return self.began <= end and (begin <= self.ended or self.error is not None)
+    def latest_effect_at(self, stage):
+        """Return the latest time at which the request can have taken effect.
+
+        If its outcome is unknown, a fault may still hold it on its way. It then arrives once it is calm, or never.
+        """
+        if self.has_succeeded or isinstance(self.error, (NotHappened, InvalidArgument)):
+            return self.ended
+        given_up_at = min(self.ended, self.process.died_at)
+        return stage.first_calm(given_up_at, REQUEST_SECONDS) + REQUEST_SECONDS
+
+    def may_act(self, stage, begin, end):
+        """Return whether the request may have taken effect between two times."""
+        return self.began <= end and begin <= self.latest_effect_at(stage)
 
     def __str__(self):
         return f"{self.action}({', '.join(f'{name}={value!r}' for name, value in self.options.items())})"

@@ -31,7 +31,7 @@ _RECORD_DEFAULTS = {
 }  # fmt: skip
 _ENTRY_DEFAULTS = {
     "line": "", "position": 0, "ended": None, "error": None, "until": None, "resumed": 0.0, "shares_commit": False,
-    "is_compensation": False, "failures": (), "runner": None,
+    "is_compensation": False, "failures": (), "runner": None, "level": 0, "rounds": 0,
 }  # fmt: skip
 
 
@@ -49,6 +49,8 @@ class Write:
     """For a task, the worker whose token is stored, or else the run's owner."""
     has_retry: bool = False
     """Whether the journal of a task has the time of a next attempt."""
+    suspects: tuple = ()
+    """The names of the steps that are suspected of having killed a worker."""
 
     @property
     def stage(self):
@@ -250,6 +252,7 @@ class StoreHistory:
             if write.stage not in (None, previous and previous.stage):
                 place = f" in {write.executor}" * (write.stage == "executing")
                 world.note(f"stores {history.name} as {write.stage}{place}", process)
+        write.suspects = tuple(entry.name for entry in entries.values() if entry.level or entry.rounds)
         self._record_journal(segment, entries, write)
         for signal in _read_map(rows, head, "signals").values():
             write.unread.setdefault(signal["name"], []).append(value := _decode(signal["value"]))
