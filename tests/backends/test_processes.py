@@ -64,6 +64,42 @@ def test_other_greenlets_run_while_one_waits_for_a_lock(plain_url: str) -> None:
         assert report[name][1] > 2, f"no other greenlet ran during {name}"
 
 
+IDLE_CHILD = """
+import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
+from gevent import monkey; monkey.patch_all()
+import os, select, socket, sys, time
+import quorate
+
+def note_traffic(frame, event, function):
+    if event == "c_call" and getattr(getattr(function, "__self__", None), "family", None) == socket.AF_INET:
+        if function.__name__.startswith(("send", "recv", "connect")):
+            traffic.add(function.__name__)
+
+with quorate.connect(sys.argv[1], timeout=60) as client:
+    ttl = max(client.capabilities.ttl_range[0], 6)
+    with client.session(ttl), client.watch("count") as watch:
+        traffic, (ended, end) = set(), os.pipe()
+        if not (child := os.fork()):
+            os.close(end)
+            sys.setprofile(note_traffic)
+            select.select([ended], [], [])
+            print(sorted(traffic), flush=True)
+            os._exit(0)
+        renewed_at = time.monotonic() + ttl / 2
+        while time.monotonic() < renewed_at:
+            revision = client.put("count", b"")
+            assert watch.next(60).revision == revision
+            select.select([], [], [], 0.1)
+        os.close(end)
+        os.waitpid(child, 0)
+"""
+
+
+def test_child_under_gevent_leaves_the_connections_and_sessions_of_its_parent_alone(plain_url: str) -> None:
+    """Unlike threads, greenlets survive a fork. They would take the parent's answers, and renew its sessions."""
+    assert run(IDLE_CHILD, plain_url) == "[]\n"
+
+
 SWITCHES = """
 import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
 from gevent import monkey; monkey.patch_all()

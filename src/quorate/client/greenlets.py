@@ -159,6 +159,8 @@ class GreenletLoop:
         task = _GreenletTask()
 
         def work() -> None:
+            if self._process != os.getpid():
+                return  # a timer of the parent has survived a fork
             try:
                 call()
             except NodeFailed:

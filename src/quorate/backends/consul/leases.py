@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
+from quorate._inherited import rest_if_forked
 from quorate._system import lease_clock
 from quorate.backends.consul.names import id_of
 from quorate.backends.consul.reader import not_consul
@@ -230,6 +231,7 @@ class SessionRenewer:
     def _run_renewals(self) -> None:
         """Keep the sessions alive."""
         while not self.is_closed:
+            rest_if_forked(self._agents.process)
             now = lease_clock()
             due = [lease.renew(now) for lease in list(self._leases)]
             due += [now + PAUSE_SECONDS * 5 for lease in list(self._to_destroy) if self._try_to_destroy(lease)]

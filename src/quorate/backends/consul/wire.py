@@ -8,16 +8,19 @@ when a keep-alive connection was closed.
 from __future__ import annotations
 
 import http.client
+import io
 import json
+import os
 import queue
 import select
 import socket
 import ssl
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
-from quorate._inherited import block_sigpipe
+from quorate._inherited import block_sigpipe, rest_if_forked
 from quorate.backends.reply import Reply
 from quorate.engine.handshakes import start_tls
 from quorate.engine.queues import get_within
@@ -78,6 +81,39 @@ def _error_of(status: int, details: str) -> QuorateError:
 
 
 @final
+class _GreenletInput(io.RawIOBase):
+    """The input of a socket under gevent, where a reader survives a fork and must leave the bytes to its parent."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock, self._process = sock, os.getpid()
+        self._file = sock.makefile("rb", buffering=0)  # keeps the socket open until the answer has been read
+        self._timeout = sock.gettimeout()
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int | None:
+        is_decrypted = isinstance(self._sock, ssl.SSLSocket) and self._sock.pending()
+        is_ready = is_decrypted or _is_readable(self._sock, self._timeout)
+        rest_if_forked(self._process)
+        if not is_ready:
+            raise TimeoutError("timed out")
+        return self._file.readinto(buffer)
+
+    def close(self) -> None:
+        self._file.close()
+        super().close()
+
+
+@final
+class _GreenletResponse(http.client.HTTPResponse):
+    def __init__(self, sock: socket.socket, *arguments: Any, **options: Any) -> None:
+        super().__init__(sock, *arguments, **options)
+        self.fp.close()
+        self.fp = io.BufferedReader(_GreenletInput(sock))
+
+
+@final
 class AgentConnection:
     """A connection to the current agent. One thread sends requests, and any thread may interrupt them."""
 
@@ -93,7 +129,9 @@ class AgentConnection:
     ) -> Answer:
         """Send a request and wait for its answer. Raise a QuorateError if it fails. A ``raw`` body stays bytes."""
         agents = self._agents
+        rest_if_forked(agents.process)
         connection = self._connected()
+        rest_if_forked(agents.process)
         data = None if body is None else json.dumps(body).encode()
         host = self._host
         try:
@@ -143,11 +181,14 @@ class AgentConnection:
             block_sigpipe()  # only our own threads send requests
             connection = http.client.HTTPConnection(host, port, CONNECT_SECONDS)
             connection.auto_open = 0  # it would connect again without TLS
+            if "gevent.monkey" in sys.modules:
+                connection.response_class = _GreenletResponse
             try:
                 connection.connect()
                 if agents.context is not None:
                     connection.sock = start_tls(agents.context, connection.sock, agents.server_name or host)
             except OSError as error:
+                rest_if_forked(agents.process)
                 connection = None
                 trouble = f"{agents.name(self._host)}: {error}"
                 agents.leave(self._host, trouble)
@@ -174,11 +215,11 @@ class AgentConnection:
             self._http = None
 
 
-def _is_readable(sock: socket.socket) -> bool:
-    """Return whether there is unexpected input. This means that the agent closed the connection."""
+def _is_readable(sock: socket.socket, seconds: float | None = 0.0) -> bool:
+    """Return whether input arrives in time. Between two requests, this means that the agent closed the connection."""
     waiting = select.poll()
     waiting.register(sock, select.POLLIN)
-    return bool(waiting.poll(0))
+    return bool(waiting.poll(None if seconds is None else seconds * 1000))
 
 
 _Job: TypeAlias = "tuple[Reply[Answer], str, str, Any] | Callable[[], Any]"
@@ -215,6 +256,7 @@ class Agents:
             )
         self.server_name: Final = server_name  # the name in the agents' certificates, if it is not their host name
         self.hosts: Final = hosts
+        self.process: Final = os.getpid()
         self.context: Final = context
         self.headers: Final = {"Content-Type": "application/json"} | ({"X-Consul-Token": token} if token else {})
         self.watch_budget: Final = threading.Semaphore(watch_connections)  # see `blocking.py`
@@ -300,12 +342,14 @@ class Agents:
             try:
                 job = get_within(self._jobs, IDLE_SECONDS)
             except queue.Empty:
+                rest_if_forked(self.process)
                 job = None
                 self._waiting.take()
                 if self._waiting:
                     return None
                 self._waiting.put(True)
                 continue
+            rest_if_forked(self.process)
             self._waiting.take()
             if job is not None and not self._waiting:
                 self._start()

@@ -10,6 +10,7 @@ Nothing is ever sent twice. The error of a failed request says whether the serve
 from __future__ import annotations
 
 import logging
+import os
 import select
 import socket
 import ssl
@@ -20,7 +21,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias, final
 from urllib.parse import unquote
 
-from quorate._inherited import block_sigpipe
+from quorate._inherited import block_sigpipe, rest_if_forked
 from quorate.backends.etcd import http2_frames as http2
 from quorate.backends.etcd.http2_frames import frame
 from quorate.engine.handshakes import start_tls
@@ -132,6 +133,7 @@ class Http2Connection:
         self._port = port
         self._context = context
         self._on_failure = on_failure
+        self._process = os.getpid()
         self._ending = False
         self._over = False
         self._why = "closed"
@@ -237,7 +239,10 @@ class Http2Connection:
                 task[0].end(Status(UNAVAILABLE, f"there is no connection: {self._why}", unsent=True))
 
     def _serve(self) -> None:
-        sock = self._connect()
+        try:
+            sock = self._connect()
+        finally:
+            rest_if_forked(self._process)
         try:
             settings = {http2.HEADER_TABLE_SIZE: 0, http2.ENABLE_PUSH: 0, http2.INITIAL_WINDOW_SIZE: WINDOW_BYTES}
             self._out += http2.PREFACE + http2.settings_frame(settings)
@@ -284,6 +289,7 @@ class Http2Connection:
                     self._asleep.take()
                     continue
                 ready = waiting.poll(PONG_MILLISECONDS if self._pongs else None)
+                rest_if_forked(self._process)
                 self._asleep.take()
                 if not ready:
                     self._out += self._pongs

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+import os
 import queue
 import secrets
 import threading
@@ -14,6 +15,7 @@ import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
+from quorate._inherited import rest_if_forked
 from quorate._system import lease_clock
 from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.members import Members
@@ -170,6 +172,7 @@ class LeaseRenewer:
         self.is_renewal_untested = True  # until it is known whether the servers answer renewals
         self._channel = channel
         self._watches = watches
+        self._process = os.getpid()
         self._refusal: QuorateError | None = None  # why the servers refused the last login
         self._refusal_seconds = 0.0
         self._refused_until = 0.0
@@ -249,6 +252,7 @@ class LeaseRenewer:
 
     def _run_renewals(self) -> None:
         while not self._is_closed:
+            rest_if_forked(self._process)
             connection, stream = self._channel.connection, self._watches.stream
             if connection is None or stream is None or connection.why:
                 if self._refusal is not None and (pause := self._refused_until - time.monotonic()) > 0:
@@ -277,6 +281,7 @@ class LeaseRenewer:
         try:
             connection = self.members.connect(min(CONNECT_SECONDS, max(ttl * SILENCE_SHARE, 0.5)), self._wake)
         except QuorateError as error:
+            rest_if_forked(self._process)
             self._channel.trouble = str(error)
             if not isinstance(error, NoQuorum):
                 first, longest = REFUSAL_SECONDS

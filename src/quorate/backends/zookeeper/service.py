@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import importlib.util
 import logging
+import os
 import re
 import ssl
 import threading
@@ -20,6 +21,7 @@ from typing import Any, Final, final
 from kazoo.client import KazooClient
 from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE, make_digest_acl
 
+from quorate._inherited import rest_if_forked
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.service import Session, Use
 from quorate.backends.tls import context_of
@@ -84,6 +86,7 @@ class ZooKeeper:
     def __init__(self, url: ServiceUrl) -> None:
         self.min_ttl = 0.0
         self._url = url
+        self._process = os.getpid()
         self._sasl = _sasl_options(url)
         self._acl = _acl_of(url)
         self._context = context_of(url)
@@ -150,7 +153,9 @@ class ZooKeeper:
     def _renew_sessions(self) -> None:
         while True:
             ttl = min((connection.ttl for connection in list(self._connections)), default=10.0)
-            if self._closed.wait(ttl * RENEWAL_SHARE):
+            is_closed = self._closed.wait(ttl * RENEWAL_SHARE)
+            rest_if_forked(self._process)
+            if is_closed:
                 return
             for connection in list(self._connections):
                 connection.renew()

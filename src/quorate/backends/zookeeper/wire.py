@@ -32,7 +32,7 @@ from kazoo.protocol.serialization import (
 )
 from kazoo.protocol.states import EVENT_TYPE_MAP, KeeperState, WatchedEvent, ZnodeStat
 
-from quorate._inherited import block_sigpipe
+from quorate._inherited import block_sigpipe, rest_if_forked
 from quorate._system import HAS_EVENTFD
 from quorate.engine.handshakes import start_tls
 
@@ -156,6 +156,7 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
         self.callback_queue = self.completion_queue = _DirectQueue()
         self._servers = servers
         self._context = context
+        self._process = os.getpid()
         self.trouble = ""  # why there is no connection, for users
         self.thread = 0  # the identifier of the connection's thread
         self.calls: Final[deque[Callable[[], Any]]] = deque()  # calls to make in that thread
@@ -171,6 +172,7 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
         for target in writes:
             poll.register(target, select.POLLOUT)
         ready = [descriptor for descriptor, _ in poll.poll(max(timeout, 0) * 1000)]
+        rest_if_forked(self._process)
         self.make_calls()
         return (
             [
@@ -210,7 +212,11 @@ class Handler(SequentialThreadingHandler):  # type: ignore[misc]
         kazoo's own TLS ignores a certificate whose key is in the same file, and leaks the sockets of failed attempts.
         """
         block_sigpipe()  # the calling thread is kazoo's or ours, and will write to this socket
-        connected = super().create_connection(address, timeout=timeout)
+        rest_if_forked(self._process)
+        try:
+            connected = super().create_connection(address, timeout=timeout)
+        finally:
+            rest_if_forked(self._process)
         if self._context is None:
             return connected
         return start_tls(self._context, connected, hostname or address[0])
