@@ -14,6 +14,7 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, new_node, until
 from app.support.large_apps import declare_tasks, is_settled, large_app
 from quorate.app.core import rules
+from quorate.app.core.batches import guarded_rows_max
 from quorate.app.placement import membership
 from quorate.app.placement.table import COMPONENTS, WORKERS
 from quorate.app.stores.cluster import ClusterStore
@@ -143,7 +144,7 @@ async def test_large_app_is_finalized_exported_imported_and_removed(url, tmp_pat
         assert await tasks[TASKS - 1].at("kept").execute(1) == TASKS
         assert (await command(url, "finalize", "large", "--yes")).exit_code == 0
         await until(lambda: table.finalized_format, rules.NEWEST_FORMAT)
-        transactions = -(-TASKS // worker.client.capabilities.transaction_operations)
+        transactions = -(-TASKS // guarded_rows_max(worker.client.capabilities))
         assert len(set(table.declaration_revisions.values())) == transactions
     status = await command(url, "status", "large")
     assert status.output.count("without an owner") == 10

@@ -47,6 +47,7 @@ def test_full_lease_is_marked_and_its_release_has_a_warning(url, tmp_path):
     check_full_lease(url, tmp_path)
 
 
+@pytest.mark.native
 def test_page_shows_when_each_key_ends(url):
     with quorate.connect(url, timeout=PATIENCE) as client, client.session(600) as session, visit(url) as http:
         client.put("a/brief", b"", ttl=30 * DAY)
@@ -58,6 +59,7 @@ def test_page_shows_when_each_key_ends(url):
             assert re.search(expected, words(http.get(path)))
 
 
+@pytest.mark.native
 def test_commands_show_when_keys_expire(url, tmp_path):
     with quorate.connect(url, timeout=PATIENCE) as client:
         client.put("lasting", b"")
@@ -83,6 +85,7 @@ def test_remaining_time_falls_and_an_increment_does_not_renew_it():
         assert DAY - remaining() <= time.monotonic() - started + 0.001
 
 
+@pytest.mark.native
 def test_expiries_of_many_keys_skip_those_that_are_gone_or_not_listed(url):
     keys = [b"%04d" % number for number in range(2100)]  # more than one answer covers
     with quorate.connect(url, timeout=PATIENCE) as client:

@@ -185,6 +185,7 @@ def test_coordination_page_shows_holders_and_releases_them(url):
         assert target(refused, "Back") == "/coordination"
 
 
+@pytest.mark.every_change
 def test_coordination_page_shows_the_index_version_and_log_of_an_object(url, monkeypatch):
     with quorate.connect(url) as client, client.replicated("stock", PricedStock) as replica, visit(url) as http:
 
