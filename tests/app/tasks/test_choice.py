@@ -104,6 +104,19 @@ def test_groups_keep_their_turns_when_tasks_are_read_again(stale):
     assert ids == ["a1", "c1", "b1", "a2", "c2", "b2", "a3", "a4"]
 
 
+@pytest.mark.parametrize("turns_between", [7, 100])
+def test_frequent_reads_starve_none_of_many_groups(turns_between):
+    desk, groups = Desk(), [f"g{number:03}" for number in range(300)]
+    for group in groups:
+        desk.start("mail", " ".join(f"{group}/{number}" for number in range(5)), group=group)
+    turns = collections.Counter()
+    while turns.total() < 600:
+        desk.backlog.reset("mail", is_empty=False)
+        turns.update(id.partition("/")[0] for id in desk.take(turns_between).split())
+    assert turns.keys() == set(groups)
+    assert max(turns.values()) <= 3
+
+
 def test_offer_that_comes_back_is_next():
     desk = Desk()
     desk.start("mail", "a1 a2 b1")

@@ -96,12 +96,16 @@ class QueueBacklog:
     def reset(self, task: str, *, is_empty: bool) -> None:
         """Forget the rows of a task. Unless it ``is_empty``, they are read again."""
         self._reread_groups = self._reread_groups or {}
+        resume_at = None
         if task in self._windows:
+            resume_at = self._windows[task].next_turn
             for lane in list(self._windows[task].lanes.values()):
                 self._close(lane, keeps_turn=True)
             del self._windows[task]
         if not is_empty:
-            self._windows[task] = TaskWindow(task, self._add_to_order, self._offered, is_empty=False)
+            self._windows[task] = TaskWindow(
+                task, self._add_to_order, self._offered, is_empty=False, resume_at=resume_at
+            )
 
     def has_rows(self, task: str) -> bool:
         """Return whether a task may have waiting runs that are not offered."""

@@ -85,12 +85,14 @@ class TaskWindow:
          all are open │ open, or for a later round │ for this round       │ for a later round
                    skipped                       scan                round_end
 
-    ``on_open`` is called for each new lane. Reads leave out the rows in ``omitted``.
+    ``on_open`` is called for each new lane. Reads leave out the rows in ``omitted``. The first round begins at the lane
+    ``resume_at``, if no lane has a higher priority than that one.
     """
 
     def __init__(
-        self, task: str, on_open: Callable[[LaneWindow], None], omitted: Container[TaskRow], *, is_empty: bool
-    ) -> None:
+        self, task: str, on_open: Callable[[LaneWindow], None], omitted: Container[TaskRow], *, is_empty: bool,
+        resume_at: bytes | None = None,
+    ) -> None:  # fmt: skip
         self.lanes: Final[dict[bytes, LaneWindow]] = {}
         self._task = task
         self._on_open = on_open
@@ -100,6 +102,12 @@ class TaskWindow:
         self._round_end: bytes | None = None
         """Fixed early in a round, so that new groups with ever higher names cannot prolong it."""
         self._page_rows = LANE_ROWS_MAX // 4 + 1
+        self._resume_at = resume_at
+
+    @property
+    def next_turn(self) -> bytes | None:
+        """The lane at which a window that replaces this one has to go on with the round, or None if there is none."""
+        return next(iter(self.lanes), self._resume_at) if self.has_hidden_lanes else None
 
     @property
     def has_hidden_lanes(self) -> bool:
@@ -148,6 +156,10 @@ class TaskWindow:
         self._round_end = prefix_end(lane_of(rows[0].name)) if rows else self._scan
 
     def _open_lanes(self, rows: list[TaskRow]) -> None:
+        resume_at, self._resume_at = self._resume_at, None
+        if resume_at and rows and level_of(resume_at) <= (first := lane_of(rows[0].name)) < resume_at:
+            self._skipped, self._scan = first, resume_at
+            return
         lanes = {prefix: list(part) for prefix, part in itertools.groupby(rows, lambda row: lane_of(row.name))}
         cut_lane = lane_of(rows[-1].name) if len(rows) == self._page_rows else None
         for prefix, part in lanes.items():
