@@ -40,6 +40,7 @@ class RollbackCheckers(Checkers):
         "_eligible",
         "_last_index",
         "_losable",
+        "_repaired",
         "_sent_trails",
         "_trails",
         "is_lost",
@@ -61,6 +62,8 @@ class RollbackCheckers(Checkers):
         self._last_index = 0
         self._losable: dict[int, int] = {}
         """The highest index in any log at the last rollback of each node."""
+        self._repaired: set[int] = set()
+        """The nodes that have loaded a leader's snapshot since their last rollback."""
         self._committing_terms: set[int] = set()
         """The terms in which a leader has committed an entry."""
         self._eligible: set[tuple[int, int, int]] = set()
@@ -91,6 +94,7 @@ class RollbackCheckers(Checkers):
         self.is_lost = self.is_lost or not self.is_harmless(node, copy)
         self._discarded.setdefault(node.id, []).append(node.disk)
         self._losable[node.id] = self._last_index
+        self._repaired.discard(node.id)
         terms = [max(other.term, other.disk.term) for other in self._nodes.values()]
         self._doubtful_term = max(self._doubtful_term, *terms)
         node.disk, self._trails[node.id] = copy.disk, copy.trail
@@ -199,6 +203,8 @@ class RollbackCheckers(Checkers):
         received = self._sent_trails[node.id, snapshot.index, snapshot.term, snapshot.digest]
         if _differ(self._trail(node), received):
             raise Violation("no silent loss", f"node {node.id} loads the snapshot {snapshot.index} of another history")
+        if node.id in self._discarded:
+            self._repaired.add(node.id)
         if snapshot.index > node.applied:
             self._trails[node.id] = list(received)
         if not self.is_lost:
@@ -227,7 +233,7 @@ class RollbackCheckers(Checkers):
             raise Violation("outvoted by a majority", f"node {node.id} stops for a leader that has committed nothing")
         # A snapshot may repair a node before its leader has confirmed the loss. The leader cannot tell that answer from
         # a late one of the former process, so it names the snapshot's entry, which the node has.
-        is_repaired = node.id in self._discarded and node.disk.holds(*report.acknowledged)
+        is_repaired = node.id in self._repaired and node.disk.holds(*report.acknowledged)
         if not self._discarded or (report.acknowledged[0] > self._losable.get(node.id, 0) and not is_repaired):
             super().reported(node, report)
 
