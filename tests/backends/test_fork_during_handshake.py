@@ -80,3 +80,29 @@ def test_handshake_ends_with_the_timeout_of_its_socket():
     client.settimeout(0.01)
     with client, server, pytest.raises(TimeoutError, match="handshake"):
         start_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), client, "localhost")
+
+
+GREENLET_IN_HANDSHAKE = """
+import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
+from gevent import monkey; monkey.patch_all()
+import gevent, os, posix, socket, ssl, threading
+from quorate.engine.handshakes import start_tls
+
+near, server = socket.socketpair()
+copy = near.dup()
+threading.Thread(target=start_tls, args=(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), near, "db"), daemon=True).start()
+server.recv(1)
+if not os.fork():
+    server.send(b"\\x16")
+    gevent.socket.wait_read(copy.fileno(), 5)
+    gevent.idle()
+    copy.setblocking(False)
+    print(copy.recv(1), flush=True)
+    os._exit(0)
+posix.wait()  # is not patched, so no greenlet of the parent runs meanwhile
+os._exit(0)
+"""
+
+
+def test_child_under_gevent_leaves_a_handshake_to_its_parent():
+    assert subprocess.check_output([sys.executable, "-c", GREENLET_IN_HANDSHAKE], timeout=100) == b"b'\\x16'\n"

@@ -10,7 +10,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from app.test_forks import run_host
+from backends.servers import CONSUL, Cluster
 from recipes.test_gevent import PROGRAM as GREEN
 from services.test_processes import FORKED
 
@@ -98,6 +101,12 @@ with quorate.connect(sys.argv[1], timeout=60) as client:
 def test_child_under_gevent_leaves_the_connections_and_sessions_of_its_parent_alone(plain_url: str) -> None:
     """Unlike threads, greenlets survive a fork. They would take the parent's answers, and renew its sessions."""
     assert run(IDLE_CHILD, plain_url) == "[]\n"
+
+
+@pytest.mark.slow
+def test_child_under_gevent_leaves_encrypted_connections_to_consul_alone() -> None:
+    with Cluster(CONSUL, tls=True) as cluster:
+        assert run(IDLE_CHILD, f"{cluster.url}/app?ca={cluster.tls.authority}") == "[]\n"
 
 
 SWITCHES = """

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import select
 import socket
 import ssl
 import time
 from typing import Any, final
 
+from quorate._inherited import rest_if_forked
 from quorate.engine.fork_delay import delay_forks
 
 __all__ = ["ForkSafeTls", "start_tls"]
@@ -43,6 +45,7 @@ def start_tls(context: ssl.SSLContext, connected: socket.socket, hostname: str) 
 
 
 def _shake_hands(encrypted: ssl.SSLSocket, deadline: float | None) -> None:
+    process = os.getpid()
     while True:
         waiting = select.poll()
         try:
@@ -52,5 +55,7 @@ def _shake_hands(encrypted: ssl.SSLSocket, deadline: float | None) -> None:
             waiting.register(encrypted, select.POLLIN)
         except ssl.SSLWantWriteError:
             waiting.register(encrypted, select.POLLOUT)
-        if not waiting.poll(None if deadline is None else max(0.0, deadline - time.monotonic()) * 1000):
+        is_ready = waiting.poll(None if deadline is None else max(0.0, deadline - time.monotonic()) * 1000)
+        rest_if_forked(process)
+        if not is_ready:
             raise TimeoutError("the TLS handshake timed out")

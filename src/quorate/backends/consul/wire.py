@@ -92,13 +92,22 @@ class _GreenletInput(io.RawIOBase):
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: Any) -> int | None:
-        is_decrypted = isinstance(self._sock, ssl.SSLSocket) and self._sock.pending()
-        is_ready = is_decrypted or _is_readable(self._sock, self._timeout)
-        rest_if_forked(self._process)
-        if not is_ready:
-            raise TimeoutError("timed out")
-        return self._file.readinto(buffer)
+    def readinto(self, buffer: Any) -> int:
+        while (count := self._read_at_once(buffer)) is None:
+            try:
+                sys.modules["gevent.socket"].wait_read(self._file.fileno(), self._timeout)
+            finally:
+                rest_if_forked(self._process)
+        return count
+
+    def _read_at_once(self, buffer: Any) -> int | None:
+        self._sock.setblocking(False)
+        try:
+            return self._file.readinto(buffer)
+        except ssl.SSLWantReadError:
+            return None
+        finally:
+            self._sock.settimeout(self._timeout)
 
     def close(self) -> None:
         self._file.close()
@@ -181,7 +190,7 @@ class AgentConnection:
             block_sigpipe()  # only our own threads send requests
             connection = http.client.HTTPConnection(host, port, CONNECT_SECONDS)
             connection.auto_open = 0  # it would connect again without TLS
-            if "gevent.monkey" in sys.modules:
+            if socket.socket.__module__.startswith("gevent."):
                 connection.response_class = _GreenletResponse
             try:
                 connection.connect()
@@ -215,11 +224,11 @@ class AgentConnection:
             self._http = None
 
 
-def _is_readable(sock: socket.socket, seconds: float | None = 0.0) -> bool:
-    """Return whether input arrives in time. Between two requests, this means that the agent closed the connection."""
+def _is_readable(sock: socket.socket) -> bool:
+    """Return whether there is unexpected input. This means that the agent closed the connection."""
     waiting = select.poll()
     waiting.register(sock, select.POLLIN)
-    return bool(waiting.poll(None if seconds is None else seconds * 1000))
+    return bool(waiting.poll(0))
 
 
 _Job: TypeAlias = "tuple[Reply[Answer], str, str, Any] | Callable[[], Any]"
