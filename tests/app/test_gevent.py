@@ -55,6 +55,7 @@ with app.connect_sync() as first:
     looker.kill()
     report["asyncio.run"] = asyncio.run(own_loop())
     ticker = first.call(start_ticking())
+    gevent.get_hub().loop.install_sigchld()  # or gevent misses a child that ends at once
     if not (child := os.fork()):
         ticks.clear()
         count = first.call(Counter.at("a", timeout=60).add())

@@ -174,6 +174,8 @@ PROGRAM = """
 import math, os, signal, sys
 import quorate
 
+if "gevent" in sys.modules:
+    gevent.get_hub().loop.install_sigchld()  # or gevent misses a child that ends at once
 with quorate.connect(sys.argv[1], timeout=30) as client:
     election = client.election(f"program {os.getpid()}")
     leader = election.candidate(on_deposed=lambda: print("deposed", flush=True))
@@ -184,7 +186,10 @@ with quorate.connect(sys.argv[1], timeout=30) as client:
         os._exit(leader.wait(math.inf) is not None)
     assert os.waitpid(child, 0)[1] == 0 and election.leader().token == term.token
     standby = election.candidate()
-    signal.signal(signal.SIGALRM, lambda *_: sys.exit() if "gevent" in sys.modules else standby.close())
+    if "gevent" in sys.modules:  # a plain handler would raise in whichever greenlet happens to run
+        gevent.signal_handler(signal.SIGALRM, sys.exit)
+    else:
+        signal.signal(signal.SIGALRM, lambda *_: standby.close())
     signal.setitimer(signal.ITIMER_REAL, 0.1)
     assert standby.wait(math.inf) is None
 """

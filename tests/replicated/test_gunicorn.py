@@ -72,6 +72,7 @@ from quorate.client.callbacks import CallbackThread
 callbacks, forked = CallbackThread(), threading.Event()
 callbacks.call(forked.wait)
 callbacks.call(os.write, 1, b"called")
+gevent.get_hub().loop.install_sigchld()  # or gevent misses a child that ends at once
 child = os.fork()
 forked.set()
 gevent.idle()
