@@ -100,6 +100,8 @@ if is_portable:
     macros.append(("QUORATE_PORTABLE", "1"))
 if build == "coverage":
     macros += [("CYTHON_TRACE_NOGIL", "1"), ("CYTHON_USE_SYS_MONITORING", "0")]
+if build == "gcov":
+    macros.append(("CYTHON_PROFILE", "0"))  # its hooks take the GIL in nogil functions, which deadlocks under our locks
 
 
 def ignore_age_of_cython() -> None:
