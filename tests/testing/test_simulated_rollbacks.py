@@ -148,6 +148,13 @@ def test_properties_of_raft_hold_again_after_a_reunion():
         commit(cluster, b"z")
 
 
-def test_snapshot_may_repair_a_node_before_its_loss_is_confirmed():
-    outcome = run_seed(99, nodes=5, seconds=7, profile="rollbacks")
+@pytest.mark.parametrize(
+    ("seed", "nodes", "seconds"),
+    [
+        pytest.param(99, 5, 7, id="a snapshot repairs a node before its loss is confirmed"),
+        pytest.param(6435, 3, 12, id="a late heartbeat names a dissenter after a reunion"),
+    ],
+)
+def test_true_report_is_no_false_alarm(seed, nodes, seconds):
+    outcome = run_seed(seed, nodes=nodes, seconds=seconds, profile="rollbacks")
     assert outcome, outcome.detail

@@ -41,6 +41,7 @@ class RollbackCheckers(Checkers):
         "_last_index",
         "_losable",
         "_repaired",
+        "_reunion_term",
         "_sent_trails",
         "_trails",
         "is_lost",
@@ -53,6 +54,7 @@ class RollbackCheckers(Checkers):
         """Whether a majority of the disks has lacked a committed entry or a deciding vote since the last reunion."""
         self.reunions = 0
         """How often all nodes have come to share one history again after a loss."""
+        self._reunion_term = -1
         self._doubtful_term = 0
         """The highest term at the last rollback. Up to it, a term may have had two leaders."""
         self._doubtful_index = 0
@@ -143,7 +145,7 @@ class RollbackCheckers(Checkers):
             (index, term): (kind, data, self.committed[index - 1]) for index, (term, kind, data) in self.applied.items()
         }
         super().wrote(leader, len(trail) + 1, log.entries(len(trail) + 1, log.last_index + 1))
-        self._doubtful_index = self._last_index
+        self._doubtful_index, self._reunion_term = self._last_index, leader.term
         self.is_lost, self.reunions = False, self.reunions + 1
 
     # -- the properties of Raft
@@ -227,7 +229,9 @@ class RollbackCheckers(Checkers):
 
     def reported(self, node: ObservedNode, report: Any) -> None:
         """Only a loss causes a difference, only a majority stops a node, and a rollback loses only older entries."""
-        if (report.dissenters or report.conflict_index or report.is_outvoted) and not self.is_lost:
+        # In the term of a reunion, a late message may still name a dissenter.
+        has_dissenters = report.dissenters and node.term != self._reunion_term
+        if (has_dissenters or report.conflict_index or report.is_outvoted) and not self.is_lost:
             raise Violation("no false alarm", f"node {node.id} reports {report}, but a majority has everything")
         if report.is_outvoted and node.term not in self._committing_terms:
             raise Violation("outvoted by a majority", f"node {node.id} stops for a leader that has committed nothing")
