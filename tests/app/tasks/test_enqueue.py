@@ -291,7 +291,10 @@ BAD_INPUT = {
 }
 
 
-@pytest.mark.parametrize("text", BAD_INPUT)
+@pytest.mark.parametrize(
+    "text",  # etcd takes a megabyte
+    [pytest.param(text, marks=[pytest.mark.native] * (text == "store the data elsewhere")) for text in BAD_INPUT],
+)
 def test_bad_input_is_refused_and_nothing_is_stored(text, environment_url):
     error, enqueue = BAD_INPUT[text]
     with pytest.raises(error, match=text):
