@@ -67,6 +67,37 @@ def test_other_greenlets_run_while_one_waits_for_a_lock(plain_url: str) -> None:
         assert report[name][1] > 2, f"no other greenlet ran during {name}"
 
 
+INTERRUPTED_READS = """
+import sys, time
+import quorate
+
+def interrupt(frame, event, argument):
+    global left
+    left -= event in ("call", "c_return")  # where Python handles a signal
+    if left == 0:
+        raise KeyboardInterrupt
+    time.sleep(0)  # lets the client's threads fall asleep
+
+sys.unraisablehook = lambda _: None  # some points are in finalizers
+with quorate.connect(sys.argv[1], timeout=20) as client:
+    point = left = 0
+    while left <= 0:
+        assert client.get("key") is None
+        point = left = point + 1
+        try:
+            sys.setprofile(interrupt)
+            client.get("key")
+            sys.setprofile(None)
+        except KeyboardInterrupt:
+            pass
+print(point > 10)
+"""
+
+
+def test_client_answers_after_an_interruption_at_each_point_of_a_read(plain_url: str) -> None:
+    assert run(INTERRUPTED_READS, plain_url) == "True\n"
+
+
 IDLE_CHILD = """
 import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
 from gevent import monkey; monkey.patch_all()

@@ -9,6 +9,7 @@ Nothing is ever sent twice. The error of a failed request says whether the serve
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import select
@@ -193,11 +194,15 @@ class Http2Connection:
             self._thread.join(timeout)
 
     def _wake(self) -> None:
-        if self._asleep.take():
-            try:
+        try:
+            if self._asleep.take():
                 self._alarm.send(b"\0")
-            except OSError:
-                pass  # the connection has ended
+        except OSError:
+            pass  # the connection has ended
+        except BaseException:  # such as Ctrl-C; once the value is taken, no later call would wake the thread
+            with contextlib.suppress(OSError):
+                self._alarm.send(b"\0")
+            raise
 
     # In the thread of the connection
 
