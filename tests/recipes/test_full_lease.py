@@ -15,7 +15,7 @@ import pytest
 import quorate
 import quorate.aio
 from api.faces import url_of
-from node.clusters import free_sockets
+from node.clusters import WATCHES_PROCESSES, free_sockets
 from recipes.waiting import until
 
 HOLD = """
@@ -32,7 +32,7 @@ def check_process(opening: str, ending: str, observer: quorate.Client, **options
     program = f"import quorate\n{opening}{HOLD}{ENDINGS[ending]}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100, **options)
     assert (done.returncode, done.stderr) == (-9 if ending == "kill" else 0, "")
-    if observer.capabilities.same_host_exit:
+    if observer.capabilities.same_host_exit and WATCHES_PROCESSES:
         assert observer.lock("ordinary").acquire(15)
     for name in ("full", "limited", "election"):
         assert [holder.full_lease for holder in observer.lock(name).holders()] == [True]
