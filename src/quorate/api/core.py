@@ -6,14 +6,17 @@ errors. Knows nothing of threads and event loops.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from quorate._switches import check_switch
 from quorate.api import limits
 from quorate.api.op import Operation, delete_range, number_of
+from quorate.api.watch_starts import WatchStarts
 from quorate.client import full_leases
 from quorate.client.backend import Backend, ClientSession, Member
 from quorate.client.capabilities import QUORATE
@@ -141,7 +144,7 @@ def pairs_of(pairs: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> Iterator[t
 class Core:
     """A backend and a namespace; most methods return a flow."""
 
-    __slots__ = ("backend", "departures", "prefix", "releases", "spare_sessions", "timeout")
+    __slots__ = ("backend", "departures", "prefix", "releases", "spare_sessions", "starts", "timeout")
 
     def __init__(
         self, backend: Backend, prefix: bytes = b"", timeout: float = TIMEOUT, releases: ReleaseQueue | None = None
@@ -152,12 +155,14 @@ class Core:
         self.releases = releases or ReleaseQueue(timeout)
         self.spare_sessions: dict[tuple[float, bool], SpareSessions] = {}
         self.departures: dict[bytes, tuple[list[bytes], list[bytes]]] = {}
+        self.starts = WatchStarts()
 
     def inside(self, prefix: Key) -> Core:
         """Return a core for a namespace inside this one."""
         core = Core(self.backend, key_of(prefix, self.prefix), self.timeout, self.releases)
         core.spare_sessions = self.spare_sessions
         core.departures = self.departures
+        core.starts = self.starts
         return core
 
     def close(self) -> None:
@@ -190,7 +195,7 @@ class Core:
         fence = fence_of(if_fence, self.prefix)
         expected = number_of(mod_revision, "mod_revision")
         command = commands.compare_and_set(key_of(key, self.prefix), value_of(value), expected, fence=fence)
-        return self.backend.write(command, self.seconds(timeout), None)
+        return self._send(command, self.seconds(timeout), None)
 
     def write(
         self,
@@ -213,9 +218,10 @@ class Core:
         return operation.outcome(checked(result))
 
     def _send(self, command: bytes, timeout: float, client_session: ClientSession | None) -> Flow[Result]:
-        if client_session is None:
-            return self.backend.write(command, timeout, None)
-        return self._send_in_session(command, timeout, client_session)
+        send = self.backend.write if client_session is None else self._send_in_session
+        if self.starts.pending:
+            return self.starts.write([command], partial(send, command, client_session=client_session), timeout)
+        return send(command, timeout, client_session)
 
     def _send_in_session(self, command: bytes, timeout: float, client_session: ClientSession) -> Flow[Result]:
         result = yield from self.backend.write(command, timeout, client_session)
@@ -268,7 +274,8 @@ class Core:
         prefix = self.prefix
         make = commands.put
         encoded = [make(key_of(key, prefix), value_of(value), **head) for key, value in pairs_of(pairs)]
-        replies = yield from self.backend.write_many(encoded, self.seconds(timeout), client_session)
+        send = partial(self.backend.write_many, encoded, client_session=client_session)
+        replies = yield from self.starts.write(encoded, send, self.seconds(timeout))
         if client_session is not None:
             yield from full_leases.catch_up(self.backend, client_session, self.seconds(timeout))
         outcomes: list[int | QuorateError] = []
@@ -313,7 +320,7 @@ class Core:
         if reserve or client_session is not None:
             return self.transact(conditions, then, otherwise, timeout, if_fence, client_session, reserve)
         command = commands.transaction(conditions, then, otherwise, fence=fence_of(if_fence, prefix))
-        return self.backend.write(command, self.seconds(timeout), None)
+        return self._send(command, self.seconds(timeout), None)
 
     def transact(
         self,
@@ -408,6 +415,11 @@ class Core:
         check_switch("full_lease", full_lease)
         open_session = self.backend.open_full_lease if full_lease else self.backend.open_session
         return open_session(limit, label, self.seconds(timeout))
+
+    def close_session(self, client_session: ClientSession, timeout: float | None) -> Flow[None]:
+        """End a session. That deletes its keys, so it waits until all watches have started or failed to."""
+        limit = self.seconds(timeout)
+        return self.starts.write(None, lambda _: self.backend.close_session(client_session, limit), math.inf)
 
     def on_lost(self, client_session: ClientSession, callback: Callable[[], Any]) -> Callable[[], None]:
         """Call back once when a session is lost."""

@@ -68,6 +68,11 @@ class WatchedHistory:
         self._end = prefix_end(name) if prefix else name + b"\x00"
         self._shown = f"{key!r}{', prefix=True' if prefix else ''}"
 
+    @property
+    def keys(self) -> tuple[bytes, bytes]:
+        """The first watched key, and the end of the range."""
+        return self._start, self._end
+
     def begin(self, timeout: float) -> Flow[None]:
         """Watch from now on, unless a revision was given."""
         if self._fetched is None:
@@ -142,7 +147,8 @@ class AsyncWatch:
     Only one task at a time may iterate. :meth:`close` from any task ends the iteration. Made by
     :meth:`Client.watch`.
 
-    asyncio: It starts when it is made, even if the iteration begins later.
+    asyncio: It starts in the background when it is made, and this client's writes of its keys wait for that. To be
+    sure of what other clients write from some point on, enter it with ``async with`` first.
     """
 
     def __init__(
@@ -150,6 +156,7 @@ class AsyncWatch:
     ) -> None:
         self._history = WatchedHistory(core, key, prefix, revision)
         self._runner = TaskWatchRunner(runner, self._history.begin(core.seconds(timeout)))
+        self._runner.while_starting(lambda begun: core.starts.add(*self._history.keys, begun, runner))
 
     @property
     def revision(self) -> int:

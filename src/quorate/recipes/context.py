@@ -223,6 +223,9 @@ class ThreadWatchRunner:
         if first is not None:
             runner.run(first)
 
+    def while_starting(self, call: Callable[[asyncio.Future[None]], None]) -> None:
+        """Do nothing: the first flow has ended."""
+
     def begun(self) -> None:
         """Wait for the end of the first flow, which has ended."""
 
@@ -265,10 +268,15 @@ class TaskWatchRunner:
         if self._first is not None:
             self._first.add_done_callback(lambda begun: begun.cancelled() or begun.exception())
 
+    def while_starting(self, call: Callable[[asyncio.Future[None]], None]) -> None:
+        """Call a function with the future of the first flow, unless that has ended."""
+        if self._first is not None and not self._first.done():
+            call(self._first)
+
     async def begun(self) -> None:
-        """Wait for the end of the first flow."""
+        """Wait for the end of the first flow. It goes on if the caller is canceled."""
         if self._first is not None:
-            await self._first
+            await asyncio.shield(self._first)
             self._first = None
 
     async def run(self, flow: Flow[T]) -> T | None:

@@ -31,6 +31,7 @@ class Watch:
     ) -> None:
         self._history = WatchedHistory(core, key, prefix, revision)
         self._runner = ThreadWatchRunner(runner, self._history.begin(core.seconds(timeout)))
+        self._runner.while_starting(lambda begun: core.starts.add(*self._history.keys, begun, runner))
 
     @property
     def revision(self) -> int:
