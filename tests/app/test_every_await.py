@@ -91,3 +91,19 @@ async def test_fault_excuses_no_error_after_its_key_has_recovered(rig):
 
     story = await StoryWithBug(rig.url, plot, {"start 0 #1": "raise"}).run()
     assert any("2: idempotent of a (put) failed without a cause" in text for text in story.referee.violations)
+
+
+@ignore_unaccepted_sockets()
+@rigged
+async def test_short_time_limit_excuses_no_error_before_it_has_passed(rig):
+    plot = Plot(4)
+    step = Step("0.0", "put")
+    plot.invocations, plot.steps = [Invocation(0, "idempotent", "a", [step])], {"0.0": step}
+    plot.callers, plot.short_seconds = [plot.invocations], 3600
+
+    class StoryWithBug(Story):
+        async def pass_point(self, worker, name):
+            return "raise" if name == "start 0" else await super().pass_point(worker, name)
+
+    story = await StoryWithBug(rig.url, plot, {"never reached #1": "timeout"}).run()
+    assert any("0: idempotent of a (put) failed without a cause" in text for text in story.referee.violations)

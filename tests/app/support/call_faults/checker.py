@@ -44,6 +44,8 @@ class CallChecker:
             yield
         finally:
             self.inside.remove((worker, session, key, kind))
+            if id is not None:
+                self.excuses.leave(id)
 
     def durable_length(self, key):
         return max((len(log) for shown_key, log, _ in self.shown if shown_key == key), default=0)

@@ -115,7 +115,7 @@ class Story:
     def __init__(self, url, plot, faults, open_store=cluster_store):
         self.url, self.plot, self.faults = url, plot, faults
         self.name = f"story-{uuid.uuid4().hex[:12]}"
-        self.excuses = Excuses(faults.values())
+        self.excuses = Excuses(plot, faults.values())
         self.referee = CallChecker(plot, self.excuses)
         self.workers, self.points, self.trace, self.late_commits = [], [], [], {}
         self.is_over = False
@@ -248,6 +248,7 @@ class Story:
             self.trace.append(f"caller: {id} answered")
         except QuorateError as error:
             self.trace.append(f"caller: {id} raised {error!r}")
+            self.excuses.leave(id)
             if kind != "keyed":  # made twice, so that one error says nothing about the store
                 referee.errors[id] = error
                 referee.faults_before[id] = self.excuses.faults_for(invocation)
