@@ -158,3 +158,28 @@ def test_properties_of_raft_hold_again_after_a_reunion():
 def test_true_report_is_no_false_alarm(seed, nodes, seconds):
     outcome = run_seed(seed, nodes=nodes, seconds=seconds, profile="rollbacks")
     assert outcome, outcome.detail
+
+
+@pytest.mark.parametrize("is_reunited", [False, True])
+def test_history_of_the_clients_counts_again_after_a_reunion(is_reunited):
+    cluster = SimCluster(seed=1, profile=Profile("scripted", "", rollback=1e6, vary_config=False, keys=1))
+    _, *followers = leader_and_followers(cluster)
+    restores = [copy_disk(cluster, id) for id in followers]
+    cluster.quiet(1)
+    for restore in restores:
+        restore()
+    assert cluster.quiet(2).checkers.is_lost
+    old = next(operation for operation in cluster.history if operation.kind == "write")
+
+    def read_an_old_value():
+        cluster.history.ok(cluster.history.invoke("stale", old.key, "read"), old.argument)
+
+    if not is_reunited:
+        read_an_old_value()
+    cluster.transfer(next(id for id in cluster.nodes if id != cluster.leader()))
+    assert cluster.quiet(2).checkers.reunions == 1
+    cluster.heal().check()
+    if is_reunited:
+        read_an_old_value()
+        with pytest.raises(SimulationFailed, match="linearizability"):
+            cluster.check()

@@ -7,7 +7,8 @@ Read the files in this order:
 - :mod:`~quorate.testing.simulation.world`: the event queue, the nodes, the
   :mod:`~quorate.testing.simulation.network` between them, and the requests that are open
 - :mod:`~quorate.testing.simulation.checkers`: the properties of Raft, checked after every step, and
-  :mod:`~quorate.testing.simulation.rollbacks`: what remains of them if disks go back in time
+  :mod:`~quorate.testing.simulation.rollbacks`: what remains of them if disks go back in time, with
+  :mod:`~quorate.testing.simulation.reunions` for the clients' history
 - :mod:`~quorate.testing.simulation.clients`, :mod:`~quorate.testing.simulation.membership` and
   :mod:`~quorate.testing.simulation.faults`: what happens to the cluster, as often as one of the
   :mod:`~quorate.testing.simulation.profiles` says

@@ -24,6 +24,7 @@ from quorate.testing.simulation.membership import MembershipOperator
 from quorate.testing.simulation.node import SimNode
 from quorate.testing.simulation.profiles import Profile
 from quorate.testing.simulation.requests import Request, UnwatchedRequest
+from quorate.testing.simulation.reunions import Reunion
 from quorate.testing.simulation.rollbacks import RollbackCheckers
 from quorate.testing.simulation.state_machine import WRITE, Registers
 from quorate.testing.simulation.transcript import format_seconds
@@ -112,6 +113,7 @@ class SimCluster(World):
         self.faults = Faults(self, self.membership, self.profile, self._draw)
         self.history = History()
         self.clients: Clients | None = None
+        self._reunion: Reunion | None = None
         for node in self.nodes.values():
             node.start(self.first_members)
         if machine is Registers:
@@ -191,9 +193,7 @@ class SimCluster(World):
             commands = [data for _, (_, kind, data) in sorted(applied.items()) if kind == COMMAND]
             if effect := effect_of_snapshots(type(self._codec.state), commands):
                 raise self._failure("state machine safety", effect)
-        if self._count_reunions():
-            return  # the clients' history includes the time of the loss
-        verdict = check(self.history)
+        verdict = check(self.history if self._reunion is None else self._reunion.list_operations(applied))
         if verdict.linearizable is False:
             raise self._failure("linearizability", verdict.explain())
 
@@ -435,5 +435,8 @@ class SimCluster(World):
         self.after(int(2 * rng.random() * SECOND / rate), self._propose_load, load)
 
     def _sample(self, _: None) -> None:
+        reunions = self._count_reunions()
         self.checkers.sample()
+        if self._count_reunions() > reunions and self.clients is not None:
+            self._reunion = Reunion(self.history, len(self.checkers.applied))
         self.after(SECOND, self._sample, None)

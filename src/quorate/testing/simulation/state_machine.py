@@ -50,6 +50,12 @@ class Registers:
         """
         return _COMMAND.pack(client, number, kind, key, value, expected) + bytes(padding)
 
+    @staticmethod
+    def write_of(command: bytes) -> tuple[int, int]:
+        """Return the register of a command, and the value that it would set."""
+        _, _, _, key, value, _ = _COMMAND.unpack_from(command)
+        return key, value
+
     def apply(self, index: int, command: bytes) -> int:
         """Return 1 if the register was set, else 0. A repeated command returns the result of the first time."""
         client, number, kind, key, value, expected = _COMMAND.unpack_from(command)
