@@ -218,10 +218,14 @@ class Core:
         return operation.outcome(checked(result))
 
     def _send(self, command: bytes, timeout: float, client_session: ClientSession | None) -> Flow[Result]:
-        send = self.backend.write if client_session is None else self._send_in_session
         if self.starts.pending:
-            return self.starts.write([command], partial(send, command, client_session=client_session), timeout)
-        return send(command, timeout, client_session)
+            return self.starts.write([command], partial(self._send_now, command, client_session), timeout)
+        return self._send_now(command, client_session, timeout)
+
+    def _send_now(self, command: bytes, client_session: ClientSession | None, timeout: float) -> Flow[Result]:
+        if client_session is None:
+            return self.backend.write(command, timeout, None)
+        return self._send_in_session(command, timeout, client_session)
 
     def _send_in_session(self, command: bytes, timeout: float, client_session: ClientSession) -> Flow[Result]:
         result = yield from self.backend.write(command, timeout, client_session)

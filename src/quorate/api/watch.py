@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import Final, final
 
@@ -156,7 +157,7 @@ class AsyncWatch:
     ) -> None:
         self._history = WatchedHistory(core, key, prefix, revision)
         self._runner = TaskWatchRunner(runner, self._history.begin(core.seconds(timeout)))
-        self._runner.while_starting(lambda begun: core.starts.add(*self._history.keys, begun, runner))
+        self._runner.while_starting(partial(core.starts.add, *self._history.keys))
 
     @property
     def revision(self) -> int:

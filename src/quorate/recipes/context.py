@@ -223,7 +223,7 @@ class ThreadWatchRunner:
         if first is not None:
             runner.run(first)
 
-    def while_starting(self, call: Callable[[asyncio.Future[None]], None]) -> None:
+    def while_starting(self, call: Callable[[asyncio.Future[None], TaskRunner], None]) -> None:
         """Do nothing: the first flow has ended."""
 
     def begun(self) -> None:
@@ -268,10 +268,10 @@ class TaskWatchRunner:
         if self._first is not None:
             self._first.add_done_callback(lambda begun: begun.cancelled() or begun.exception())
 
-    def while_starting(self, call: Callable[[asyncio.Future[None]], None]) -> None:
-        """Call a function with the future of the first flow, unless that has ended."""
+    def while_starting(self, call: Callable[[asyncio.Future[None], TaskRunner], None]) -> None:
+        """Call a function with the future of the first flow and its runner, unless that flow has ended."""
         if self._first is not None and not self._first.done():
-            call(self._first)
+            call(self._first, self._runner)
 
     async def begun(self) -> None:
         """Wait for the end of the first flow. It goes on if the caller is canceled."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import TracebackType
 from typing import final
 
@@ -31,7 +32,7 @@ class Watch:
     ) -> None:
         self._history = WatchedHistory(core, key, prefix, revision)
         self._runner = ThreadWatchRunner(runner, self._history.begin(core.seconds(timeout)))
-        self._runner.while_starting(lambda begun: core.starts.add(*self._history.keys, begun, runner))
+        self._runner.while_starting(partial(core.starts.add, *self._history.keys))
 
     @property
     def revision(self) -> int:
