@@ -25,9 +25,7 @@ WRITES = {
     "compare_and_set": lambda client, session: client.compare_and_set("a/new", b"2", 0),
     "put_many": lambda client, session: client.put_many({"other": b"2", "a/k": b"2"}),
     "transaction": lambda client, session: client.transaction().then(op.put("a/k", b"2")).commit(),
-    "submit": lambda client, session: client.submit(op.put("a/k", b"2")),
     "namespace": lambda client, session: client.namespace("a/").put("k", b"2"),
-    "end of a session": lambda client, session: session.close(),
 }
 
 
@@ -64,8 +62,7 @@ def run(one_node):
 def test_watch_returns_a_write_that_follows_at_once(run, monkeypatch, write, is_slow):
     async def body(client):
         async with await client.session(ttl=20) as session:
-            await client.put("a/k", b"1")
-            before = await client.put("a/owned", b"1", session=session)
+            before = await client.put("a/k", b"1")
             if is_slow:
                 asyncio.get_running_loop().call_later(0.05, SlowStart(client, monkeypatch).end)
             watch = client.watch("a/", prefix=True)
@@ -83,6 +80,7 @@ def test_watch_returns_a_put_with_a_time_to_live(run, monkeypatch):
     async def body(client):
         asyncio.get_running_loop().call_later(0.05, SlowStart(client, monkeypatch).end)
         watch = client.watch("k")
+        await client.put("other", b"0", ttl=60)
         await client.transaction().then(op.put("other", b"1", ttl=60), op.put("k", b"1", ttl=60)).commit()
         assert (await watch.next(20)).key == b"k"
 
@@ -103,34 +101,44 @@ def test_reads_and_writes_of_other_keys_do_not_wait(run, monkeypatch):
     run(body)
 
 
-def test_writes_keep_their_order_while_a_watch_starts(run, monkeypatch):
+def test_submitted_write_stays_ahead_of_later_calls(run, monkeypatch):
     async def body(client):
         start = SlowStart(client, monkeypatch)
-        client.watch("watched")
-        watched, sums = client.submit(op.put("watched", b"1")), []
-        while not watched.done():
-            sums.append(client.submit(op.increment("other")))
-            if len(sums) == 5:
-                start.end()
-            await asyncio.sleep(0 if len(sums) < 100 else 0.01)
-        assert await asyncio.gather(*sums) == list(range(1, len(sums) + 1))
-        assert (await client.get("watched")).mod_revision <= (await client.get("other")).create_revision
+        client.watch("k")
+        written = client.submit(op.put("k", b"1"))
+        await client.counter("after").increment()
+        assert written.done()
+        start.end()
 
     run(body)
 
 
-def test_write_that_waits_too_long_is_not_sent_and_holds_up_no_other(run, monkeypatch):
+def test_write_that_waits_too_long_is_not_sent(run, monkeypatch):
     async def body(client):
         start = SlowStart(client, monkeypatch)
         watch = client.watch("k")
-        late, other = client.submit(op.put("k", b"1"), timeout=0.01), client.submit(op.put("other", b"1"))
-        with pytest.raises(NoQuorum, match=r"a watch of these keys did not start in time"):
-            await late
-        await other
+        with pytest.raises(NoQuorum, match="a watch of its keys did not start in time"):
+            await client.put("k", b"1", timeout=0.01)
+        with pytest.raises(NoQuorum) as caught:
+            await client.put_many({"k": b"1", "other": b"1"}, timeout=0.01)
+        assert caught.value.outcomes == [caught.value] * 2
         start.end()
         await client.put("k", b"2")
-        event = await watch.next(20)
-        assert (event.value, event.version) == (b"2", 1)
+        assert (await watch.next(20)).value == b"2"
+        assert await client.get("other") is None
+
+    run(body)
+
+
+def test_close_ends_all_waits_for_the_start(run, monkeypatch):
+    async def body(client):
+        SlowStart(client, monkeypatch)
+        watch = client.watch("k")
+        waits = asyncio.gather(watch.next(20), client.put("k", b"1"))
+        await asyncio.sleep(0)
+        await watch.close()
+        event, revision = await asyncio.wait_for(waits, 60)
+        assert (event, revision > 0) == (None, True)
 
     run(body)
 
@@ -138,7 +146,8 @@ def test_write_that_waits_too_long_is_not_sent_and_holds_up_no_other(run, monkey
 def test_write_does_not_wait_for_a_later_watch(run, monkeypatch):
     async def body(client):
         client.watch("k")
-        written = client.submit(op.put("k", b"1"))
+        written = asyncio.ensure_future(client.put("k", b"1"))
+        await asyncio.sleep(0)
         later = SlowStart(client, monkeypatch)
         client.watch("k")
         await written
@@ -171,20 +180,6 @@ def test_watch_survives_a_task_that_is_canceled_during_its_start(run, monkeypatc
         start.end()
         await client.put("k", b"1")
         assert (await watch.next(20)).value == b"1"
-
-    run(body)
-
-
-def test_session_ends_although_its_close_is_canceled_during_a_start(run, monkeypatch):
-    async def body(client):
-        session = await client.session(ttl=20)
-        await client.put("k", b"1", session=session)
-        start = SlowStart(client, monkeypatch)
-        watch = client.watch("k")
-        with pytest.raises(asyncio.TimeoutError):
-            await asyncio.wait_for(session.close(), 0.01)
-        start.end()
-        assert (await watch.next(15)).kind is not quorate.EventKind.PUT
 
     run(body)
 

@@ -312,7 +312,8 @@ class Client:
         ...     [future.result() for future in futures]
         [1, 2, 3]
         """
-        return self._runner.start(self._core.write(operation, timeout, if_fence, session and session._client_session))
+        client_session = session and session._client_session
+        return self._runner.start(self._core.write(operation, timeout, if_fence, client_session, True))
 
     # Sessions
 

@@ -6,7 +6,6 @@ errors. Knows nothing of threads and event loops.
 
 from __future__ import annotations
 
-import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -20,7 +19,7 @@ from quorate.api.watch_starts import WatchStarts
 from quorate.client import full_leases
 from quorate.client.backend import Backend, ClientSession, Member
 from quorate.client.capabilities import QUORATE
-from quorate.client.flow import Flow, Pause, seconds
+from quorate.client.flow import Flow, Pause, done, seconds
 from quorate.client.keys import Fence, Key, Value, fence_of, key_of, range_of, value_of
 from quorate.client.outcomes import checked, error_of
 from quorate.engine.addresses import parse_address
@@ -195,7 +194,7 @@ class Core:
         fence = fence_of(if_fence, self.prefix)
         expected = number_of(mod_revision, "mod_revision")
         command = commands.compare_and_set(key_of(key, self.prefix), value_of(value), expected, fence=fence)
-        return self._send(command, self.seconds(timeout), None)
+        return self._send(command, None, self.seconds(timeout))
 
     def write(
         self,
@@ -203,8 +202,9 @@ class Core:
         timeout: float | None,
         if_fence: Fence | None = None,
         client_session: ClientSession | None = None,
+        at_once: bool = False,
     ) -> Flow[T]:
-        """Apply one operation."""
+        """Apply one operation. With ``at_once``, it does not wait for watches that are starting."""
         if not isinstance(operation, Operation):
             raise InvalidArgument(f"invalid operation {operation!r}: expected one such as op.put(key, value)")
         head: dict[str, Any] = {}
@@ -214,15 +214,14 @@ class Core:
             head["session"] = client_session.session
             head["owned"] = True
         command = operation.command(self.prefix, **head)
-        result = yield from self._send(command, self.seconds(timeout), client_session)
+        result = yield from self._send(command, client_session, self.seconds(timeout), at_once)
         return operation.outcome(checked(result))
 
-    def _send(self, command: bytes, timeout: float, client_session: ClientSession | None) -> Flow[Result]:
-        if self.starts.pending:
-            return self.starts.write([command], partial(self._send_now, command, client_session), timeout)
-        return self._send_now(command, client_session, timeout)
-
-    def _send_now(self, command: bytes, client_session: ClientSession | None, timeout: float) -> Flow[Result]:
+    def _send(
+        self, command: bytes, client_session: ClientSession | None, timeout: float, at_once: bool = False
+    ) -> Flow[Result]:
+        if self.starts.pending and not at_once:
+            return self.starts.write([command], partial(self._send, command, client_session, at_once=True), timeout)
         if client_session is None:
             return self.backend.write(command, timeout, None)
         return self._send_in_session(command, timeout, client_session)
@@ -231,6 +230,16 @@ class Core:
         result = yield from self.backend.write(command, timeout, client_session)
         yield from full_leases.catch_up(self.backend, client_session, timeout)
         return result
+
+    def _send_many(
+        self, encoded: list[bytes], client_session: ClientSession | None, timeout: float
+    ) -> Flow[list[bytes | QuorateError]]:
+        if self.starts.pending:
+            try:
+                timeout = yield from self.starts.write(encoded, done, timeout)
+            except NoQuorum as error:
+                return [error] * len(encoded)
+        return (yield from self.backend.write_many(encoded, timeout, client_session))
 
     def delete_range(
         self,
@@ -254,7 +263,7 @@ class Core:
         while True:
             command = commands.delete_range(first, last, limit=DELETE_KEYS if total else 0, fence=fence, **head)
             try:
-                result = checked((yield from self._send(command, self.seconds(timeout), client_session)))
+                result = checked((yield from self._send(command, client_session, self.seconds(timeout))))
             except NotHappened as error:
                 if not total:
                     raise
@@ -278,8 +287,7 @@ class Core:
         prefix = self.prefix
         make = commands.put
         encoded = [make(key_of(key, prefix), value_of(value), **head) for key, value in pairs_of(pairs)]
-        send = partial(self.backend.write_many, encoded, client_session=client_session)
-        replies = yield from self.starts.write(encoded, send, self.seconds(timeout))
+        replies = yield from self._send_many(encoded, client_session, self.seconds(timeout))
         if client_session is not None:
             yield from full_leases.catch_up(self.backend, client_session, self.seconds(timeout))
         outcomes: list[int | QuorateError] = []
@@ -324,7 +332,7 @@ class Core:
         if reserve or client_session is not None:
             return self.transact(conditions, then, otherwise, timeout, if_fence, client_session, reserve)
         command = commands.transaction(conditions, then, otherwise, fence=fence_of(if_fence, prefix))
-        return self._send(command, self.seconds(timeout), None)
+        return self._send(command, None, self.seconds(timeout))
 
     def transact(
         self,
@@ -348,7 +356,7 @@ class Core:
             uses_reserve = status.get("store", {}).get("version", 1) >= 4
         fence = fence_of(if_fence, self.prefix)
         command = commands.transaction(conditions, then, otherwise, session=session, fence=fence, reserve=uses_reserve)
-        return checked((yield from self._send(command, left, client_session)))
+        return checked((yield from self._send(command, client_session, left)))
 
     # Reading
 
@@ -419,11 +427,6 @@ class Core:
         check_switch("full_lease", full_lease)
         open_session = self.backend.open_full_lease if full_lease else self.backend.open_session
         return open_session(limit, label, self.seconds(timeout))
-
-    def close_session(self, client_session: ClientSession, timeout: float | None) -> Flow[None]:
-        """End a session. That deletes its keys, so it waits until all watches have started or failed to."""
-        limit = self.seconds(timeout)
-        return self.starts.write(None, lambda _: self.backend.close_session(client_session, limit), math.inf)
 
     def on_lost(self, client_session: ClientSession, callback: Callable[[], Any]) -> Callable[[], None]:
         """Call back once when a session is lost."""

@@ -88,7 +88,7 @@ class AsyncSession(SessionProperties):
         A second call does nothing.
         """
         self._finalizer.detach()
-        await self._runner.run(self._core.close_session(self._client_session, timeout))
+        await self._runner.run(self._core.backend.close_session(self._client_session, self._core.seconds(timeout)))
 
     async def __aenter__(self) -> AsyncSession:
         return self

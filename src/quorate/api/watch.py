@@ -148,8 +148,9 @@ class AsyncWatch:
     Only one task at a time may iterate. :meth:`close` from any task ends the iteration. Made by
     :meth:`Client.watch`.
 
-    asyncio: It starts in the background when it is made, and this client's writes of its keys wait for that. To be
-    sure of what other clients write from some point on, enter it with ``async with`` first.
+    asyncio: It starts in the background when it is made. ``async with`` and the first :meth:`next` wait for that, and
+    raise if it fails. This client's writes of its keys wait too. Other changes can come first: those of ``submit``, of
+    other clients, and of a session that ends. Enter the watch before you cause those.
     """
 
     def __init__(

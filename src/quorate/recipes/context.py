@@ -223,7 +223,7 @@ class ThreadWatchRunner:
         if first is not None:
             runner.run(first)
 
-    def while_starting(self, call: Callable[[asyncio.Future[None], TaskRunner], None]) -> None:
+    def while_starting(self, call: Callable[[asyncio.Future[None]], None]) -> None:
         """Do nothing: the first flow has ended."""
 
     def begun(self) -> None:
@@ -268,15 +268,17 @@ class TaskWatchRunner:
         if self._first is not None:
             self._first.add_done_callback(lambda begun: begun.cancelled() or begun.exception())
 
-    def while_starting(self, call: Callable[[asyncio.Future[None], TaskRunner], None]) -> None:
-        """Call a function with the future of the first flow and its runner, unless that flow has ended."""
+    def while_starting(self, call: Callable[[asyncio.Future[None]], None]) -> None:
+        """Call a function with the future of the first flow, unless that has ended."""
         if self._first is not None and not self._first.done():
-            call(self._first, self._runner)
+            call(self._first)
 
     async def begun(self) -> None:
         """Wait for the end of the first flow. It goes on if the caller is canceled."""
-        if self._first is not None:
-            await asyncio.shield(self._first)
+        if (first := self._first) is not None:
+            await asyncio.wait([first])
+            if not self.closed:
+                first.result()
             self._first = None
 
     async def run(self, flow: Flow[T]) -> T | None:
@@ -298,5 +300,6 @@ class TaskWatchRunner:
     def close(self) -> None:
         """Let the watch end."""
         self.closed = True
-        if self._task is not None:
-            self._task.cancel()
+        for task in (self._first, self._task):
+            if task is not None:
+                task.cancel()

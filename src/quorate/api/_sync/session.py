@@ -45,7 +45,7 @@ class Session(SessionProperties):
         A second call does nothing.
         """
         self._finalizer.detach()
-        self._runner.run(self._core.close_session(self._client_session, timeout))
+        self._runner.run(self._core.backend.close_session(self._client_session, self._core.seconds(timeout)))
 
     def __enter__(self) -> Session:
         return self
