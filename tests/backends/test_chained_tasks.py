@@ -55,7 +55,7 @@ class ChainedSite(Site):
     "setup", ["postgres", *(pytest.param(setup, marks=pytest.mark.slow) for setup in ("nodes", "nodes+postgres"))]
 )
 @in_event_loop
-async def test_requests_wait_for_the_store_and_take_effect_once(setup, tmp_path):
+async def test_requests_of_plain_and_django_tasks_wait_for_the_store_and_take_effect_once(setup, tmp_path):
     async with ChainedSite(setup, tmp_path) as site:
         await site.open()
         names = await site.begin_requests(REQUESTS)
