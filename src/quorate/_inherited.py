@@ -11,10 +11,11 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, final
 
 __all__ = [
+    "DaemonThread",
     "block_sigpipe",
     "is_main_thread",
     "occupy_standard_descriptors",
@@ -58,6 +59,21 @@ def rest_if_forked(process: int) -> None:
     """
     while os.getpid() != process and not is_main_thread():  # the thread that has forked is the child's main one
         time.sleep(3600)
+
+
+@final
+class DaemonThread(threading.Thread):
+    """A daemon thread that does not end in a forked child, where gevent would print a KeyError."""
+
+    def __init__(self, target: Callable[[], object], name: str) -> None:
+        super().__init__(target=target, name=name, daemon=True)
+        self._process = os.getpid()
+
+    def run(self) -> None:
+        try:
+            super().run()
+        finally:
+            rest_if_forked(self._process)
 
 
 def is_main_thread() -> bool:

@@ -140,6 +140,29 @@ def test_child_under_gevent_leaves_encrypted_connections_to_consul_alone() -> No
         assert run(IDLE_CHILD, f"{cluster.url}/app?ca={cluster.tls.authority}") == "[]\n"
 
 
+CLOSED_BEFORE_FORK = """
+import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
+from gevent import monkey; monkey.patch_all()
+import gevent, os, sys, time
+import quorate
+
+sys.stderr = sys.stdout
+gevent.get_hub().loop.install_sigchld()
+with quorate.connect(sys.argv[1], timeout=60) as client, client.watch("k") as watch:
+    client.put("k", b"1")
+    watch.next(60)
+if not (child := os.fork()):
+    time.sleep(0.5)  # the parent's greenlets wake up and end
+    sys.stdout.flush()
+    os._exit(0)
+print(os.waitpid(child, 0)[1])
+"""
+
+
+def test_child_under_gevent_prints_nothing_about_a_client_that_was_just_closed(plain_url: str) -> None:
+    assert run(CLOSED_BEFORE_FORK, plain_url) == "0\n"
+
+
 SWITCHES = """
 import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
 from gevent import monkey; monkey.patch_all()

@@ -213,7 +213,8 @@ def test_worker_that_dies_during_a_hand_over_does_not_delay_it(url: str, start_w
         begun = time.monotonic()
         assert (await Cart.at(key, timeout=20).where())[0] == "w1"
         assert await Cart.at(key).add(1) == 1
-        assert time.monotonic() - begun < 5.0
+        # Consul ends a session up to one lease later than the others, and then reserves its keys for one more.
+        assert time.monotonic() - begun < (9.0 if url.startswith("consul") else 5.0)
         with pytest.raises(Indeterminate):
             await slow
 

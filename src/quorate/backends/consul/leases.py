@@ -10,12 +10,11 @@ from __future__ import annotations
 import contextlib
 import queue
 import re
-import threading
 import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate._inherited import rest_if_forked
+from quorate._inherited import DaemonThread, rest_if_forked
 from quorate._system import lease_clock
 from quorate.backends.consul.names import id_of
 from quorate.backends.consul.reader import not_consul
@@ -212,7 +211,7 @@ class SessionRenewer:
         self._leases[lease] = None
         self._wake_ups.put(None)
         if self._may_start_thread.take():
-            threading.Thread(target=self._run_renewals, name="quorate-consul-renewer", daemon=True).start()
+            DaemonThread(self._run_renewals, "quorate-consul-renewer").start()
         return lease
 
     def report(self, event: str) -> None:

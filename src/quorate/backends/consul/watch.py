@@ -6,10 +6,10 @@ They report the latest state, and may skip states in between (consul#4519).
 from __future__ import annotations
 
 import json
-import threading
 import time
 from typing import Final, final
 
+from quorate._inherited import DaemonThread
 from quorate.backends.consul.blocking import BlockingQuery
 from quorate.backends.consul.changes import AnswerComparer
 from quorate.backends.consul.names import path_of, request_of, rows_of
@@ -53,7 +53,7 @@ class ConsulWatch:
         siblings.add(self)
 
     def begin(self) -> None:
-        threading.Thread(target=self._follow, name="quorate-consul-watch", daemon=True).start()
+        DaemonThread(self._follow, "quorate-consul-watch").start()
 
     def _follow(self) -> None:
         name, query = request_of(self._start, self._end)

@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeAlias, final
 
-from quorate._inherited import block_sigpipe, rest_if_forked
+from quorate._inherited import DaemonThread, block_sigpipe, rest_if_forked
 from quorate.backends.reply import Reply
 from quorate.engine.handshakes import start_tls
 from quorate.engine.queues import get_within
@@ -325,7 +325,7 @@ class Agents:
     def _start(self) -> None:
         """Start a thread. Busy threads start all but the first one, so that callers do not wait for thread creation."""
         if self._startable.take():
-            threading.Thread(target=self._work, name="quorate-consul", daemon=True).start()
+            DaemonThread(self._work, "quorate-consul").start()
 
     def _work(self) -> None:
         connection = AgentConnection(self)

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeAlias, final
 from urllib.parse import unquote
 
-from quorate._inherited import block_sigpipe, rest_if_forked
+from quorate._inherited import DaemonThread, block_sigpipe, rest_if_forked
 from quorate.backends.etcd import http2_frames as http2
 from quorate.backends.etcd.http2_frames import frame
 from quorate.engine.handshakes import start_tls
@@ -156,7 +156,7 @@ class Http2Connection:
         self._awake.setblocking(False)
         self._alarm.setblocking(False)
         self._asleep: Slot[bool] = Slot()  # holds a value while the thread waits
-        self._thread = threading.Thread(target=self._work, name="quorate-http2", daemon=True)
+        self._thread = DaemonThread(self._work, "quorate-http2")
         self._thread.start()
 
     def add_header(self, name: bytes, value: bytes) -> None:

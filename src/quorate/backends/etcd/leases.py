@@ -10,12 +10,11 @@ import math
 import os
 import queue
 import secrets
-import threading
 import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate._inherited import rest_if_forked
+from quorate._inherited import DaemonThread, rest_if_forked
 from quorate._system import lease_clock
 from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.members import Members
@@ -194,7 +193,7 @@ class LeaseRenewer:
         self._leases[lease] = None
         self._wake()
         if self._may_start_thread.take():
-            threading.Thread(target=self._run_renewals, name="quorate-etcd", daemon=True).start()
+            DaemonThread(self._run_renewals, "quorate-etcd").start()
         return lease
 
     def warn_of_proxy(self, connection: MemberConnection) -> None:

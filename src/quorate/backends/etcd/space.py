@@ -12,10 +12,10 @@ import http.client
 import logging
 import math
 import re
-import threading
 import time
 from typing import Final, final
 
+from quorate._inherited import DaemonThread
 from quorate.backends.etcd.channel import MemberChannel
 from quorate.backends.etcd.wire import message
 from quorate.backends.reply import Reply
@@ -73,7 +73,7 @@ class SpaceGuard:
         if used > self._quota * WARNING_SHARE and time.monotonic() - self._quota_read_at >= QUOTA_SECONDS:
             self._quota_read_at = time.monotonic()
             read: Reply[None] = Reply()
-            threading.Thread(target=self._read_quota, args=(read,), name="quorate-etcd-quota", daemon=True).start()
+            DaemonThread(lambda: self._read_quota(read), "quorate-etcd-quota").start()
             yield read
         share = used / self._quota if self._quota > 0 else 0.0
         if share >= FULL_SHARE:

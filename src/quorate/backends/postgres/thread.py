@@ -10,12 +10,11 @@ import contextvars
 import logging
 import selectors
 import sys
-import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar, final
 
-from quorate._inherited import block_sigpipe
+from quorate._inherited import DaemonThread, block_sigpipe
 from quorate.backends.reply import Reply
 from quorate.engine.slot import Slot
 from quorate.errors import ConnectionLost, Rejected
@@ -122,7 +121,7 @@ class LoopThread:
                 self._loop.call_soon_threadsafe(self._make_calls, context=self._context)
         elif self._starts.take():
             if self._hub is None:
-                threading.Thread(target=self._work, name="quorate-postgres", daemon=True).start()
+                DaemonThread(self._work, "quorate-postgres").start()
             else:
                 _start_native_thread(self._work)
 

@@ -31,6 +31,7 @@ from kazoo.exceptions import (
 from kazoo.protocol.serialization import Connect
 from kazoo.protocol.states import EventType, KazooState, WatchedEvent
 
+from quorate._inherited import DaemonThread
 from quorate._system import lease_clock
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.zookeeper.probes import Address, Probes
@@ -282,7 +283,7 @@ class SessionConnection:
             self._closed = Reply()
             self.ended.set(None)
             # kazoo waits for its own thread, which may be the calling one.
-            threading.Thread(target=self._stop, name="quorate-zookeeper-close", daemon=True).start()
+            DaemonThread(self._stop, "quorate-zookeeper-close").start()
         return self._closed
 
     def _stop(self) -> None:

@@ -11,6 +11,8 @@ import threading
 from collections.abc import Callable
 from typing import Final, final
 
+from quorate._inherited import DaemonThread
+
 __all__ = ["Address", "Probes"]
 
 WAIT_SECONDS: Final = 0.1
@@ -35,7 +37,7 @@ class Probes:
         """
         thread = self._threads.get(address)
         if thread is None:
-            thread = threading.Thread(target=self._probe, args=(address,), name="quorate-zookeeper-probe", daemon=True)
+            thread = DaemonThread(lambda: self._probe(address), "quorate-zookeeper-probe")
             self._threads[address] = thread
             with contextlib.suppress(RuntimeError):  # the process can start no more threads
                 thread.start()

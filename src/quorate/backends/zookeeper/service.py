@@ -21,7 +21,7 @@ from typing import Any, Final, final
 from kazoo.client import KazooClient
 from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE, make_digest_acl
 
-from quorate._inherited import rest_if_forked
+from quorate._inherited import DaemonThread, rest_if_forked
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.service import Session, Use
 from quorate.backends.tls import context_of
@@ -123,7 +123,7 @@ class ZooKeeper:
             return failed(too_short(ttl, 4.0))
         connection = self._connect(ttl, report)
         if self._renewer is None:
-            self._renewer = threading.Thread(target=self._renew_sessions, name="quorate-zookeeper", daemon=True)
+            self._renewer = DaemonThread(self._renew_sessions, "quorate-zookeeper")
             self._renewer.start()
         opening = carry(self._session_of(connection, lambda: self._connect(ttl, report)), no_pause)
         self._opening[opening] = connection
@@ -162,7 +162,7 @@ class ZooKeeper:
 
     def status(self) -> Reply[dict[str, Any]]:
         reply: Reply[dict[str, Any]] = Reply()
-        threading.Thread(target=lambda: reply.set(self._status()), name="quorate-zookeeper-status", daemon=True).start()
+        DaemonThread(lambda: reply.set(self._status()), "quorate-zookeeper-status").start()
         return reply
 
     def _status(self) -> dict[str, Any]:
