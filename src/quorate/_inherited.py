@@ -67,13 +67,13 @@ class DaemonThread(threading.Thread):
 
     def __init__(self, target: Callable[[], object], name: str) -> None:
         super().__init__(target=target, name=name, daemon=True)
-        self._process = os.getpid()
 
     def run(self) -> None:
+        process = os.getpid()
         try:
             super().run()
         finally:
-            rest_if_forked(self._process)
+            rest_if_forked(process)
 
 
 def is_main_thread() -> bool:

@@ -100,3 +100,25 @@ def test_other_greenlets_run_while_one_waits(one_node: quorate.Node, way: str) -
     }  # fmt: skip
     for name in ("lock", "on_lost", "watch", "waits", "asyncio"):
         assert report[name][1] > 2, f"other greenlets were blocked: {name}"
+
+
+FORK_BESIDE_A_NODE = """
+import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
+from gevent import monkey; monkey.patch_all()
+import gevent, os, sys, time
+import quorate
+
+gevent.get_hub().loop.install_sigchld()
+with quorate.Node("a", data_dir=sys.argv[1], listen="127.0.0.1:0") as node:
+    node.wait_ready(60)
+    if not (child := os.fork()):
+        time.sleep(1.5)  # the node's greenlets wake up, and find that it does not run here
+        os._exit(0)
+    os.waitpid(child, 0)
+"""
+
+
+def test_threads_of_a_node_print_nothing_in_a_forked_child(tmp_path):
+    command = [sys.executable, "-c", FORK_BESIDE_A_NODE, tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stderr) == (0, "")

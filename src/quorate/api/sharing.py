@@ -18,6 +18,7 @@ import weakref
 from typing import Final, final
 
 from quorate._forks import after_fork, resume_in_child
+from quorate._inherited import DaemonThread
 from quorate._paths import real_directory, real_socket
 from quorate._system import SOCKET_PATH_BYTES_MAX
 from quorate.client.background import dispatcher_of
@@ -111,7 +112,7 @@ class Sharing:
         return False
 
     def _wait(self) -> None:
-        threading.Thread(target=self._take_over, name="quorate-shared", daemon=True).start()
+        DaemonThread(self._take_over, "quorate-shared").start()
 
     def _take(self, how: int) -> bool:
         lock = above_standard(os.open(self._directory / "SHARE", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))

@@ -20,7 +20,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, final
 
-from quorate._inherited import rest_if_forked
+from quorate._inherited import DaemonThread, rest_if_forked
 from quorate.client import flow
 from quorate.client.flow import Flow
 from quorate.client.runner import AsyncRunner
@@ -177,7 +177,7 @@ class BackgroundLoop:
                 raise Rejected("the client is closed") from None
         elif self._starts.take():
             try:
-                thread = threading.Thread(target=self._work, name="quorate-background", daemon=True)
+                thread = DaemonThread(self._work, "quorate-background")
                 thread.start()
                 self._thread = thread
             except BaseException:
@@ -342,7 +342,7 @@ class EventDispatcher:
         self._listeners[weakref.WeakMethod(listener)] = None
         if self._idle.take():
             try:
-                threading.Thread(target=self._deliver, name="quorate-calls", daemon=True).start()
+                DaemonThread(self._deliver, "quorate-calls").start()
             except BaseException:
                 self._idle.put(True)
                 raise

@@ -11,13 +11,13 @@ import contextlib
 import inspect
 import logging
 import os
-import threading
 import time
 import weakref
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, final
 
 from quorate._forks import after_fork, resume_in_child
+from quorate._inherited import DaemonThread
 from quorate.client.flow import Flow, Step
 from quorate.errors import InvalidArgument, QuorateError
 from quorate.recipes.context import TaskRunner, ThreadRunner, ThreadWatchRunner
@@ -52,7 +52,7 @@ def _call_in_thread(function: Callable[[], Any], on_done: Callable[[Any], None])
             result = error
         on_done(result)
 
-    threading.Thread(target=work, name="quorate-check", daemon=True).start()
+    DaemonThread(work, "quorate-check").start()
 
 
 def _only_in_this_process(flow: Flow[None]) -> Flow[None]:
@@ -84,7 +84,7 @@ class _ThreadJob:
 
     def start(self) -> None:
         if not self._runner.closed:
-            threading.Thread(target=self._work, name=self._name, daemon=True).start()
+            DaemonThread(self._work, self._name).start()
 
     def stop(self) -> None:
         self._runner.close()

@@ -13,6 +13,7 @@ import socket
 import threading
 from typing import TYPE_CHECKING, Final
 
+from quorate._inherited import DaemonThread
 from quorate.engine.addresses import Address, parse_address
 from quorate.errors import ConfigError, QuorateError
 from quorate.node.joining import send_request
@@ -43,7 +44,7 @@ def check_copy(stored: Membership, id: int, address: str | None, listening: str,
             if _runs_elsewhere(own, parse_address(listening), secret):
                 has_answered.set()
 
-    thread = threading.Thread(target=ask, name="quorate-original", daemon=True)  # DNS lookups have no timeout
+    thread = DaemonThread(ask, "quorate-original")  # DNS lookups have no timeout
     thread.start()
     thread.join(ASK_SECONDS)
     if not has_answered.is_set():

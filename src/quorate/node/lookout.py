@@ -12,6 +12,7 @@ a late report loses no data. A node whose members are all connected asks none of
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import os
 import queue
@@ -22,6 +23,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, final
 
+from quorate._inherited import DaemonThread
 from quorate.engine.addresses import parse_address
 from quorate.engine.queues import get_within
 from quorate.errors import NodeFailed, QuorateError
@@ -85,7 +87,7 @@ class Lookout:
         self.end()
         self._ended = queue.SimpleQueue()
         watch = _Watch(self, run, placement, bulletin, self._ended)
-        threading.Thread(target=watch.run, name=f"quorate-lookout-{placement.name}", daemon=True).start()
+        DaemonThread(watch.run, f"quorate-lookout-{placement.name}").start()
 
     def end(self) -> None:
         """Stop the thread. May be called again."""
@@ -158,7 +160,7 @@ class _Watch:
         deadline = time.monotonic() + ASK_SECONDS
         self._asking = {address: thread for address, thread in self._asking.items() if thread.is_alive()}
         for address in set(addresses) - set(self._asking):
-            self._asking[address] = threading.Thread(target=ask, args=(address,), name="quorate-ask", daemon=True)
+            self._asking[address] = DaemonThread(functools.partial(ask, address), "quorate-ask")
             self._asking[address].start()
         for thread in self._asking.values():
             thread.join(max(deadline - time.monotonic(), 0.0))

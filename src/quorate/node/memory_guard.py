@@ -17,6 +17,7 @@ import threading
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
+from quorate._inherited import DaemonThread
 from quorate._system import release_free_memory
 from quorate.errors import QuorateError
 from quorate.node.autopilot.documents import from_json, to_json
@@ -79,7 +80,7 @@ def guarding_memory(node: NativeNode) -> Iterator[None]:
             if node.memory is not None:
                 release_free_memory(above=node.memory.limit // 2)
 
-    threading.Thread(target=guard, name="quorate-memory", daemon=True).start()
+    DaemonThread(guard, "quorate-memory").start()
     try:
         yield
     finally:

@@ -8,12 +8,12 @@ from __future__ import annotations
 import contextlib
 import logging
 import queue
-import threading
 import time
 import weakref
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from quorate._inherited import DaemonThread
 from quorate.engine.queues import get_within
 from quorate.errors import QuorateError
 from quorate.node.history import HistoryLog
@@ -106,7 +106,7 @@ class WarningLog:
         self._run = weakref.ref(run)
         self._name = name
         self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()  # an Event must not be set in signal handlers
-        self._thread = threading.Thread(target=self._watch, name=f"quorate-log-{name}", daemon=True)
+        self._thread = DaemonThread(self._watch, f"quorate-log-{name}")
         self._thread.start()
 
     def end(self) -> None:

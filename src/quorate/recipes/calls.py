@@ -14,6 +14,7 @@ from contextvars import ContextVar
 from enum import Enum
 from typing import Any, Final, Protocol, final
 
+from quorate._inherited import DaemonThread
 from quorate.backends.reply import Reply
 from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinished
 from quorate.client.flow import Flow, run
@@ -131,7 +132,7 @@ def _reserve_thread() -> queue.SimpleQueue[Callable[[], None]] | None:
     """Start a thread for one later call, because Python 3.12 starts none while the program exits."""
     calls: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
     try:
-        threading.Thread(target=lambda: calls.get()(), name="quorate-callback", daemon=True).start()
+        DaemonThread(lambda: calls.get()(), "quorate-callback").start()
     except RuntimeError:  # no more threads
         return None
     return calls

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from types import CodeType
 from typing import Any, Final, final
 
+from quorate._inherited import DaemonThread
 from quorate._system import thread_clock
 from quorate.app.model.thread_activity import ThreadActivity, ThreadCall
 from quorate.app.runtime._stacks import FrameCopy, copy_stack
@@ -71,7 +72,7 @@ class Watchdog:
         """The times of the last two beats."""
         self._beat_due = time.monotonic() + BEAT_SECONDS
         self._timer = self._loop.call_later(BEAT_SECONDS, self._beat)
-        self._thread = threading.Thread(target=self._watch, name="quorate.app watchdog", daemon=True)
+        self._thread = DaemonThread(self._watch, "quorate.app watchdog")
         self._thread.start()
 
     def close(self) -> None:

@@ -17,6 +17,7 @@ from functools import partial
 from random import SystemRandom
 from typing import TYPE_CHECKING, Final, Protocol, final
 
+from quorate._inherited import DaemonThread
 from quorate.engine.addresses import Address
 from quorate.engine.queues import get_within
 from quorate.errors import ConfigError, LimitExceeded, NodeFailed, QuorateError, Rejected
@@ -85,7 +86,7 @@ class Runner:
         self._listening, self._insecure = listening, insecure
         self._fixed_address = self.pilot.survey.own_address
         self._events: queue.SimpleQueue[Callable[[float], None]] = queue.SimpleQueue()  # each takes the time
-        self._thread = threading.Thread(target=self._work, name=f"quorate-peers-{record.name}", daemon=True)
+        self._thread = DaemonThread(self._work, f"quorate-peers-{record.name}")
         self._roster: Roster | None = None
         self._roster_revision = 0
         self._confirmed_term = 0  # in which this node, as the leader, has applied all earlier entries
@@ -282,6 +283,6 @@ class Runner:
 
 def _in_thread(work: Callable[[], None]) -> None:
     try:
-        threading.Thread(target=work, name="quorate-peers", daemon=True).start()
+        DaemonThread(work, "quorate-peers").start()
     except RuntimeError:  # Python is ending, and the node still has to leave
         work()
