@@ -72,6 +72,7 @@ def oracle_owner(dialect: str, points: list[tuple[int, str]], hashes: list[int],
     return points[bisect(hashes, hashed) % len(points)]
 
 
+@pytest.mark.filterwarnings("ignore:with the name .* unlike pylibmc")  # any text is a name here, also "/"
 @every_dialect
 @settings(max_examples=effort(40))
 @given(
