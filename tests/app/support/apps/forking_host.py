@@ -335,7 +335,7 @@ def busy_threads():
             use()
             sum(number for number in range(200_000))
 
-    with quorate.connect() as client, ThreadPoolExecutor(2) as threads:
+    with quorate.connect(timeout=PATIENCE) as client, ThreadPoolExecutor(2) as threads:
         done = threading.Event()
         working = [threads.submit(work) for _ in range(2)]
         try:
