@@ -68,6 +68,8 @@ def _pop_hosts_and_ports(options: dict[str, str]) -> str:
     hosts, ports = options.pop("host").split(","), options.pop("port", "").split(",")
     if len(ports) not in (1, len(hosts)) or not all(re.fullmatch(r"\d{0,5}", port) for port in ports):
         raise ConfigError("invalid port in the PostgreSQL connection string: expected one number, or one for each host")
+    if any(host.count(":") == 1 and not host.startswith("/") for host in hosts):
+        raise ConfigError("invalid host in the PostgreSQL connection string: write it as in host=db port=5432")
     hosts = [f"[{host}]" if ":" in host and not host.startswith("/") else quote(host, safe="") for host in hosts]
     ports *= len(hosts) // len(ports)
     return ",".join(f"{host}:{port}" if port else host for host, port in zip(hosts, ports, strict=True))

@@ -19,6 +19,8 @@ from quorate.app.values import flags
 from quorate.app.values.hidden import MASK, conceal
 from quorate.app.values.json import from_json, show, to_json
 
+pytest.importorskip("pydantic", "2.12", reason="earlier releases have no exclude_if")
+
 extensions = Extensions()
 codec, checks = extensions.codec, extensions.checks
 

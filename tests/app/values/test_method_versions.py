@@ -140,7 +140,7 @@ RECORDS = {
     "array": lambda fields: msgspec.defstruct("Line", fields, array_like=True, tag=True),
     "model": lambda fields: create_model("Line", **{name: (*rest, ...)[:2] for name, *rest in fields}),
     "attrs": lambda fields: attrs.make_class(
-        "Line", {name: attrs.field(default=(*rest, attrs.NOTHING)[0]) for name, _, *rest in fields}
+        "Line", {name: attrs.field(type=kind, default=(*rest, attrs.NOTHING)[0]) for name, kind, *rest in fields}
     ),
     "tuple": named_tuple,
 }
