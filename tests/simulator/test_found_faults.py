@@ -341,6 +341,9 @@ STORIES = {
         [START, Event(0, "pause", cue="attempt", delay=0.5, seconds=30.0)],
         workers=2,
     ),
+    "the law on stuck runs does not know a compensation that is a call and declines": Story(
+        workflow(Node("undo", how="call", plan=("decline",)), FAILS), [START], accounts={},
+    ),
 }  # fmt: skip
 
 

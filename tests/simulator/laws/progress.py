@@ -69,7 +69,8 @@ def _is_stuck_for_valid_reason(judge, segment, write):
     if "erased" in reason:
         return _may_have_erased(judge, ("close",), history.since, write.at)
     if "compensation" in reason and "raised" in reason:
-        return any(
+        declined_label = reason.partition("raised Declined: ")[2].partition(";")[0]
+        return judge.witness.declined_at.get(declined_label, math.inf) <= write.at or any(
             attempt.history is history and attempt.ended <= write.at and attempt.how_ended not in ("succeed", "fail")
             for attempt in judge.witness.attempts
             if judge.program.steps[attempt.step].get("how") == "step"

@@ -124,6 +124,8 @@ class Witness(logging.Handler):
         """The time, the process, the run and the text of each line that ``run()`` has logged."""
         self.closed_effects = []
         """The label and the token of each write that the ``close()`` of an account has deleted."""
+        self.declined_at = {}
+        """For the label of each call that has declined as its plan says, when it first did."""
         self.overlapping_labels = []
         """The unique label of each call that began while another call of the same component instance was running."""
         self._execution_counts = collections.Counter()

@@ -71,6 +71,7 @@ def declare_accounts(
                 if behavior == "crash":
                     await witness.crash()
                 if behavior == "decline":
+                    witness.declined_at.setdefault(label, witness.world.now)
                     raise Declined(label)
                 self.effects = [*self.effects, (label, token)]
                 await self.state.put(self.effects)
