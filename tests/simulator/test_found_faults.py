@@ -344,6 +344,17 @@ STORIES = {
     "the law on stuck runs does not know a compensation that is a call and declines": Story(
         workflow(Node("undo", how="call", plan=("decline",)), FAILS), [START], accounts={},
     ),
+    "a task that is relayed late stays in the store while a younger one gets the permit": Story(
+        workflow()
+        | {"B": Node("workflow", []), "T": Node("task", [Node("step", limit=True)])}
+        | {"C": Node("workflow", [Node("gather", [Node("step", limit=True)] * 2, [Node("step", limit=True)])])},
+        [
+            Event(0, "execute", run="B/r6"), Event(0, "start", run="A/r2"), Event(0, "execute", run="C/r10"),
+            Event(0, "start", run="C/r8"), Event(1, "spoil", cue="commit"), Event(1, "enqueue", run="T/q2"),
+            Event(2, "enqueue", run="T/q1"), Event(3, "pause_limit", limit="pool", seconds=3000),
+        ],
+        seed=1303, knobs={"tasks.dispatch.choice.LANE_OFFERS_MAX": 1}, pool={"rate": (2, 2.0)},
+    ),
 }  # fmt: skip
 
 

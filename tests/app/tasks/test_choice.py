@@ -30,10 +30,10 @@ class Desk:
         for task in self.tasks:
             self.backlog.reset(task, is_empty=False)
 
-    def start(self, task, ids, priority=0, group=None):
+    def start(self, task, ids, priority=0, group=None, due=1.0):
         for id in ids.split():
             record = RunRecord(
-                "", version=2, status="running", started=0.0, digest=b"", epoch=1, stage="waiting", due=1.0,
+                "", version=2, status="running", started=0.0, digest=b"", epoch=1, stage="waiting", due=due,
                 ticket=next(self._tickets), priority=priority, group=id[0] if group is None else group,
             )  # fmt: skip
             self.rows.add(row := TaskRow(task, *rows_of(record), id.encode()))
@@ -133,6 +133,27 @@ def test_tasks_that_wait_at_their_limit_hide_no_others():
     assert desk.backlog.waiting_tasks() == []
     desk.start("pdf", "urgent", priority=1)
     assert desk.take() == "urgent"
+
+
+@pytest.mark.parametrize(
+    ("options", "groups"), [({"concurrency": 1}, "a"), ({"concurrency": 1}, "abcd"), ({"per_group": 1}, "a")]
+)
+def test_task_that_arrives_late_reaches_its_limit_before_younger_ones_begin(options, groups):
+    desk = Desk(pdf={"limit": "printer", **options})
+    for group in groups:
+        desk.start("pdf", " ".join(f"{group}{number}" for number in range(50)), due=100.0)
+    assert list(iter(desk.offer, None))
+    desk.start("pdf", "a-late a-later", due=99.0)
+    assert [row.key for row in iter(desk.offer, None)] == [b"a-late"]
+
+
+def test_ever_older_tasks_double_the_offers_of_a_lane_at_most():
+    desk, offers = Desk(pdf={"limit": "printer", "concurrency": 1}), []
+    for due in range(100, 0, -1):
+        desk.start("pdf", f"a{due}", due=float(due))
+        offers += iter(desk.offer, None)
+    assert len(offers) == 2 * backlog.LANE_OFFERS_MAX
+    assert desk.backlog.waiting_tasks() == []
 
 
 def test_full_groups_hide_no_other_group():

@@ -25,7 +25,7 @@ TASK_LANES_MIN: Final = 8
 TASK_LANES_MAX: Final = 128
 """A task's share of the open lanes is between ``TASK_LANES_MIN`` and this number."""
 LANE_OFFERS_MAX: Final = 8
-"""How many tasks of one lane may wait at a limit. The others stay in the store."""
+"""How many tasks of one lane may wait at a limit. As many again may join if they are older than all of those."""
 LIMIT_OFFERS_MAX: Final = 16
 """How many tasks of all lanes together may wait at a limit."""
 FULL_GROUPS_MAX: Final = 1000
@@ -43,32 +43,37 @@ class _LimitOffers:
     """Counts the open offers of the tasks with one limit. Each waits in its worker for a permit of that limit."""
 
     def __init__(self) -> None:
-        self.by_lane: Final = Counter[bytes]()
+        self.by_lane: Final[dict[bytes, list[bytes]]] = {}
+        """The names of the offered rows."""
         self._by_level = Counter[bytes]()
         self._by_group = Counter[bytes]()
 
     def count(self, row: TaskRow, change: int) -> None:
         lane = lane_of(row.name)
-        for counter, prefix in (
-            (self.by_lane, lane),
-            (self._by_level, level_of(lane)),
-            (self._by_group, _group_of(lane)),
-        ):
+        if change > 0:
+            self.by_lane.setdefault(lane, []).append(row.name)
+        else:
+            self.by_lane[lane].remove(row.name)
+            if not self.by_lane[lane]:
+                del self.by_lane[lane]
+        for counter, prefix in ((self._by_level, level_of(lane)), (self._by_group, _group_of(lane))):
             counter[prefix] += change
             if not counter[prefix]:
                 del counter[prefix]
 
-    def is_full(self, lane: bytes, task: TaskOffer) -> bool:
+    def is_full(self, window: LaneWindow, task: TaskOffer) -> bool:
+        lane, offers = window.prefix, self.by_lane.get(window.prefix, ())
         lane_max, total_max = min(task.per_group or LANE_OFFERS_MAX, LANE_OFFERS_MAX), LIMIT_OFFERS_MAX
         if task.per_group:  # the offers of full groups must leave room for other groups
             full_groups = FULL_GROUPS_MAX if task.concurrency is None else task.concurrency // task.per_group
             total_max += GROUP_LANES * lane_max * min(full_groups, FULL_GROUPS_MAX)
-            if self._by_group[_group_of(lane)] >= GROUP_LANES * lane_max:
-                return True
-        if self.by_lane[lane] >= lane_max:
+        if self._by_level.total() >= 4 * total_max:
             return True
-        ahead = sum(count for level, count in self._by_level.items() if level <= level_of(lane))
-        return ahead >= total_max or self._by_level.total() >= 4 * total_max
+        if offers and window.rows and window.rows[0].name < min(offers):  # it came late, and the next permit is its own
+            return len(offers) >= 2 * lane_max
+        if len(offers) >= lane_max or (task.per_group and self._by_group[_group_of(lane)] >= GROUP_LANES * lane_max):
+            return True
+        return sum(count for level, count in self._by_level.items() if level <= level_of(lane)) >= total_max
 
 
 @final
@@ -198,7 +203,7 @@ class QueueBacklog:
 
     def _is_limited(self, lane: LaneWindow) -> bool:
         task = self.tasks[lane.task]
-        return task.limit in self._limits and self._limits[task.limit].is_full(lane.prefix, task)
+        return task.limit in self._limits and self._limits[task.limit].is_full(lane, task)
 
     def waiting_tasks(self) -> list[str]:
         """Return the tasks that a worker with room would get."""
