@@ -355,6 +355,14 @@ STORIES = {
         ],
         seed=1303, knobs={"tasks.dispatch.choice.LANE_OFFERS_MAX": 1}, pool={"rate": (2, 2.0)},
     ),
+    "the judge does not know that a repeated end() may find its run erased": Story(
+        workflow(Node("sleep", seconds=30), retention=0),
+        [
+            START, Event(1, "end", run="A/r1"), Event(0.9, "pause", cue="canceled", seconds=20.0),
+            Event(1.5, "end_session"), Event(3, "kill"),
+        ],
+        workers=2,
+    ),
 }  # fmt: skip
 
 

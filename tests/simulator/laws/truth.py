@@ -87,6 +87,13 @@ def _rule_broken_by_call(judge, request):
     return None
 
 
+def _may_have_changed(request, history):
+    if request.action in ("start", "execute"):
+        return history.input == request.token and history.since >= request.began
+    is_written = any(request.began <= write.at <= request.ended for write in history.writes)
+    return request.action in ("cancel", "resume", "end") and is_written
+
+
 def _rule_broken_by_run_request(judge, request):
     if request.action not in ("start", "execute", "result", "signal", "cancel", "resume", "status", "end", "read"):
         return None
@@ -103,10 +110,10 @@ def _rule_broken_by_run_request(judge, request):
         return not statuses & ENDED and "RunEnded means that the run has ended"
     if isinstance(error, CallFailed) and error.type == "ResultErased":
         is_repetition = any(request.token in history.signals for history in histories)
-        # A start is sent again if a fault has lost its answer, and the run that it created may be erased by then.
-        is_own_run = is_start and any(
-            history.input == request.token and history.since >= request.began and history.until <= request.ended
-            and judge.stage.had_fault(history.since, request.ended)
+        # A request is sent again if a fault has lost its answer, and the run that it changed may be erased by then.
+        is_own_run = any(
+            _may_have_changed(request, history) and history.until <= request.ended
+            and judge.stage.had_fault(max(history.since, request.began), request.ended)
             for history in histories
         )  # fmt: skip
         return not (is_repetition or is_own_run) and "a request for a run is not refused for an earlier run"
