@@ -371,8 +371,16 @@ class _AsyncpgPool(SqlPool):
 
     @contextlib.asynccontextmanager
     async def reading(self) -> AsyncIterator[SqlConnection]:
+        import asyncpg
+
         async with self.raw.acquire() as raw:
-            yield _Asyncpg(watch(raw))
+            try:
+                yield _Asyncpg(watch(raw))
+            except BaseException:
+                with contextlib.suppress(asyncpg.InterfaceError):  # the connection has been returned to its pool
+                    if raw.is_closed():  # before asyncpg 0.32, the pool could lose the place of such a connection
+                        raw.terminate()
+                raise
 
 
 class _PsycopgPool(SqlPool):
