@@ -136,15 +136,33 @@ def test_tasks_that_wait_at_their_limit_hide_no_others():
 
 
 @pytest.mark.parametrize(
-    ("options", "groups"), [({"concurrency": 1}, "a"), ({"concurrency": 1}, "abcd"), ({"per_group": 1}, "a")]
+    ("options", "groups", "count"),
+    [({"concurrency": 1}, "a", 8), ({"concurrency": 1}, "abcd", 4), ({"per_group": 1}, "a", 1)],
 )
-def test_task_that_arrives_late_reaches_its_limit_before_younger_ones_begin(options, groups):
+def test_tasks_that_arrive_late_reach_their_limit_before_younger_ones_begin(options, groups, count):
     desk = Desk(pdf={"limit": "printer", **options})
     for group in groups:
         desk.start("pdf", " ".join(f"{group}{number}" for number in range(50)), due=100.0)
-    assert list(iter(desk.offer, None))
-    desk.start("pdf", "a-late a-later", due=99.0)
-    assert [row.key for row in iter(desk.offer, None)] == [b"a-late"]
+    assert sum(row.key.startswith(b"a") for row in iter(desk.offer, None)) == count
+    desk.start("pdf", " ".join(f"a-late{number}" for number in range(20)), due=99.0)
+    late = [row.key for row in iter(desk.offer, None) if row.key.startswith(b"a")]
+    assert late
+    assert late == [b"a-late%d" % number for number in range(count if groups == "a" else len(late))]
+
+
+def test_offers_that_late_tasks_have_passed_starve_no_other_group():
+    desk, offers, turns = Desk(pdf={"limit": "printer", "concurrency": 1}), [], collections.Counter()
+    for groups, due in (("ab", 100.0), ("abc", 99.0)):
+        for group in groups:
+            desk.start("pdf", " ".join(f"{group}{due}-{number}" for number in range(200)), due=due)
+        offers += iter(desk.offer, None)
+    for group in "abc" * 50:  # the limit gives the groups their turns
+        if own := [row for row in offers if row.key.startswith(group.encode())]:
+            offers.remove(first := min(own, key=lambda row: row.name))
+            desk.remove(first)
+            turns[first.key[:3]] += 1
+        offers += iter(desk.offer, None)
+    assert turns == {b"a99": 50, b"b99": 50, b"c99": 50}
 
 
 def test_ever_older_tasks_double_the_offers_of_a_lane_at_most():

@@ -25,7 +25,7 @@ TASK_LANES_MIN: Final = 8
 TASK_LANES_MAX: Final = 128
 """A task's share of the open lanes is between ``TASK_LANES_MIN`` and this number."""
 LANE_OFFERS_MAX: Final = 8
-"""How many tasks of one lane may wait at a limit. As many again may join if they are older than all of those."""
+"""How many tasks of one lane may wait at a limit. Older ones that arrive late may double that number."""
 LIMIT_OFFERS_MAX: Final = 16
 """How many tasks of all lanes together may wait at a limit."""
 FULL_GROUPS_MAX: Final = 1000
@@ -40,22 +40,35 @@ def _group_of(lane: bytes) -> bytes:
 
 @final
 class _LimitOffers:
-    """Counts the open offers of the tasks with one limit. Each waits in its worker for a permit of that limit."""
+    """Counts the open offers of the tasks with one limit. Each waits in its worker for a permit of that limit.
+
+    An older task that arrives late *passes* the offers of its lane. Those then wait for as long as it has followers, so
+    they no longer count toward the room that the lanes share.
+    """
 
     def __init__(self) -> None:
-        self.by_lane: Final[dict[bytes, list[bytes]]] = {}
-        """The names of the offered rows."""
+        self.by_lane: Final[dict[bytes, set[TaskRow]]] = {}
+        self._passed: set[TaskRow] = set()
         self._by_level = Counter[bytes]()
         self._by_group = Counter[bytes]()
 
-    def count(self, row: TaskRow, change: int) -> None:
-        lane = lane_of(row.name)
-        if change > 0:
-            self.by_lane.setdefault(lane, []).append(row.name)
+    def add(self, row: TaskRow) -> None:
+        offers = self.by_lane.setdefault(lane := lane_of(row.name), set())
+        passed = [other for other in offers if other.name > row.name and other not in self._passed]
+        offers.add(row)
+        self._passed.update(passed)
+        self._count(lane, 1 - len(passed))
+
+    def remove(self, row: TaskRow) -> None:
+        self.by_lane[lane := lane_of(row.name)].remove(row)
+        if not self.by_lane[lane]:
+            del self.by_lane[lane]
+        if row in self._passed:
+            self._passed.remove(row)
         else:
-            self.by_lane[lane].remove(row.name)
-            if not self.by_lane[lane]:
-                del self.by_lane[lane]
+            self._count(lane, -1)
+
+    def _count(self, lane: bytes, change: int) -> None:
         for counter, prefix in ((self._by_level, level_of(lane)), (self._by_group, _group_of(lane))):
             counter[prefix] += change
             if not counter[prefix]:
@@ -67,11 +80,12 @@ class _LimitOffers:
         if task.per_group:  # the offers of full groups must leave room for other groups
             full_groups = FULL_GROUPS_MAX if task.concurrency is None else task.concurrency // task.per_group
             total_max += GROUP_LANES * lane_max * min(full_groups, FULL_GROUPS_MAX)
-        if self._by_level.total() >= 4 * total_max:
+        if len(offers) >= 2 * lane_max or self._by_level.total() + len(self._passed) >= 4 * total_max:
             return True
-        if offers and window.rows and window.rows[0].name < min(offers):  # it came late, and the next permit is its own
-            return len(offers) >= 2 * lane_max
-        if len(offers) >= lane_max or (task.per_group and self._by_group[_group_of(lane)] >= GROUP_LANES * lane_max):
+        older = sum(row.name < window.rows[0].name for row in offers) if window.rows else len(offers)
+        if offers and not older:  # the next permit of its group belongs to this task
+            return False
+        if older >= lane_max or (task.per_group and self._by_group[_group_of(lane)] >= GROUP_LANES * lane_max):
             return True
         return sum(count for level, count in self._by_level.items() if level <= level_of(lane)) >= total_max
 
@@ -131,7 +145,7 @@ class QueueBacklog:
     def remove(self, row: TaskRow) -> None:
         """Remove a row that is gone, even if it is offered."""
         if limit := self._offered.pop(row, ""):
-            self._limits[limit].count(row, -1)
+            self._limits[limit].remove(row)
         if (window := self._windows.get(row.task)) and (lane := window.lanes.get(lane_of(row.name))):
             lane.discard(row)
             self._changed_lanes[lane] = None
@@ -141,7 +155,7 @@ class QueueBacklog:
         self.remove(row)
         limit = self._offered[row] = self.tasks[row.task].limit if row.task in self.tasks else ""
         if limit:
-            self._limits.setdefault(limit, _LimitOffers()).count(row, 1)
+            self._limits.setdefault(limit, _LimitOffers()).add(row)
 
     def put_back(self, row: TaskRow) -> None:
         """Withdraw an offer that was not taken, and give its group the turn back."""
