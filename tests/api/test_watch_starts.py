@@ -101,6 +101,32 @@ def test_reads_and_writes_of_other_keys_do_not_wait(run, monkeypatch):
     run(body)
 
 
+@pytest.mark.native  # other services do not order the writes of several tasks
+@pytest.mark.parametrize("middle", ["waits", "times out", "is canceled"])
+def test_later_writes_stay_behind_one_that_waits(run, monkeypatch, middle):
+    async def body(client):
+        await client.put("session", b"is open")
+        start = SlowStart(client, monkeypatch)
+        watch = client.watch("k")
+        first = asyncio.ensure_future(client.put("k", b"1"))
+        second = asyncio.ensure_future(client.put("other", b"2", timeout=0.01 if middle == "times out" else 20))
+        third = asyncio.ensure_future(client.put_many({"other": b"3"}))
+        await asyncio.sleep(0)
+        if middle == "is canceled":
+            second.cancel()
+        if middle != "waits":
+            await asyncio.gather(second, return_exceptions=True)
+        await client.get("k")
+        start.end()
+        async with watch:
+            last = await client.put("k", b"4")
+        revisions = [await first, *([await second] if middle == "waits" else []), *await third, last]
+        assert revisions == sorted(revisions)
+        assert not client._core.starts.is_holding
+
+    run(body)
+
+
 def test_submitted_write_stays_ahead_of_later_calls(run, monkeypatch):
     async def body(client):
         start = SlowStart(client, monkeypatch)
@@ -117,7 +143,7 @@ def test_write_that_waits_too_long_is_not_sent(run, monkeypatch):
     async def body(client):
         start = SlowStart(client, monkeypatch)
         watch = client.watch("k")
-        with pytest.raises(NoQuorum, match="a watch of its keys did not start in time"):
+        with pytest.raises(NoQuorum, match="a watch of this client did not start in time"):
             await client.put("k", b"1", timeout=0.01)
         with pytest.raises(NoQuorum) as caught:
             await client.put_many({"k": b"1", "other": b"1"}, timeout=0.01)
@@ -189,13 +215,15 @@ def test_watch_of_a_closed_event_loop_holds_up_no_write(one_node, monkeypatch):
         client = await quorate.aio.connect(url_of(one_node), timeout=20)
         SlowStart(client, monkeypatch)
         client.watch("starts-abandoned")
+        held.append(client._core.write(op.put("starts-abandoned", b"0"), None))
+        next(held[0])
         return client
 
     async def write(client):
         async with client:
             assert await client.put("starts-abandoned", b"1")
 
-    loop = asyncio.new_event_loop()
+    loop, held = asyncio.new_event_loop(), []
     client = loop.run_until_complete(abandon_a_watch())
     loop.close()
     asyncio.run(write(client))

@@ -70,6 +70,17 @@ def test_watch_returns_changes_from_before_its_first_read(client: Any) -> None:
     watch.close()
 
 
+def test_watch_can_be_polled_without_waiting(client: Any) -> None:
+    with client.watch("k") as watch:
+        assert watch.next(0) is None
+        client.put("k", b"1")
+        deadline = time.monotonic() + 20
+        while (event := watch.next(0)) is None:
+            assert time.monotonic() < deadline
+            time.sleep(0.005)
+        assert event.value == b"1"
+
+
 def test_watch_can_be_closed_while_it_waits(client: Any) -> None:
     watch = client.watch("k")
     results: list[Any] = []
@@ -162,5 +173,23 @@ def test_watch_is_usable_after_a_cancelled_task(one_node: quorate.Node) -> None:
                 assert event is not None
                 assert event.kind is EventKind.PUT
                 assert event.value == str(number).encode()
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("of_group", [False, True], ids=["keys", "group"])
+@pytest.mark.parametrize("cancels_first", [True, False], ids=["cancel and close", "close and cancel"])
+def test_close_swallows_no_cancel_of_the_reader(one_node: quorate.Node, of_group: bool, cancels_first: bool) -> None:
+    async def body() -> None:
+        async with quorate.aio.Client(one_node.client()._core) as client:
+            async with client.group("quiet").watch() if of_group else client.watch("quiet/k") as watch:
+                reader = asyncio.ensure_future(watch.next(60))
+                await client.get("quiet/k")
+                if cancels_first:
+                    reader.cancel()
+            if not cancels_first:
+                reader.cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await reader
 
     asyncio.run(body())

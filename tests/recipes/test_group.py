@@ -168,6 +168,13 @@ def test_watch_starts_with_the_present_members(client: Any) -> None:
     assert "closed" in repr(watch)
 
 
+def test_watch_can_be_polled_without_waiting(client: Any) -> None:
+    with client.group("workers").watch() as watch:
+        assert watch.next(0) is None
+        with client.group("workers").join("w1"):
+            assert until(lambda: watch.next(0), 20)
+
+
 def test_watch_can_be_closed_while_it_waits(client: Any) -> None:
     watch = client.group("workers").watch()
     results: list[Any] = []

@@ -191,7 +191,7 @@ class Client:
         the key replaces its time to live, and one without ``ttl`` removes it. Raises Unsupported on other services, and
         until all members support it.
         """
-        if session is None and ttl is None and not self._core.starts.pending:
+        if session is None and ttl is None and not self._core.starts.is_holding:
             command = self._core.put_command(key, value, if_fence)
             return await self._runner.write(self._core.backend, command, self._core.seconds(timeout))
         operation = op.put(key, value, ttl=ttl)

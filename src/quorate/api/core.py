@@ -220,7 +220,7 @@ class Core:
     def _send(
         self, command: bytes, client_session: ClientSession | None, timeout: float, at_once: bool = False
     ) -> Flow[Result]:
-        if self.starts.pending and not at_once:
+        if self.starts.is_holding and not at_once:
             return self.starts.write([command], partial(self._send, command, client_session, at_once=True), timeout)
         if client_session is None:
             return self.backend.write(command, timeout, None)
@@ -234,7 +234,7 @@ class Core:
     def _send_many(
         self, encoded: list[bytes], client_session: ClientSession | None, timeout: float
     ) -> Flow[list[bytes | QuorateError]]:
-        if self.starts.pending:
+        if self.starts.is_holding:
             try:
                 timeout = yield from self.starts.write(encoded, done, timeout)
             except NoQuorum as error:

@@ -20,7 +20,7 @@ from quorate.client.keys import Key, key_of, prefix_end
 from quorate.client.rollback import HistoryMark
 from quorate.errors import Compacted, Indeterminate, InvalidArgument, NoQuorum, NotLeader, Overloaded
 from quorate.recipes.context import TaskRunner, TaskWatchRunner
-from quorate.recipes.endless import wait_limit, within
+from quorate.recipes.endless import watch_limit, within
 from quorate.store.views import EventKind, WatchEvent
 
 __all__ = ["AsyncWatch", "Event", "WatchedHistory"]
@@ -148,9 +148,10 @@ class AsyncWatch:
     Only one task at a time may iterate. :meth:`close` from any task ends the iteration. Made by
     :meth:`Client.watch`.
 
-    asyncio: It starts in the background when it is made. ``async with`` and the first :meth:`next` wait for that, and
-    raise if it fails. This client's writes of its keys wait too. Other changes can come first: those of ``submit``, of
-    other clients, and of a session that ends. Enter the watch before you cause those.
+    asyncio: It starts in the background when it is made. ``async with`` and the first :meth:`next` wait for that, up
+    to the timeout of the watch. If the start fails, they raise, and you need a new watch. This client's writes of its
+    keys wait too. Other changes can come first: those of ``submit``, of other clients, and of a session that ends.
+    Enter the watch before you cause those, and before you read its ``revision``.
     """
 
     def __init__(
@@ -166,8 +167,11 @@ class AsyncWatch:
         return self._history.returned
 
     async def next(self, timeout: float = 5.0) -> Event | None:
-        """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed."""
-        limit = wait_limit(timeout)
+        """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed.
+
+        The cluster has to answer within that time, so it gets at least 10 ms.
+        """
+        limit = watch_limit(timeout)
         await self._runner.begun()
         if not self._history.events:
             await self._runner.run(within(limit, self._history.fetch))

@@ -255,6 +255,12 @@ class ThreadWatchRunner:
         self.closed = True
 
 
+def _ignore_error(done: asyncio.Future[Any]) -> None:
+    """Keep asyncio from logging an error that nobody has awaited."""
+    if not done.cancelled():
+        done.exception()
+
+
 @final
 class TaskWatchRunner:
     """Carries out the flows of one watch in an event loop, until any task closes the watch."""
@@ -266,7 +272,7 @@ class TaskWatchRunner:
         self._task: asyncio.Future[Any] | None = None
         self._first = None if first is None else runner.start(first)
         if self._first is not None:
-            self._first.add_done_callback(lambda begun: begun.cancelled() or begun.exception())
+            self._first.add_done_callback(_ignore_error)
 
     def while_starting(self, call: Callable[[asyncio.Future[None]], None]) -> None:
         """Call a function with the future of the first flow, unless that has ended."""
@@ -288,14 +294,15 @@ class TaskWatchRunner:
             return None
         task = self._task = asyncio.ensure_future(self._runner.run(flow))
         try:
-            result: T = await task
-            return result
+            await asyncio.wait([task])  # a plain await could not tell the caller's cancel from that of close()
         except asyncio.CancelledError:
-            if self.closed and task.cancelled():
-                return None
-            raise  # the caller was canceled, and the flow with it
+            if not task.cancel():
+                _ignore_error(task)
+            raise
         finally:
             self._task = None
+        result: T | None = None if self.closed and task.cancelled() else task.result()
+        return result
 
     def close(self) -> None:
         """Let the watch end."""

@@ -23,7 +23,7 @@ from quorate.errors import (
     Unsupported,
 )
 
-__all__ = ["LONG_SECONDS", "is_endless", "is_temporary", "outlast", "wait_limit", "within"]
+__all__ = ["LONG_SECONDS", "is_endless", "is_temporary", "outlast", "wait_limit", "watch_limit", "within"]
 
 T = TypeVar("T")
 
@@ -31,6 +31,8 @@ LONG_SECONDS: Final = 999_999_999.0
 """The timeout of one attempt: more than thirty years, and the most that a request accepts."""
 RETRY_SECONDS: Final = 0.1
 """The pause between two attempts."""
+WATCH_SECONDS_MIN: Final = 0.01
+"""The shortest wait of a watch. A query whose timeout is shorter than its round trip could never return a change."""
 
 
 def is_endless(timeout: object) -> bool:
@@ -53,6 +55,11 @@ def is_endless(timeout: object) -> bool:
 def wait_limit(timeout: float) -> float:
     """Check the timeout of a wait for another process, and return seconds or infinity. Raises InvalidArgument."""
     return math.inf if is_endless(timeout) else seconds(timeout)
+
+
+def watch_limit(timeout: float) -> float:
+    """Like :func:`wait_limit`, for the next change of a watch."""
+    return max(wait_limit(timeout), WATCH_SECONDS_MIN)
 
 
 def is_temporary(error: BaseException) -> bool:

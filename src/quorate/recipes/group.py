@@ -16,7 +16,7 @@ from quorate.client.flow import Flow
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import QuorateError
 from quorate.recipes.context import RecipeContext, TaskRunner, TaskWatchRunner
-from quorate.recipes.endless import wait_limit, within
+from quorate.recipes.endless import watch_limit, within
 from quorate.recipes.group_view import Change, GroupMember, GroupView
 from quorate.recipes.names import Name, query_seconds
 from quorate.recipes.opening import opening
@@ -165,8 +165,11 @@ class AsyncGroupWatch:
         self._runner = TaskWatchRunner(runner)
 
     async def next(self, timeout: float = 5.0) -> Change | None:
-        """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed."""
-        return await self._runner.run(within(wait_limit(timeout), self._changes.next))
+        """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed.
+
+        The cluster has to answer within that time, so it gets at least 10 ms.
+        """
+        return await self._runner.run(within(watch_limit(timeout), self._changes.next))
 
     async def close(self) -> None:
         """End the watch. An iteration ends. A second call does nothing."""

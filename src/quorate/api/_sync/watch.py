@@ -10,7 +10,7 @@ from quorate.api.core import Core
 from quorate.api.watch import POLL_SECONDS, Event, WatchedHistory
 from quorate.client.keys import Key
 from quorate.recipes.context import ThreadRunner, ThreadWatchRunner
-from quorate.recipes.endless import wait_limit, within
+from quorate.recipes.endless import watch_limit, within
 
 __all__ = ["Watch"]
 
@@ -40,8 +40,11 @@ class Watch:
         return self._history.returned
 
     def next(self, timeout: float = 5.0) -> Event | None:
-        """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed."""
-        limit = wait_limit(timeout)
+        """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed.
+
+        The cluster has to answer within that time, so it gets at least 10 ms.
+        """
+        limit = watch_limit(timeout)
         self._runner.begun()
         if not self._history.events:
             self._runner.run(within(limit, self._history.fetch))

@@ -10,7 +10,7 @@ from quorate._switches import check_switch
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import QuorateError
 from quorate.recipes.context import RecipeContext, ThreadRunner, ThreadWatchRunner
-from quorate.recipes.endless import wait_limit, within
+from quorate.recipes.endless import watch_limit, within
 from quorate.recipes.group import POLL_SECONDS, GroupChanges, MembershipView, OwnSession, members_of
 from quorate.recipes.group_view import Change, GroupMember
 from quorate.recipes.names import Name
@@ -71,8 +71,11 @@ class GroupWatch:
         self._runner = ThreadWatchRunner(runner)
 
     def next(self, timeout: float = 5.0) -> Change | None:
-        """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed."""
-        return self._runner.run(within(wait_limit(timeout), self._changes.next))
+        """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed.
+
+        The cluster has to answer within that time, so it gets at least 10 ms.
+        """
+        return self._runner.run(within(watch_limit(timeout), self._changes.next))
 
     def close(self) -> None:
         """End the watch. An iteration ends. A second call does nothing."""
