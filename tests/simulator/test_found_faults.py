@@ -363,6 +363,15 @@ STORIES = {
         ],
         workers=2,
     ),
+    "the judge misses an erased reminder whose row is deleted after a crash": Story(
+        workflow(),
+        [
+            Event(0, "call", account="a", method="set_reminder", arguments=(3000.0, False)),
+            Event(1, "call", account="a", method="close", arguments=(True,)),
+            Event(1.2, "kill"), Event(1.2, "kill"), Event(5, "deploy"),
+        ],
+        workers=2, latency=0.03, accounts={},
+    ),
 }  # fmt: skip
 
 

@@ -167,11 +167,25 @@ def _find_due_rows(judge):
                 yield Violation(LAW, "a reminder is delivered", f"{component}/{key.decode()} has {name.decode()}")
     delivered_names = {name for name, _, _ in judge.witness.delivered_reminders}
     for name in judge.witness.reminders.keys() - delivered_names:
-        removed_at = judge.store_history.reminder_removed_at.get(name.encode())
-        if removed_at is not None and not _may_have_erased(
-            judge, ("close", "forget_reminders"), removed_at, removed_at
-        ):
+        removal = judge.store_history.removed_reminders.get(name.encode())
+        if removal is not None and not _may_have_dropped_reminder(judge, name, *removal):
             yield Violation(LAW, "a reminder is delivered", f"the reminder {name} is gone, and has not come")
+
+
+def _may_have_dropped_reminder(judge, name, removed_at, key):
+    """Return whether a request explains a deletion. An erase hides its rows at once, and deletes them later."""
+
+    def erases_key(request):
+        if request.action == "erase":
+            return request.run == key
+        account = request.options.get("account", "a")
+        is_erase = request.options.get("method") == "close" and request.options["arguments"] == (True,)
+        return is_erase and key in (f"Account/{account}", f"{account}/")
+
+    set_at = judge.store_history.token_stored_at.get(name, removed_at)
+    return _may_have_erased(judge, ("close", "forget_reminders"), removed_at, removed_at) or any(
+        erases_key(request) and request.may_act(judge.stage, set_at, removed_at) for request in judge.requests
+    )
 
 
 def _find_due_requests(judge):

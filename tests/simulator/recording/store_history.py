@@ -148,8 +148,8 @@ class StoreHistory:
         self.histories = []
         self.effects = []
         """An ``Effect`` for each write that a call or message has stored in an account, in order."""
-        self.reminder_removed_at = {}
-        """For each reminder's name, the time at which its row was last deleted."""
+        self.removed_reminders = {}
+        """For each reminder's name, the time at which its row was last deleted, and its key, such as ``Account/a``."""
         self.given_up_messages = {}
         """By the stored bytes of each message that has failed too often, when Quorate stopped delivering it."""
         self.failed_messages = []
@@ -184,7 +184,7 @@ class StoreHistory:
             rows_by_key[component, key] = rows = self.rows[component, key]
             if value is None:
                 if rows.pop((kind, name), None) is not None and kind == "reminder":
-                    self.reminder_removed_at[name] = world.now
+                    self.removed_reminders[name] = world.now, f"{component}/{key.decode()}"
                 continue
             rows[kind, name] = value
             for token in _TOKEN_BYTES.findall(value[:5000]):
