@@ -372,6 +372,11 @@ STORIES = {
         ],
         workers=2, latency=0.03, accounts={},
     ),
+    "the judge forgets that the first ping to a worker waits for its stamp": Story(
+        workflow()
+        | {"B": Node("workflow", []), "C": Node("workflow", []), "T": Node("task", []), "U": Node("task", [], slots=2)},
+        [], seed=1891, workers=2, commit_latency=0.15, latency=0.03, gate={"rate": (2, 2.0)},
+    ),
 }  # fmt: skip
 
 

@@ -16,6 +16,8 @@ LAW = "stalls"
 MARK_SECONDS = 30.0
 PING_SECONDS = 0.18
 """After this time a ping is overdue, also if a slow network is the only reason."""
+SLOW_STAMP_SECONDS = 0.5
+"""The first ping to a worker has a second. It waits for the write of a stamp, and for several round trips."""
 NOTICE_SECONDS = 0.8
 """The time to notice that the dispatcher has stalled, and then the same of an owner."""
 RETENTION_SECONDS_MIN = 60.0
@@ -53,6 +55,10 @@ def _has_cause(judge, mark):
         any(_may_cause(fault, mark) for fault in blame.faults_between(stage, begin, mark.since))
         or sum(stage.network.longest_delay(*way, begin, mark.since) for way in ways) >= PING_SECONDS
         or stage.had_change_of_workers(mark.sent_at, mark.since)
+        or any(
+            writer is mark.worker and until - since >= SLOW_STAMP_SECONDS and begin <= until and since <= mark.sent_at
+            for writer, since, until in stage.cluster.stamp_writes
+        )
     )
 
 
