@@ -17,8 +17,9 @@ import pytest
 
 from node.clusters import Cluster, completions_of, free_sockets, members_of, until
 from node.test_processes import Process
+from quorate._system import wait_readable
 from quorate.config import RaftConfig
-from quorate.engine._engine import ClientSession
+from quorate.engine._engine import ClientSession, Completions
 from quorate.errors import (
     Indeterminate,
     InvalidArgument,
@@ -362,6 +363,21 @@ def test_refused_opening_reports_the_limit() -> None:
             client_session.submit(commands.put("k", ""), 5.0).wait()
         with pytest.raises(InvalidArgument):
             node.client_session(-1.0)
+
+
+def test_refusal_is_known_before_the_commands_of_its_session_fail() -> None:
+    """Their callers look up the reason at once."""
+    with alone() as node, Completions() as completions:
+        node.wait_ready()
+        for _ in range(200):  # the order shows only if the answers come after attach()
+            client_session = node.client_session(0.1, timeout=20.0)
+            client_session.opening.attach(completions, "opening")
+            client_session.submit(commands.put("k", ""), 20.0).attach(completions, "command")
+            answered = []
+            while len(answered) < 2:
+                assert wait_readable([completions.fd], 60.0)
+                answered += [name for name, _, _ in completions.drain()]
+            assert answered == ["opening", "command"]
 
 
 def test_forked_child_does_not_hold_the_session() -> None:

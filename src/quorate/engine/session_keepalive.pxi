@@ -41,7 +41,6 @@ cdef void client_session_finish(
         sessions.lost += 1
     client_session_set_state(sessions, session, state)
     set_renewal(sessions, session, 0)
-    window_end(sessions, session, not_applied, unknown, unapplied)
     if session.open_request != NULL:
         request = session.open_request
         session.open_request = NULL
@@ -49,6 +48,8 @@ cdef void client_session_finish(
             request_answer(request, OUTCOME_DONE, 0, 0, 0, buffer_retain(session.open_result))
         else:
             request_answer(request, not_applied, 0, 0, 0, NULL)
+    # After the opening is answered, because the callers of these commands look there for the reason.
+    window_end(sessions, session, not_applied, unknown, unapplied)
     if session.close_request != NULL:
         request = session.close_request
         session.close_request = NULL

@@ -153,10 +153,6 @@ def transact(
         result = checked((yield from context.backend.write(command, timeout, client_session)))
     except SessionLost as lost:
         if client_session is not None:
-            # A session that the cluster refused to open is lost a moment before the reason is known.
-            deadline = time.monotonic() + QUERY_SECONDS
-            while not client_session.opening.done and time.monotonic() < deadline:
-                yield Pause(RETRY_SECONDS / 10)
             refused = context.backend.refusal(client_session)
             if refused is not None:
                 raise refused from lost
