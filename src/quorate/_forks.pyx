@@ -87,7 +87,17 @@ cdef extern from *:
         Py_XINCREF(thread->threading_local_sentinel);
     #endif
     }
+
+    /* Since 3.13, Python tells only the parent's main thread of a pending call. Others see it when they take the GIL. */
+    static void notice_pending_call(void) {
+    #ifdef Py_GIL_DISABLED
+        PyThreadState_Get()->eval_breaker |= 1 << 2; /* _PY_CALLS_TO_DO_BIT, which no public function sets */
+    #else
+        PyEval_RestoreThread(PyEval_SaveThread());
+    #endif
+    }
     """
+    void notice_pending_call()
     void keep_variables_of(PyThreadState *thread)  # its context variables, and its part of each threading.local
 
 
@@ -220,8 +230,7 @@ cdef void after_fork_in_child() noexcept:
     if fork_plan == TELL_PYTHON:
         tell_python_in_child()
         Py_AddPendingCall(run_hooks_in_own_interpreter, NULL)
-        with nogil:  # from Python 3.13 on, a thread that was not the main one sees the call only when it takes the GIL
-            pass
+        notice_pending_call()
         PyGILState_Release(fork_gil)
     elif fork_plan == RUN_OWN_HOOKS:
         Py_AddPendingCall(run_hooks_in_own_interpreter, NULL)
