@@ -41,6 +41,10 @@ async def stand_in_loop():
     election = (await client_of(quorate.aio)).election(NAME)
     assert await election.candidate(b"me", on_deposed=stop).wait(30)
 """
+GEVENT = """
+import warnings; warnings.filterwarnings("ignore", "The global interpreter lock .*gevent")  # gevent needs the GIL
+import gevent.monkey; gevent.monkey.patch_all()
+"""
 ENDINGS = {
     "exit": "stand(); sys.exit()",
     "full lease": "stand(full_lease=True)",
@@ -66,7 +70,7 @@ def run_program(program: str, url: str) -> subprocess.CompletedProcess[str]:
     ("ending", "way"), [*((ending, "remote") for ending in ENDINGS), ("exit", "embedded"), ("asyncio.run", "embedded")]
 )
 def test_program_stops_its_work_while_it_leads(one_node: Any, ending: str, way: str) -> None:
-    patch = "import gevent.monkey; gevent.monkey.patch_all()" if ending == "gevent" else ""
+    patch = GEVENT if ending == "gevent" else ""
     done = run_program(patch + PROGRAM + ENDINGS[ending], url_of(one_node) if way == "remote" else "")
     assert (done.returncode, done.stdout, done.stderr) == (0, "b'me'\n", "")
 

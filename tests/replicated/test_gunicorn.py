@@ -41,8 +41,7 @@ def application(environ, start_response):
 @pytest.mark.parametrize("patch", ["from gevent import monkey; monkey.patch_all()", ""], ids=["master", "worker"])
 def test_preloaded_replica_applies_each_command_once(one_node: Any, tmp_path: Path, patch: str) -> None:
     (tmp_path / "web.py").write_text(patch + APPLICATION)
-    for library in ("gevent", "gunicorn"):
-        pytest.importorskip(library)
+    pytest.importorskip("gunicorn")
     paths = {"HOME": str(tmp_path), "PYTHONPATH": str(Path(__file__).parents[1])}
     with socket.create_server(("127.0.0.1", 0)) as listener, (tmp_path / "log").open("w+") as log:
         options = ["-k", "gevent", "--preload", "--workers", "2", "--bind", f"fd://{listener.fileno()}"]
@@ -82,6 +81,5 @@ if child:
 
 
 def test_callback_that_is_pending_at_a_fork_runs_only_in_the_parent() -> None:
-    pytest.importorskip("gevent")
     result = subprocess.run([sys.executable, "-c", PENDING_CALLBACK], capture_output=True, timeout=60, check=True)
     assert result.stdout == b"called"
