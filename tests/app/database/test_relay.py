@@ -365,6 +365,7 @@ async def test_row_takes_effect_once_although_its_deletion_fails_for_longer_than
         pool.fault, anna = fault, till.Account.at("anna")
         run = await till.send((anna.add, "once"), (till.Checkout.at("o1").start, 5))
         assert await run.result() == 5
+        await rig.settle()  # the run can end before the relay has recorded its start
         await rig.kill(next(worker for worker in rig.workers if worker.databases.relays))
         await rig.clock.advance(3 * 86_400)
         assert await till.count() == (2 if fault == "before" else 0)
