@@ -351,7 +351,7 @@ def test_reader_may_await_another_task_that_reads() -> None:
         async with quorate.aio.local() as client, client.replicated("total", Total, timeout=60) as replica:
             call = replica.submit(Total.add, 1)
             async with replica.read():
-                while replica._gate.on_idle is None:  # until the command waits for this block
+                while replica._host.gate.on_idle is None:  # until the command waits for this block
                     await client.count()
                 assert await asyncio.wait_for(asyncio.gather(read(), read()), 20) == [0, 0]
             assert await call == 1

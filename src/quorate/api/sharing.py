@@ -22,6 +22,7 @@ from quorate._inherited import DaemonThread
 from quorate._paths import real_directory, real_socket
 from quorate._system import SOCKET_PATH_BYTES_MAX
 from quorate.client.background import dispatcher_of
+from quorate.engine.interrupts import guarded
 from quorate.errors import ConfigError, QuorateError
 from quorate.node.node import NativeNode
 from quorate.storage.descriptors import above_standard
@@ -68,7 +69,7 @@ class Sharing:
 
         A forked child closes its copies, which would otherwise keep the lock held after the parent has died.
         """
-        self._turn = threading.RLock()
+        self._turn = guarded(threading.RLock())
         _living.add(self)
 
     def start(self) -> None:
@@ -183,7 +184,7 @@ class Sharing:
 
     def begin_in_child(self) -> None:
         """In a forked child, which has neither the node nor the lock of its parent."""
-        self._turn = threading.RLock()
+        self._turn = guarded(threading.RLock())
         for lock in self._waiting_descriptors - {self._lock}:
             os.close(lock)
         self._waiting_descriptors.clear()

@@ -19,6 +19,7 @@ from quorate.app.core.django_tests import refuse_real_url
 from quorate.app.running import Running
 from quorate.backends.reply import Reply
 from quorate.client.thread_loops import new_event_loop, run_forever
+from quorate.engine.interrupts import attempt, guarded
 from quorate.errors import ConfigError, ConnectionLost, Unreachable
 
 __all__ = ["SyncRunning"]
@@ -96,12 +97,15 @@ class SyncRunning:
     @contextlib.contextmanager
     def _lock(self) -> Iterator[None]:
         lock = self._locks.setdefault(os.getpid(), threading.Lock())
-        if not lock.acquire(timeout=OTHER_THREAD_SECONDS):
-            raise Unreachable(f"this process is still connecting after {OTHER_THREAD_SECONDS:g} s: try again later")
+        taken: list[bool] = []
         try:
+            taken += attempt(lock.acquire, OTHER_THREAD_SECONDS)
+            if not taken:
+                raise Unreachable(f"this process is still connecting after {OTHER_THREAD_SECONDS:g} s: try again later")
             yield
         finally:
-            lock.release()
+            if taken:
+                lock.release()
 
     def _current(self) -> _Connection:
         connection = self._connection
@@ -128,7 +132,7 @@ class _Connection:
         self.running = running
         self._loop = new_event_loop()
         self._thread = threading.Thread(target=run_forever, args=[self._loop], name="quorate.app", daemon=True)
-        self._submitting = threading.RLock()  # a signal handler or a finalizer may make a call meanwhile
+        self._submitting = guarded(threading.RLock())  # a signal handler or a finalizer may make a call meanwhile
         """Prevents submitting a call to a stopped loop, which would block the calling thread forever."""
         self._is_stopping = False
         self._thread.start()

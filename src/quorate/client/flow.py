@@ -21,6 +21,7 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar, final
 
 from quorate._forks import after_fork
 from quorate._switches import warn_if_boolean
+from quorate.engine.interrupts import attempt, guarded
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import Indeterminate, InvalidArgument, NodeFailed, QuorateError, Rejected
 
@@ -215,7 +216,7 @@ class Future(Generic[T]):
             return self._error
         self._check_process()
         if timeout is None or (limit := wait_limit(timeout)) is None:
-            with self._lock:
+            with guarded(self._lock):
                 while not self._ended:
                     self._wait()
         elif not self._wait_until(time.monotonic() + limit):
@@ -251,24 +252,29 @@ class Future(Generic[T]):
     def _wait_until(self, deadline: float) -> bool:
         """Take the steps that are answered in time, and return whether the flow has ended."""
         # If the answer is there, another thread holds the lock only to take it.
-        if not self._lock.acquire(timeout=max(deadline - time.monotonic(), _HANDOVER_SECONDS if self.done else 0.0)):
-            return self._ended
+        seconds = max(deadline - time.monotonic(), _HANDOVER_SECONDS if self.done else 0.0)
+        taken: list[bool] = []
         try:
-            while not self._ended:
-                for step in self._steps[:]:
-                    left = max(deadline - time.monotonic(), 0.0)
-                    if isinstance(step, Pause):
-                        continue  # pauses between attempts are short
-                    with contextlib.suppress(QuorateError):  # _wait() passes it to the flow
-                        wait_for(step, left)
-                    if not step.done:
-                        return False
-                self._wait()
-                if time.monotonic() > deadline and not self.done:
-                    return False
-            return True
+            taken += attempt(self._lock.acquire, seconds)
+            return self._take_steps_until(deadline) if taken else self._ended
         finally:
-            self._lock.release()
+            if taken:
+                self._lock.release()
+
+    def _take_steps_until(self, deadline: float) -> bool:
+        while not self._ended:
+            for step in self._steps[:]:
+                left = max(deadline - time.monotonic(), 0.0)
+                if isinstance(step, Pause):
+                    continue  # pauses between attempts are short
+                with contextlib.suppress(QuorateError):  # _wait() passes it to the flow
+                    wait_for(step, left)
+                if not step.done:
+                    return False
+            self._wait()
+            if time.monotonic() > deadline and not self.done:
+                return False
+        return True
 
     def _wait(self) -> None:
         steps = self._steps[:]

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from typing import Final, final
 
 from quorate.engine._slot import Slot
+from quorate.engine.interrupts import attempt
 
 __all__ = ["Slot", "Turn"]
 
@@ -47,9 +48,13 @@ class Turn:
         if self._process != os.getpid():
             self._lock, self._process = threading.RLock(), os.getpid()
         lock = self._lock
-        while not lock.acquire(timeout=POLL_SECONDS):
-            waits()
+        taken: list[bool] = []
         try:
+            taken += attempt(lock.acquire, POLL_SECONDS)
+            while not taken:
+                waits()
+                taken += attempt(lock.acquire, POLL_SECONDS)
             yield
         finally:
-            lock.release()
+            if taken:
+                lock.release()

@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar, final
 
 from quorate.backends.reply import Reply
 from quorate.client.flow import Flow, Pause, call_logging_errors, check_callback, not_done, wait_limit
+from quorate.engine.interrupts import guarded
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import InvalidArgument, Rejected, RequestTimeout
 from quorate.mapping.spawner import TaskSpawner, ThreadSpawner
@@ -109,6 +110,7 @@ class ThreadHost:
 
     def __init__(self, runner: ThreadRunner, storage: Storage) -> None:
         self.gate: Final = Gate()
+        self.reading: Final[ThreadReading[Any]] = guarded(self.gate)
         self.spawner: Final = ThreadSpawner(runner)
         self.runner: Final = runner
         self.timeout: Final = storage.timeout
@@ -145,7 +147,7 @@ class ThreadHost:
     def read_after(self, catch_up: Callable[[], Flow[None]]) -> ThreadReading[Any]:
         """Return the context manager of a linearizable read."""
         self.runner.run(catch_up())
-        return self.gate
+        return self.reading
 
 
 @final
@@ -154,6 +156,7 @@ class TaskHost:
 
     def __init__(self, runner: TaskRunner, storage: Storage) -> None:
         self.gate: Final = TaskGate()
+        self.reading: Final[TaskReading[Any]] = self.gate
         self.spawner: Final = TaskSpawner(runner)
         self.runner: Final = runner
         self._loop = asyncio.get_running_loop()

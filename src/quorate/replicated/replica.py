@@ -48,7 +48,7 @@ class AsyncReplica(Generic[S]):
     def __init__(self, follower: Follower, host: TaskHost) -> None:
         self._follower = follower
         self._host = host
-        self._gate = host.gate
+        self._reading = host.reading
 
     @staticmethod
     async def _open(
@@ -103,7 +103,7 @@ class AsyncReplica(Generic[S]):
         could keep commands out forever.
         """
         if consistency == "local":
-            return self._gate
+            return self._reading
         if consistency != "linearizable":
             raise InvalidArgument(f"invalid consistency {consistency!r}: expected 'linearizable' or 'local'")
         return self._host.read_after(self._follower.catch_up)

@@ -44,7 +44,7 @@ class Replica(Generic[S]):
     def __init__(self, follower: Follower, host: ThreadHost) -> None:
         self._follower = follower
         self._host = host
-        self._gate = host.gate
+        self._reading = host.reading
 
     @staticmethod
     def _open(
@@ -98,7 +98,7 @@ class Replica(Generic[S]):
         first catches up with the cluster. This replica applies no command during the block, so keep it short.
         """
         if consistency == "local":
-            return self._gate
+            return self._reading
         if consistency != "linearizable":
             raise InvalidArgument(f"invalid consistency {consistency!r}: expected 'linearizable' or 'local'")
         return self._host.read_after(self._follower.catch_up)
