@@ -150,8 +150,9 @@ class AsyncWatch:
 
     asyncio: It starts in the background when it is made. ``async with`` and the first :meth:`next` wait for that, up
     to the timeout of the watch. If the start fails, they raise, and you need a new watch. This client's writes of its
-    keys wait too. Other changes can come first: those of ``submit``, of other clients, and of a session that ends.
-    Enter the watch before you cause those, and before you read its ``revision``.
+    keys wait too, with its later writes behind them. Other changes can come first: those of ``submit``, of other
+    clients, and of a session that ends. Enter the watch before you cause those, and before you read its
+    ``revision``.
     """
 
     def __init__(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import contextlib
 import dataclasses
 import os
 import threading
@@ -19,7 +18,7 @@ from quorate.app.core.django_tests import refuse_real_url
 from quorate.app.running import Running
 from quorate.backends.reply import Reply
 from quorate.client.thread_loops import new_event_loop, run_forever
-from quorate.engine.interrupts import attempt, guarded
+from quorate.engine.interrupts import Holding, guarded
 from quorate.errors import ConfigError, ConnectionLost, Unreachable
 
 __all__ = ["SyncRunning"]
@@ -94,18 +93,11 @@ class SyncRunning:
         if connection is not None:
             connection.close()
 
-    @contextlib.contextmanager
-    def _lock(self) -> Iterator[None]:
-        lock = self._locks.setdefault(os.getpid(), threading.Lock())
-        taken: list[bool] = []
-        try:
-            taken += attempt(lock.acquire, OTHER_THREAD_SECONDS)
-            if not taken:
-                raise Unreachable(f"this process is still connecting after {OTHER_THREAD_SECONDS:g} s: try again later")
-            yield
-        finally:
-            if taken:
-                lock.release()
+    def _lock(self) -> Holding:
+        def give_up() -> None:
+            raise Unreachable(f"this process is still connecting after {OTHER_THREAD_SECONDS:g} s: try again later")
+
+        return Holding(self._locks.setdefault(os.getpid(), threading.Lock()), OTHER_THREAD_SECONDS, give_up)
 
     def _current(self) -> _Connection:
         connection = self._connection

@@ -62,7 +62,7 @@ class CallbackThread:
 
     def _begin(self) -> None:
         self._calls: queue.SimpleQueue[tuple[Callable[..., Any], tuple[Any, ...]]] = queue.SimpleQueue()
-        self._idle = Slot(True)  # filled while there is no thread; the caller that takes it starts one
+        self._idle = Slot(True)  # filled while no thread works; a new thread takes it, as Ctrl-C could stop a caller
         self._process = os.getpid()
 
     def call(self, callback: Callable[..., Any], *arguments: Any) -> None:
@@ -70,7 +70,7 @@ class CallbackThread:
         if self._process != os.getpid():
             self._begin()  # a forked child has none of its parent's threads
         self._calls.put((callback, arguments))
-        if not self._idle.take():
+        if not self._idle:
             return
         if is_over():  # Python 3.11 may crash if a thread starts while the interpreter ends
             self._work(0.0)
@@ -82,6 +82,8 @@ class CallbackThread:
 
     def _work(self, linger: float) -> None:
         process, calls = self._process, self._calls
+        if not self._idle.take():
+            return
         while True:
             try:
                 callback, arguments = get_within(calls, linger)

@@ -295,13 +295,10 @@ class Future(Generic[T]):
         else:
             resume = lambda: self._flow.send(answer)  # noqa: E731
         try:
-            self._steps.remove(step)  # atomic: a signal handler may have resumed the flow meanwhile
-        except ValueError:
-            return
-        self._resume(resume)
-
-    def _resume(self, resume: Callable[[], Step]) -> None:
-        try:
+            try:
+                self._steps.remove(step)  # atomic: a signal handler may have resumed the flow meanwhile
+            except ValueError:
+                return
             self._steps.append(resume())
         except StopIteration as end:
             self._value = end.value

@@ -12,9 +12,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from itertools import repeat, starmap
+from operator import attrgetter
 from typing import Any, Final, TypeVar, cast, final
 
-__all__ = ["attempt", "guarded"]
+__all__ = ["Holding", "attempt", "guarded"]
 
 M = TypeVar("M")
 
@@ -42,14 +43,42 @@ def guarded(manager: M) -> M:
 
 
 @final
+class _Exit(property):
+    """An ``__exit__`` that is that of another object. A method in Python could be interrupted before its first line."""
+
+    def __call__(self, owner: object, *exception: object) -> Any:  # ExitStack calls it through the class
+        return self.__get__(owner)(*exception)
+
+
+@final
 class _Guarded:
-    __slots__ = ("__exit__", "_entries")  # a method `__exit__` in Python could be interrupted before its first line
+    __slots__ = ("_entries", "_exit")
 
     def __init__(self, manager: Any) -> None:
         self._entries: Iterator[Any] = starmap(manager.__enter__, repeat(()))
-        self.__exit__ = manager.__exit__
+        self._exit = manager.__exit__
 
     def __enter__(self) -> Any:
         for value in self._entries:
             return value
-        raise StopIteration  # only the manager's own ends the loop
+        raise StopIteration  # the loop ends only if the manager has raised this
+
+    __exit__ = _Exit(attrgetter("_exit"))
+
+
+@final
+class Holding:
+    """Holds a lock during a ``with`` block. While it waits, it calls ``waits`` every ``seconds``, which may raise."""
+
+    __slots__ = ("_lock", "_seconds", "_waits")
+
+    def __init__(self, lock: Any, seconds: float, waits: Callable[[], None]) -> None:
+        self._lock, self._seconds, self._waits = lock, seconds, waits
+
+    def __enter__(self) -> None:
+        while True:
+            for _ in attempt(self._lock.acquire, self._seconds):
+                return
+            self._waits()
+
+    __exit__: Callable[..., None] = _Exit(attrgetter("_lock.__exit__"))

@@ -10,12 +10,11 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Final, final
 
 from quorate.engine._slot import Slot
-from quorate.engine.interrupts import attempt
+from quorate.engine.interrupts import Holding
 
 __all__ = ["Slot", "Turn"]
 
@@ -42,19 +41,8 @@ class Turn:
         self._lock = threading.RLock()
         self._process = os.getpid()
 
-    @contextmanager
-    def taken(self, waits: Callable[[], None] = lambda: None) -> Iterator[None]:
+    def taken(self, waits: Callable[[], None] = lambda: None) -> Holding:
         """Wait for the turn, and keep it during the block. Calls ``waits`` meanwhile, which may raise."""
         if self._process != os.getpid():
             self._lock, self._process = threading.RLock(), os.getpid()
-        lock = self._lock
-        taken: list[bool] = []
-        try:
-            taken += attempt(lock.acquire, POLL_SECONDS)
-            while not taken:
-                waits()
-                taken += attempt(lock.acquire, POLL_SECONDS)
-            yield
-        finally:
-            if taken:
-                lock.release()
+        return Holding(self._lock, POLL_SECONDS, waits)
