@@ -66,6 +66,11 @@ def has_compacted(seen: dict[str, Any], index: int) -> bool:
     return bool(seen["last_index"] - seen["memory"]["log_entries"] > index)
 
 
+def is_snapshot_due(node: NativeNode) -> bool:
+    status = snapshot(node)
+    return bool(status["making"] or status["log_bytes"] >= max(SETTINGS["snapshot_log_bytes"], status["bytes"]))
+
+
 def wait_settled(*nodes: NativeNode) -> int:
     """Wait until all nodes have applied the same entries, and no snapshot is in progress."""
 
@@ -245,7 +250,10 @@ def test_lagging_node_installs_a_snapshot_in_one_step(tmp_path: Path) -> None:
         lagging.stop()
         fill(leader, 100, 2_000)
         until(lambda: has_compacted(leader.status(), index), PATIENCE)
-        wait_settled(*(node for node in cluster.nodes.values() if node is not lagging))  # or a second snapshot follows
+        running = [node for node in cluster.nodes.values() if node is not lagging]
+        wait_settled(*running)
+        until(lambda: not any(is_snapshot_due(node) for node in running), PATIENCE)  # or it would install that one too
+        first_index = min(snapshot(node)["index"] for node in running)
         lagging.start()
         reader = lagging.reader
         seen = set()
@@ -255,6 +263,8 @@ def test_lagging_node_installs_a_snapshot_in_one_step(tmp_path: Path) -> None:
         wait_settled(*cluster.nodes.values())
         snapshot_status = snapshot(lagging)
         assert snapshot_status["installed"] == 1
+        entries_without_key = lagging.status()["applied"] - 2_100
+        assert not [count for count in seen if 100 < count < first_index - entries_without_key]
         assert snapshot_status["chunks_received"] > 20, "in many pieces"
         assert len(files(tmp_path / lagging.name, "snapshots/*.snap")) == 1
         until(lambda: snapshot(leader)["chunks_sent"] >= snapshot_status["chunks_received"], PATIENCE)

@@ -110,7 +110,8 @@ def test_snapshot_that_lacks_a_field_is_replaced(
         monkeypatch.setattr(Storage, "trim", trim_slowly)
         for count in (1, 2):  # the second time, the old code passes on a value that is out of date
             replica.call(Noting.put, "a", Order(1))
-            compact(threads, Old)
+            threads.replicated("stock", Old, log_bytes=1, timeout=60).close()
+            until(lambda: threads.count(prefix=f"{HOME}live/log/") == 0)  # the replacement may take over the trim
             until(lambda count=count: caplog.text.count("lacks values of Noting.notes") == count)
             until(lambda count=count: stored(threads, Noting).notes == count * ["a"])
             until(lambda: replica._follower._snapshots._may_compare)
