@@ -1,5 +1,6 @@
 """A copy of a running member's data directory never acts in that member's cluster."""
 
+import os
 import shutil
 
 import pytest
@@ -31,6 +32,7 @@ def copy_directory(cluster, folder):
     cluster.client().put("where", b"original", timeout=PATIENCE)
     cluster.wait_ready(PATIENCE)
     cluster.pause("a")
+    os.waitpid(cluster.pid("a"), os.WUNTRACED)  # until all its threads have stopped
     shutil.copytree(folder / "original" / "a", folder / "copy")
     cluster.resume("a")
     return folder / "copy"
