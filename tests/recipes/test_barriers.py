@@ -14,6 +14,10 @@ import quorate
 import quorate.aio
 from node.clusters import until
 from quorate import InvalidArgument, NotHappened, Rejected, SessionLost
+from quorate.client.backend import Events
+from quorate.client.flow import Pause
+from quorate.recipes import rendezvous
+from quorate.store import commands
 
 
 def run_concurrently(*calls: Callable[[], Any]) -> list[Any]:
@@ -53,6 +57,31 @@ def test_barrier_can_be_used_in_rounds(client: Any) -> None:
     assert [sorted(places) for places in zip(*results, strict=True)] == [[0, 1, 2]] * 6
     assert client.barrier("b", 3).waiting() == 0
     assert client.count(prefix=".quorate/barrier/b/a/") == 0
+
+
+@pytest.mark.parametrize("is_decided", [False, True])
+def test_party_passes_although_its_watch_begins_after_its_arrival(
+    client: Any, monkeypatch: pytest.MonkeyPatch, is_decided: bool
+) -> None:
+    """On other services, the parties of a client share a watch, and a later party may have begun it."""
+    barrier, asked = client.barrier("b", 2), []
+
+    def wait_for_events(context, start, end, after, seconds, real=rendezvous.wait_for_events):
+        asked.append(after)
+        if len(asked) > 1:
+            return (yield from real(context, start, end, after, seconds))
+        while is_decided and (yield from context.backend.get(start, False, 60)) is None:
+            yield Pause(0.005)
+        revision = (yield from context.backend.write(commands.put(context.prefix + b"other", b""), 60)).revision
+        return Events([], revision, True, revision)
+
+    monkeypatch.setattr(rendezvous, "wait_for_events", wait_for_events)
+
+    def second() -> int:
+        until(lambda: len(asked) > (0 if is_decided else 1), 20)
+        return barrier.wait(60)
+
+    assert set(run_concurrently(lambda: barrier.wait(60), second)) == {0, 1}
 
 
 def test_parties_above_the_number_form_further_rounds(client: Any) -> None:

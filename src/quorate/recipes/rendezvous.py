@@ -159,6 +159,9 @@ class Rendezvous:
     def _is_current(self, state: _State) -> bytes:
         return commands.compare(self._state_key, "mod_revision", "==", state.revision)
 
+    def _is_next_state(self, later: _State, state: _State) -> bool:
+        return later.round == state.round + (0 if self._stay else 1)
+
     def _read(self, deadline: float) -> Flow[_State]:
         row = yield from self._context.backend.get(self._state_key, False, query_seconds(self._context, deadline))
         return _State(0, False, [], 0) if row is None else self._parse(row.value, row.mod_revision)
@@ -210,14 +213,19 @@ class Rendezvous:
                 raise SessionLost(f"the session was lost while waiting for {self._name}: {closed}") from closed
             if page is None:
                 continue
-            if page.compacted:
-                raise Indeterminate(f"{self._name}: the history of this round is not kept any more")
-            put = next((event for event in page.events if event.kind is EventKind.PUT), None)
-            if put is None:
+            if page.compacted:  # on other services, also if a later party of this client has begun the watch
+                latest = yield from self._read(deadline)
+                if latest.revision == state.revision and page.first_available > after:
+                    after = page.first_available
+                    continue
+                if latest.revision <= state.revision or not self._is_next_state(latest, state):
+                    raise Indeterminate(f"{self._name}: the history of this round is not kept any more")
+                parties = latest.parties
+            elif put := next((event for event in page.events if event.kind is EventKind.PUT), None):
+                parties = self._parse(put.value, 0).parties  # the first new state says how this round ended
+            else:
                 after = page.complete
                 continue
-            # The first new state says how this round ended. There may be later ones.
-            parties = self._parse(put.value, 0).parties
             if token in parties:
                 return parties.index(token)
             if self._stay:
@@ -248,7 +256,7 @@ class Rendezvous:
         if (yield from transact(context, [self._is_current(state)], depart, context.timeout)).succeeded:
             return []
         latest = yield from self._read(time.monotonic() + context.timeout)
-        if latest.round == state.round + (0 if self._stay else 1):
+        if self._is_next_state(latest, state):
             return latest.parties
         # More rounds have passed. If the history is gone too, the party joins the next round.
         page = yield from context.backend.events(key, key + b"\0", state.revision, False, context.timeout)
