@@ -169,7 +169,11 @@ class Sharing:
                     if not self.wanted:
                         self._give_back()
                         return
-                    self._run()
+                    self._node.is_taking_over = True
+                    try:
+                        self._run()
+                    finally:
+                        self._node.is_taking_over = False
                 # Log without the lock, for which a handler of the program may be waiting.
                 _log.info("process %d runs the shared node %s", os.getpid(), self._node.name)
                 self._node.warn_of_secret()

@@ -193,6 +193,8 @@ class NativeNode:
         self._warnings: WarningLog | None = None
         self._started_at = 0.0
         self.bulletin: Final = Bulletin()
+        self.is_taking_over = False
+        """Whether the start that is under way only continues a shared node that has just run in another process."""
 
     # Start and stop
 
