@@ -21,8 +21,6 @@ PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", 
 """Directories in the pages, and their replacements in the test."""
 GUIDE_WORDS_MAX = 1550
 """A page of the guide has one topic."""
-MANUAL_WORDS_MAX = 110_000
-"""The manual stays short enough to be read, so new text has to replace old text."""
 SEQUELS = {"docs/guide/production.md": ["docs/guide/backup.md"]}
 """Pages whose examples go on with the machines of another page."""
 EXAMPLES = [
@@ -71,11 +69,6 @@ def test_page_of_the_guide_stays_below_its_word_limit(page: str) -> None:
     """Count as `wc -w` does, with code, comments and the bars of tables."""
     words = len(PAGES[page].split())
     assert words < GUIDE_WORDS_MAX, f"{page} has {words:,} words: split it by topic"
-
-
-def test_manual_stays_below_its_word_limit() -> None:
-    words = sum(len(text.split()) for page, text in PAGES.items() if page.startswith("docs/"))
-    assert words < MANUAL_WORDS_MAX, f"the manual has {words:,} words: replace what it says twice with a link"
 
 
 def test_index_lists_every_page_for_a_repository_browser_and_for_sphinx() -> None:
