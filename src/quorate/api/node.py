@@ -53,6 +53,8 @@ class Node:
     * ``advertise``: with ``peers``, where the others reach this node (None: the address from which it reaches them).
     * ``cluster``: with ``peers``, the id of the only cluster that this node joins. It then never founds one.
     * ``replace_after``: with ``peers``, the seconds of silence after which a voter loses its vote (None: 60).
+    * ``zone``: with ``peers``, a name for what fails together, such as a rack. The votes are spread over the zones.
+    * ``voter``: with ``peers``, False keeps this node from getting a vote. It still has all data (None: True).
     * ``members``: a fixed list instead, which maps the name of each member, this one included, to its address. It
       serves the first start only. Without it and ``peers``, the node is a cluster of its own.
     * ``join``: addresses of a running cluster instead, for a node that is added with ``client.add_member(name,
@@ -86,6 +88,8 @@ class Node:
         advertise: str | None = None,
         cluster: str | None = None,
         replace_after: float | None = None,
+        zone: str | None = None,
+        voter: bool | None = None,
         listen: str | socket.socket | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         members: Mapping[str, str] | None = None,
@@ -122,6 +126,8 @@ class Node:
             "advertise": advertise,
             "cluster": cluster,
             "replace_after": replace_after,
+            "zone": zone,
+            "voter": voter,
         }
         if peers is not None:
             with lazy_import():

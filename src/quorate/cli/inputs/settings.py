@@ -59,7 +59,8 @@ class Setting(click.Option):
 
 def setting(flag: str, **attributes: Any) -> Callable[[F], F]:
     """Return an option that also reads an environment variable: QUORATE_DATA_DIR for ``--data-dir``."""
-    return click.option(flag, cls=Setting, envvar=f"QUORATE_{flag.strip('-').upper().replace('-', '_')}", **attributes)
+    name = flag.partition("/")[0].strip("-").upper().replace("-", "_")
+    return click.option(flag, cls=Setting, envvar=f"QUORATE_{name}", **attributes)
 
 
 class MembersParam(MembersType):

@@ -119,6 +119,11 @@ class Card(NamedTuple):
     """Of the leader: the learners to which no vote is due."""
     refused: tuple[tuple[int, str], ...] = ()
     """Of the leader: nodes that it does not admit, each with "removed", "namesake", "small" or "full"."""
+    zone: str = ""
+    may_vote: bool = True
+    """The setting ``voter``."""
+    is_durable: bool = True
+    """Whether the node stores its log on a disk."""
 
 
 class Message(NamedTuple):

@@ -55,6 +55,8 @@ class PeerNode(NativeNode):
         cluster: str | None = None,
         replace_after: float | None = None,
         advertise: str | None = None,
+        zone: str | None = None,
+        voter: bool | None = None,
         listen: str | socket.socket | None = None,
         data_dir: str | os.PathLike[str] | None = None,
         config: RaftConfig | None = None,
@@ -70,6 +72,9 @@ class PeerNode(NativeNode):
             cluster=cluster,
             replace_after=replace_after,
             advertise=advertise or (listed_address if listen else None),
+            zone=zone,
+            voter=voter,
+            is_durable=options.get("durability") != "memory",
             election_seconds=(config or RaftConfig()).election_timeout_max_ms / 1000,
         )
         has_ipv6 = any(address.startswith("[") for address in (*self.settings.peers, self.settings.advertise))

@@ -334,6 +334,9 @@ class Pilot:
         card = self.card._replace(
             address=self.survey.own_address,
             store_bytes_max=self._settings.store_bytes_max,
+            zone=self._settings.zone,
+            may_vote=self._settings.voter,
+            is_durable=self._settings.is_durable,
             may_found=not record.cluster and not self._settings.cluster,
             promised=record.promised,
             # Founders that did not see the proposal need it until the log has a configuration.

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from quorate._switches import check_switch
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError
 from quorate.limits import MEMBERS_MAX
@@ -17,6 +18,7 @@ __all__ = ["PORT", "WILDCARDS", "Settings", "parse_settings", "warn_of_unused"]
 PORT: Final = 7400
 WILDCARDS: Final = ("0.0.0.0", "::")
 ADDRESS_BYTES_MAX: Final = 255
+ZONE_BYTES_MAX: Final = 255
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,10 @@ class Settings:
     """A member that is silent for this long does not answer. It is longer if elections take longer."""
     store_bytes_max: int = 0
     """See `Card`."""
+    zone: str = ""
+    voter: bool = True
+    is_durable: bool = True
+    """Whether the node stores its log on a disk."""
 
 
 def parse_settings(
@@ -41,6 +47,9 @@ def parse_settings(
     cluster: str | None,
     replace_after: float | None,
     advertise: str | None,
+    zone: str | None,
+    voter: bool | None,
+    is_durable: bool,
     election_seconds: float,
 ) -> Settings:
     """Return checked settings, or raise ConfigError. None stands for the default."""
@@ -55,6 +64,7 @@ def parse_settings(
         raise ConfigError(
             f"invalid cluster {cluster!r}: expected the 32 hexadecimal digits that `quorate status` shows"
         )
+    check_switch("voter", voter, ConfigError)
     return Settings(
         peers=tuple(dict.fromkeys(_reachable_address("peers", peer) for peer in peers)),
         size=size,
@@ -62,6 +72,9 @@ def parse_settings(
         replace_after=replace_after,
         advertise=_reachable_address("advertise", advertise) if advertise else "",
         quiet_seconds=max(Settings.quiet_seconds, 2 * election_seconds),
+        zone=_zone_name(zone),
+        voter=voter is None or bool(voter),
+        is_durable=is_durable,
     )
 
 
@@ -70,6 +83,19 @@ def warn_of_unused(settings: Mapping[str, object]) -> None:
     for name, value in settings.items():
         if value is not None:
             logging.getLogger("quorate.node").warning(f"the setting {name} is ignored: it applies only with `peers`")
+
+
+def _zone_name(zone: str | None) -> str:
+    """Return the form in which zones are compared.
+
+    >>> _zone_name(" Rack-1 "), _zone_name(None)
+    ('rack-1', '')
+    """
+    if zone is None:
+        return ""
+    if not isinstance(zone, str) or not zone.strip().isprintable() or len(zone.strip().encode()) > ZONE_BYTES_MAX:
+        raise ConfigError(f"invalid zone {zone!r}: expected a name of at most {ZONE_BYTES_MAX} bytes, such as 'rack-1'")
+    return zone.strip().lower()
 
 
 def _reachable_address(setting: str, text: str) -> str:

@@ -50,6 +50,8 @@ FILE_SETTINGS: Final = {
     "advertise": str,
     "cluster": str,
     "replace_after": float,
+    "zone": str,
+    "voter": bool,
     "join": str,
     "listen": str,
     "max_clients": int,
@@ -90,6 +92,11 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
 @setting(
     "--replace-after", type=Seconds(0.0, min_open=True),
     help="With --peers: seconds of silence after which a voter loses its vote.  [default: 60]",
+)  # fmt: skip
+@setting("--zone", metavar="NAME", help="With --peers: what fails together with this node, such as its rack.")
+@setting(
+    "--voter/--no-voter", default=None,
+    help="With --peers: whether this node may get a vote. It has all data either way.  [default: --voter]",
 )  # fmt: skip
 @setting(
     "--members", type=MembersParam(), metavar="A=HOST:PORT,…",
