@@ -24,7 +24,7 @@ from coordination.clients import batched_puts, single_puts
 from quorate.engine._engine import Channel, Secret
 from quorate.engine.addresses import parse_address
 from quorate.errors import AccessDenied, ConfigError
-from quorate.node.joining import ask_one
+from quorate.node.cluster.joining import ask_one
 
 
 class Nodes:

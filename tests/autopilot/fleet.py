@@ -97,7 +97,7 @@ class Fleet:
         until(lambda: words in self.card(name)["waits_for"], PATIENCE)
 
     def has_read_card(self, reader, name):
-        return self.nodes[reader]._native._runner.pilot.survey.card_at(self.address(name)) is not None
+        return self.nodes[reader]._native._runner.pilot.discovery.card_at(self.address(name)) is not None
 
     def members(self, asked):
         return self.nodes[asked]._native.members(timeout=PATIENCE, local=True)

@@ -6,7 +6,7 @@ from typing import Any
 
 from quorate.node.autopilot.documents import Card, Roster
 from quorate.node.autopilot.policy import Member, Situation, decide, refusal
-from quorate.node.membership import ADD, DEMOTE, MOVE, PROMOTE, REMOVE
+from quorate.node.cluster.membership import ADD, DEMOTE, MOVE, PROMOTE, REMOVE
 
 VERBS = {ADD: "add", DEMOTE: "demote", MOVE: "move", PROMOTE: "promote", REMOVE: "remove"}
 

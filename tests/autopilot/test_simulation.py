@@ -12,7 +12,7 @@ from autopilot.simulator import faults, routines, stories
 from autopilot.simulator.clock import Script
 from autopilot.simulator.laws import Violation, require
 from autopilot.simulator.world import World
-from quorate.node.autopilot import founding, governor, policy, recovery
+from quorate.node.autopilot import bootstrap, governor, policy, recovery
 from quorate.node.autopilot.documents import Ballot
 
 Story = Callable[[World, int], Script]
@@ -122,12 +122,14 @@ def test_silent_learner_is_forgotten_after_an_hour_and_joins_again() -> None:
 # Each planted bug takes the real function, and then its arguments.
 
 
-def ignore_silent_peers(real: Any, quorum: Any, survey: Any) -> Any:
-    return "" if len(quorum) >= 3 and all(card.may_found and card.address for card in quorum) else real(quorum, survey)
+def ignore_silent_peers(real: Any, quorum: Any, discovery: Any) -> Any:
+    return (
+        "" if len(quorum) >= 3 and all(card.may_found and card.address for card in quorum) else real(quorum, discovery)
+    )
 
 
-def ignore_size(real: Any, quorum: Any, survey: Any) -> Any:
-    return real([card._replace(size=1) for card in quorum], survey)
+def ignore_size(real: Any, quorum: Any, discovery: Any) -> Any:
+    return real([card._replace(size=1) for card in quorum], discovery)
 
 
 def ignore_accepted_proposals(real: Any, self: Any, record: Any, quorum: Any) -> Any:
@@ -167,11 +169,11 @@ def ignore_newer_logs(real: Any, own: Any, cards: Any) -> Any:
 
 
 BUGS = {
-    "founds without a silent peer": (founding, "find_obstacle", ignore_silent_peers, "founding", "founding"),
-    "founds with too few": (founding, "find_obstacle", ignore_size, "founding", "founding"),
-    "adopts no proposal": (founding.Proposer, "_propose", ignore_accepted_proposals, "founding", "one cluster"),
-    "breaks a promise": (founding, "accept", forget_promise, "founding", "founding"),
-    "awaits no acceptance": (founding.Proposer, "advance", skip_second_phase, "founding", "founding"),
+    "founds without a silent peer": (bootstrap, "find_obstacle", ignore_silent_peers, "founding", "founding"),
+    "founds with too few": (bootstrap, "find_obstacle", ignore_size, "founding", "founding"),
+    "adopts no proposal": (bootstrap.Proposer, "_propose", ignore_accepted_proposals, "founding", "one cluster"),
+    "breaks a promise": (bootstrap, "accept", forget_promise, "founding", "founding"),
+    "awaits no acceptance": (bootstrap.Proposer, "advance", skip_second_phase, "founding", "founding"),
     "counts on silent voters": (
         policy,
         "decide",

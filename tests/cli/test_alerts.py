@@ -27,8 +27,8 @@ from quorate.app.health import monitor
 from quorate.app.health import status as health_status
 from quorate.app.runtime import mailbox
 from quorate.app.sync import SyncRunning
-from quorate.node.lookout import Lookout
-from quorate.node.metrics import metrics_text
+from quorate.node.cluster.split_brain import SplitBrainGuard
+from quorate.node.reports.metrics import metrics_text
 from quorate.store import commands
 
 __all__ = ["address", "cluster", "impatient", "url"]
@@ -132,10 +132,10 @@ def test_restored_disk_raises_an_alert(tmp_path):
 
 @needs_promtool
 def test_second_cluster_raises_an_alert():
-    lookout = Lookout()
-    with Cluster(1, lookout=lookout) as nodes, Cluster(1) as others:
+    guard = SplitBrainGuard()
+    with Cluster(1, split_brain_guard=guard) as nodes, Cluster(1) as others:
         node, before = nodes.leader(), scrape(nodes)
-        lookout.watch([others.leader().address])
+        guard.watch([others.leader().address])
         until(lambda: node.status()["other_cluster"]["nodes"])
         check_alerts("quorate", before, scrape(nodes), "QuorateTwoClusters")
 

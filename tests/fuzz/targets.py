@@ -20,7 +20,7 @@ from quorate.client.urls import parse_url
 from quorate.engine import messages
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, QuorateError, StorageError
-from quorate.node.membership import Membership
+from quorate.node.cluster.membership import Membership
 from quorate.raft import (
     COMMAND,
     Configuration,

@@ -7,7 +7,7 @@ from node.clusters import Cluster
 from node.secret_files import quorate_secret
 from quorate.engine.addresses import parse_address
 from quorate.engine.secret import read_secret
-from quorate.node.bulletin import read_bulletin
+from quorate.node.cluster.bulletin import read_bulletin
 
 PATIENCE = 30.0
 

@@ -9,8 +9,8 @@ import quorate
 from polling import until
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError
-from quorate.node.joining import send_request
-from quorate.node.membership import OWN_VIEW, REQUEST_MEMBERS, Membership
+from quorate.node.cluster.joining import send_request
+from quorate.node.cluster.membership import OWN_VIEW, REQUEST_MEMBERS, Membership
 from quorate.testing import ProcessCluster
 from quorate.testing.processes import reserve_port
 
@@ -20,7 +20,7 @@ PATIENCE = 60.0
 @pytest.fixture(autouse=True)
 def _wait_for_the_original(monkeypatch):
     """An original that answers too late counts as gone."""
-    monkeypatch.setattr("quorate.node.copies.ASK_SECONDS", PATIENCE)
+    monkeypatch.setattr("quorate.node.cluster.copies.ASK_SECONDS", PATIENCE)
 
 
 def copy_directory(cluster, folder):

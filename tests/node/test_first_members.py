@@ -11,7 +11,7 @@ import quorate
 from quorate.cli.commands.serve import make_node
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, StorageError
-from quorate.node.membership import first_members
+from quorate.node.cluster.membership import first_members
 from quorate.storage.directory import Identity
 
 PATIENCE = 60.0

@@ -16,8 +16,8 @@ import pytest
 
 from quorate._system import wait_readable
 from quorate.errors import ConfigError, NodeFailed, NoQuorum
-from quorate.node.health import WAITING_MAX, Health
-from quorate.node.metrics import metrics_available, metrics_text
+from quorate.node.reports.health import WAITING_MAX, Health
+from quorate.node.reports.metrics import metrics_available, metrics_text
 
 PATIENCE = 20.0
 
@@ -129,7 +129,7 @@ def test_probe_whose_request_is_late_survives_more_connections_than_there_are_th
 
 
 def test_request_that_never_ends_is_closed(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.node.health.PATIENCE_SECONDS", 0.2)
+    monkeypatch.setattr("quorate.node.reports.health.PATIENCE_SECONDS", 0.2)
     deadline = time.monotonic() + PATIENCE
     with socket.create_connection(("127.0.0.1", port)) as connection, contextlib.suppress(ConnectionError):
         while not wait_readable([connection], 0.05):

@@ -15,8 +15,8 @@ import quorate
 from node.clusters import PATIENT, Cluster, free_sockets, until
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError, ConnectionLost, InvalidArgument, NoQuorum, Rejected, RequestTimeout
-from quorate.node.joining import learn
-from quorate.node.membership import Manager, Membership, encode_change, member_id
+from quorate.node.cluster.joining import learn
+from quorate.node.cluster.membership import Manager, Membership, encode_change, member_id
 from quorate.node.node import NativeNode, cluster_of
 from quorate.store import commands
 

@@ -12,10 +12,10 @@ from node.clusters import PATIENT, Cluster
 from polling import until
 from quorate.errors import ConfigError, LimitExceeded, Overloaded, Rejected
 from quorate.node import memory
+from quorate.node.cluster.own_keys import replace_own_key
 from quorate.node.memory import MIB, MemoryBudget, read_memory_limit
 from quorate.node.memory_guard import MemoryRecord, guarding_memory, plan_limit
 from quorate.node.node import NativeNode
-from quorate.node.own_keys import replace_own_key
 from quorate.store import commands
 from quorate.store.views import Status
 

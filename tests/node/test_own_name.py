@@ -10,7 +10,7 @@ import quorate
 from cli.running import PATIENCE, Command, fetch
 from polling import until
 from quorate.errors import ConfigError
-from quorate.node import own_name
+from quorate.node.cluster import own_name
 
 STALE = "192.0.2.1"  # only bound, never called
 

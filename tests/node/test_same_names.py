@@ -7,7 +7,7 @@ from pathlib import Path
 
 from node.clusters import PATIENT, STORE_VERSION, Cluster, closed, free_sockets, members_of, until
 from node.fake_member import KIND_ASK, MEMBERS_ORIGIN, FakeMember, frame
-from quorate.node.membership import REQUEST_MEMBERS, member_id
+from quorate.node.cluster.membership import REQUEST_MEMBERS, member_id
 from quorate.node.node import NativeNode
 from quorate.store import Store, commands
 

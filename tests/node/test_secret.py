@@ -24,7 +24,7 @@ from node.clusters import Cluster, closed, free_sockets, until
 from node.secret_files import quorate_secret
 from quorate.engine import _engine
 from quorate.errors import AccessDenied, ConfigError, NoQuorum
-from quorate.node.joining import learn
+from quorate.node.cluster.joining import learn
 from quorate.node.node import NativeNode, cluster_of
 from quorate.raft import Message, encode
 from quorate.store import commands

@@ -18,8 +18,9 @@ from node.served import SHORT_LOGS, Served
 from quorate.client._client import NativeClient
 from quorate.engine.messages import Kind
 from quorate.errors import NoQuorum, QuorateError, Rejected, RequestTimeout
-from quorate.node import lookout, warnings
-from quorate.node.unused_directory import binding_identity, mark_waiting
+from quorate.node.cluster import split_brain
+from quorate.node.cluster.unused_directory import binding_identity, mark_waiting
+from quorate.node.reports import warnings
 from quorate.testing.processes import reserve_port
 
 
@@ -79,8 +80,8 @@ class Hosts(contextlib.ExitStack):
 
 @pytest.fixture
 def hosts(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(lookout, "PAUSE_SECONDS", 0.2)
-    monkeypatch.setattr(lookout, "ASK_SECONDS", PATIENCE)  # a slow node must not pass for a silent one
+    monkeypatch.setattr(split_brain, "PAUSE_SECONDS", 0.2)
+    monkeypatch.setattr(split_brain, "ASK_SECONDS", PATIENCE)  # a slow node must not pass for a silent one
     monkeypatch.setattr("quorate.cli.data.survey.GREETING_SECONDS", PATIENCE)
     monkeypatch.setattr(warnings, "CHECK_SECONDS", 0.2)
     with Hosts(tmp_path, caplog) as hosts:
@@ -146,7 +147,7 @@ def test_empty_directory_of_a_founder_that_met_nobody_can_join(hosts):
 
 
 def test_silent_address_does_not_prevent_a_founding(hosts, monkeypatch):
-    monkeypatch.setattr(lookout, "ASK_SECONDS", 0.5)
+    monkeypatch.setattr(split_brain, "ASK_SECONDS", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         hosts.at["a"] = f"127.0.0.1:{silent.getsockname()[1]}"
         hosts.found("bc", "abc", b"new")
@@ -292,7 +293,7 @@ def test_stranger_at_a_members_address_counts_only_if_the_address_is_watched(hos
     asked = hosts.nodes["d"].status()["clients"]["welcomed"]
     until(lambda: hosts.nodes["d"].status()["clients"]["welcomed"] > asked + 8)
     assert "two clusters" not in hosts.caplog.text + hosts.status("a").output
-    hosts.nodes["a"]._native.lookout.watch([hosts.at["d"]])
+    hosts.nodes["a"]._native.split_brain_guard.watch([hosts.at["d"]])
     assert f"d at {hosts.at['d']}" in until(lambda: hosts.report("a"))
 
 

@@ -12,7 +12,7 @@ import pytest
 from node.client_wire import WireClient, client_hello
 from node.clusters import Cluster, free_sockets, until
 from quorate.node.node import NativeNode
-from quorate.node.warnings import WARNINGS, CounterChanges
+from quorate.node.reports.warnings import WARNINGS, CounterChanges
 
 
 def test_every_warning_has_a_counter() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 from pathlib import Path
 
@@ -27,7 +28,13 @@ def upward_uses(sources: dict[str, str]) -> dict[str, list[str]]:
 
 
 def test_every_file_is_included_once() -> None:
-    assert sorted(FILES) == sorted(path.name for path in NODE.glob("*.pxi"))
+    assert sorted(FILES) == sorted(path.relative_to(NODE).as_posix() for path in NODE.rglob("*.pxi"))
+    assert "native/requests/apply.pxi" in FILES
+
+
+def test_each_folder_is_one_layer() -> None:
+    folders = [folder for folder, _ in itertools.groupby(Path(file).parent for file in FILES)]
+    assert len(folders) == len(set(folders))
 
 
 def test_only_the_declared_calls_go_upward() -> None:

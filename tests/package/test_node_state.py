@@ -5,6 +5,7 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 NODE = Path(__file__).parents[2] / "src" / "quorate" / "node"
+FILES = list(NODE.rglob("*.pxi"))
 PART = re.compile(r"^ +\w+ \*?(\w+) +# (.*\.pxi)$", re.MULTILINE)
 ASSIGNMENT = re.compile(r"\bloop\.(\w+)[\w.\[\]]*(?: [-+|]?= |\.(?:push|pop)_\w+\(|\.(?:insert|erase|swap)\()")
 
@@ -20,8 +21,9 @@ def foreign_assignments(name, text):
 
 
 def test_only_owners_assign_to_the_parts_of_the_loop():
-    found = {path.name: foreign_assignments(path.name, path.read_text(encoding="utf-8")) for path in NODE.glob("*.pxi")}
-    assert "loop.pxi" in found
+    found = {path.name: foreign_assignments(path.name, path.read_text(encoding="utf-8")) for path in FILES}
+    assert len(found) == len(FILES)  # the owners are named without their folders
+    assert {"loop.pxi", "apply.pxi"} <= found.keys()
     assert {name: assignments for name, assignments in found.items() if assignments} == {}
 
 

@@ -26,10 +26,10 @@ from quorate.engine.fork_delay import lazy_import
 from quorate.engine.secret import pin_secret, secret_of
 from quorate.errors import ConfigError, NoQuorum
 from quorate.node.autopilot.settings import warn_of_unused
-from quorate.node.lookout import Lookout
-from quorate.node.membership import first_members
+from quorate.node.cluster.membership import first_members
+from quorate.node.cluster.split_brain import SplitBrainGuard
+from quorate.node.cluster.unused_directory import binding_identity
 from quorate.node.node import RETRY_SECONDS, NativeNode
-from quorate.node.unused_directory import binding_identity
 from quorate.recipes.candidates import step_down_before
 from quorate.recipes.endless import wait_limit
 from quorate.recipes.release_queue import ReleaseQueue
@@ -108,7 +108,7 @@ class Node:
             data_dir = os.path.abspath(data_dir)  # the working directory may change before this process takes over
         kept: dict[str, Any] = {
             "data_dir": data_dir, "durability": durability, "insecure": insecure, "secret": secret,
-            "lookout": Lookout(),
+            "split_brain_guard": SplitBrainGuard(),
         }  # fmt: skip
         identity = binding_identity(data_dir)
         self._secret = pin_secret(secret)

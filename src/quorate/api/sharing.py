@@ -25,6 +25,7 @@ from quorate.client.background import dispatcher_of
 from quorate.engine.interrupts import guarded
 from quorate.errors import ConfigError, QuorateError
 from quorate.node.node import NativeNode
+from quorate.storage import layout
 from quorate.storage.descriptors import above_standard
 from quorate.storage.directory import PRIVATE
 
@@ -43,7 +44,7 @@ def socket_path(data_dir: str | os.PathLike[str] | None) -> str:
     """Where the processes reach their node. Raises ConfigError if there cannot be a socket."""
     if data_dir is None:
         raise ConfigError("a shared node keeps its data in a directory: pass data_dir=")
-    path = real_socket(os.path.join(os.path.abspath(data_dir), "socket"))
+    path = real_socket(os.path.join(os.path.abspath(data_dir), layout.SOCKET))
     size = len(os.fsencode(path))
     if size > SOCKET_PATH_BYTES_MAX:
         raise ConfigError(
@@ -116,7 +117,7 @@ class Sharing:
         DaemonThread(self._take_over, "quorate-shared").start()
 
     def _take(self, how: int) -> bool:
-        lock = above_standard(os.open(self._directory / "SHARE", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
+        lock = above_standard(os.open(self._directory / layout.SHARE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
         self._waiting_descriptors.add(lock)
         try:
             fcntl.flock(lock, how)

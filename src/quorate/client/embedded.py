@@ -14,8 +14,8 @@ from quorate.engine._engine import PendingReply
 from quorate.engine.fork_delay import lazy_import
 from quorate.engine.messages import Kind
 from quorate.errors import Indeterminate, NoQuorum, NotLeader, Overloaded, Rejected, RequestTimeout
+from quorate.node.cluster.split_brain_evidence import foundings_differ
 from quorate.node.node import NativeNode
-from quorate.node.sightings import foundings_differ
 from quorate.store import KeyValue, Reader
 from quorate.store.views import Acquisition, Permit, SessionView
 

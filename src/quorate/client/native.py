@@ -43,7 +43,7 @@ from quorate.errors import (
     Unsupported,
 )
 from quorate.limits import VALUE_BYTES_MAX
-from quorate.node.membership import Manager
+from quorate.node.cluster.membership import Manager
 from quorate.store import Reader, _store, commands
 from quorate.store.views import Acquisition, Expiry, Limit, Permit, Result, ResultFlag, SessionEnd, SessionView, Status
 

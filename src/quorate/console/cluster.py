@@ -14,10 +14,10 @@ from quorate.aio import Client
 from quorate.app.admin.state import Document
 from quorate.console.display import HISTORY_SECONDS, chart, duration
 from quorate.errors import AccessDenied, QuorateError
-from quorate.node.history import history_alarms
-from quorate.node.lookout import WAITING, second_cluster_reports
-from quorate.node.lost_files import describe_loss
-from quorate.node.standing import describe_role, describe_waits, needed_members
+from quorate.node.cluster.split_brain import WAITING, second_cluster_reports
+from quorate.node.reports.lost_files import describe_loss
+from quorate.node.reports.rollbacks import history_alarms
+from quorate.node.reports.standing import describe_role, describe_waits, needed_members
 from quorate.store.views import Limit
 
 __all__ = ["Monitor", "Survey"]

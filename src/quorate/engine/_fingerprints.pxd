@@ -4,7 +4,7 @@ It has some bits of two random values, and zeros for one that the node does not 
 exists from the first election on, but histories forget it after many terms. The *origin* is never forgotten, but a cluster gets
 it only when all members have answered.
 
-Hellos, welcomes and news have it in the field for the Raft group, which earlier releases ignore. node/sightings.py reads it too.
+Hellos, welcomes and news have it in the field for the Raft group, which earlier releases ignore. node/cluster/split_brain_evidence.py reads it too.
 """
 
 from libc.stdint cimport uint32_t, uint64_t

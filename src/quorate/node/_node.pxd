@@ -40,7 +40,7 @@ cdef enum:
     TOKEN_SLOTS = 16             # + the slot of a connection in Peers.connections
     TOKEN_CLIENTS = 0x80000000   # + the slot of a client
 
-# peers.pxi: connections between members
+# transport/: connections between members
 
 cdef enum: # ConnectionState
     SLOT_FREE = 0
@@ -167,7 +167,7 @@ cdef cppclass Peers:
     const uint8_t *frame_payload
     uint32_t frame_length
 
-# foundings.pxi: two clusters stay apart
+# split_brain.pxi: two clusters stay apart
 
 cdef cppclass Foundings:
     uint8_t is_held                        # atomic: an empty node may not help to found a cluster
@@ -266,7 +266,7 @@ cdef cppclass Clients:
     vector[uint8_t] topology     # encoded; used again
     uint64_t[CLIENT_COUNTERS] counters
 
-# proposals.pxi: from requests to log entries, and from results to answers
+# proposals.pxi and apply.pxi: from requests to log entries, and from results to answers
 
 # Requests that went into the core as one event.
 cdef cppclass Batch:
@@ -806,18 +806,18 @@ cdef cppclass Loop:
     LoopThread thread             # loop*.pxi
     Stepping raft                 # loop*.pxi
     Disk disk                     # disk.pxi
-    Requests requests             # proposals.pxi, answers.pxi
-    Applied applied               # proposals.pxi
+    Requests requests             # proposals.pxi, apply.pxi, answers.pxi
+    Applied applied               # apply.pxi
     Queries queries               # queries.pxi, waiters.pxi, answers.pxi
     SessionExpiry expiry          # session_expiry.pxi
     KeyAges key_ages              # key_ages.pxi
     KeyExpiry key_expiry          # key_expiry.pxi
     FirstUse first_use            # first_use.pxi
     Processes processes           # processes.pxi
-    Foundings foundings           # foundings.pxi
+    Foundings foundings           # split_brain.pxi
     Members members               # member*.pxi, store_version.pxi
     Snapshots *snapshots          # snapshot*.pxi, rollbacks.pxi
-    Peers peers                   # peer*.pxi
+    Peers peers                   # connections.pxi, outgoing.pxi, handshake.pxi, incoming.pxi
     Clients clients               # client*.pxi
     Bulletin bulletin             # bulletin.pxi
     Shared shared                 # status.pxi

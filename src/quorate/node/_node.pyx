@@ -1,6 +1,6 @@
 # distutils: language = c++
 # distutils: sources = csrc/address.c csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/forest.c csrc/fork_delay.c csrc/frame.c csrc/identity.c csrc/lookup.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/process.c csrc/request.c csrc/rights.c csrc/secret.c csrc/tls.c csrc/tree.c csrc/xxh3.c
-"""A cluster member: one module, made of the files below. Start reading at loop.pxi.
+"""A cluster member: one module, made of the files below. Start reading at native/loop.pxi.
 
 ``_node.pxd`` has the state. One native thread owns it and runs the loop. It never takes the GIL while the node works, and never
 waits for a disk. Nothing here depends on how clients use their sessions.
@@ -252,9 +252,10 @@ from quorate.errors import (
     NotHappened,
     StorageError,
 )
-from quorate.node.history import outvoted_error
-from quorate.node.membership import Membership
+from quorate.node.cluster.membership import Membership
+from quorate.node.reports.rollbacks import outvoted_error
 from quorate.raft._raft import decode_configuration
+from quorate.storage import layout
 
 # The path of a command
 #
@@ -263,7 +264,7 @@ from quorate.raft._raft import decode_configuration
 #     both             take_requests ─► submit_batch ─► loop_step              proposals.pxi, loop.pxi
 #     disk, network    write_update, send_messages                             side by side
 #     durable          writes_completed ─► loop_step                           disk.pxi
-#     committed        apply_entries ─► answer_with                            proposals.pxi, answers.pxi
+#     committed        apply_entries ─► answer_with                            apply.pxi, answers.pxi
 
 # The files are layers: each one uses only those above it in this list. These three functions are the exceptions. Any
 # part may pass an event to the core, whose update then reaches all parts again.
@@ -272,47 +273,51 @@ from quorate.raft._raft import decode_configuration
 #     upward: send_messages       the messages that waited for a write
 #     upward: skip_to_snapshot    the requests and waiters that an installed snapshot has overtaken
 
-include "payload.pxi"           # numbers and texts in frames
-include "loop_state.pxi"        # ids, failures, and events for later
-include "answers.pxi"           # outcomes and results of requests
-include "bulletin.pxi"          # what the node's Python code tells others, and what they tell it
-include "disk.pxi"              # writes that wait for the log
-include "processes.pxi"         # sessions end when their process exits
+include "native/base/payload.pxi"                # numbers and texts in frames
+include "native/base/loop_state.pxi"             # ids, failures, and events for later
+include "native/base/answers.pxi"                # outcomes and results of requests
+include "native/base/bulletin.pxi"               # what the node's Python code tells others, and what they tell it
+include "native/base/disk.pxi"                   # writes that wait for the log
+include "native/base/processes.pxi"              # sessions end when their process exits
 
-include "resolver.pxi"          # finding the address of a member
-include "peer_connections.pxi"  # slots for the connections of members
-include "peers.pxi"             # members: connecting, sending
-include "foundings.pxi"         # two clusters with the same id stay apart
-include "peer_hello.pxi"        # the first frames of a connection, and proofs of a new secret
-include "peer_input.pxi"        # receiving
+include "native/transport/resolver.pxi"          # finding the address of a member
+include "native/transport/connections.pxi"       # slots for the connections of members
+include "native/transport/outgoing.pxi"          # connecting to members, and sending
+include "native/transport/split_brain.pxi"       # two clusters with the same id stay apart
+include "native/transport/handshake.pxi"         # the first frames of a connection, and proofs of a new secret
+include "native/transport/incoming.pxi"          # receiving from members
 
-include "session_expiry.pxi"    # renewals, and the end of sessions that are too late
-include "notes.pxi"             # small files beside the log and the snapshots
-include "snapshot_files.pxi"    # the two threads that write and read snapshots
-include "snapshots.pxi"         # when a snapshot is due, sent or installed
-include "rollbacks.pxi"         # a disk of the cluster went back in time
-include "status.pxi"            # status and statistics
+include "native/sessions/session_expiry.pxi"     # renewals, and the end of sessions that are too late
 
-include "topology.pxi"          # the message that names the leader and the members
-include "client_slots.pxi"      # slots for the connections of clients
-include "large_writes.pxi"      # a client with large values leaves time for others
-include "client_output.pxi"     # answers to clients, and the memory of unread ones
-include "rights.pxi"            # what a client may do
-include "clients.pxi"           # accepting clients, and receiving their requests
-include "backups.pxi"           # a snapshot that a client reads piece by piece
-include "client_digests.pxi"    # the hash of such a snapshot, at an index that the client chooses
-include "withdrawal.pxi"        # what a node still does when its files are lost
+include "native/snapshots/notes.pxi"             # small files beside the log and the snapshots
+include "native/snapshots/snapshot_files.pxi"    # the two threads that write and read snapshots
+include "native/snapshots/snapshots.pxi"         # when a snapshot is due, sent or installed
+include "native/snapshots/rollbacks.pxi"         # a disk of the cluster went back in time
 
-include "members.pxi"           # the members, according to the configuration in the log
-include "store_version.pxi"     # upgrades of the replicated store
-include "key_ages.pxi"          # how a time to live goes on over elections and restarts
-include "key_expiry.pxi"        # the end of keys whose time to live has passed
-include "member_changes.pxi"    # membership changes and leadership transfers
-include "first_use.pxi"         # the first write with a time to live raises the store version
-include "member_requests.pxi"   # how these requests reach the leader
+include "native/clients/status.pxi"              # status and statistics
+include "native/clients/topology.pxi"            # the message that names the leader and the members
+include "native/clients/client_slots.pxi"        # slots for the connections of clients
+include "native/clients/large_writes.pxi"        # a client with large values leaves time for others
+include "native/clients/client_output.pxi"       # answers to clients, and the memory of unread ones
+include "native/clients/rights.pxi"              # what a client may do
+include "native/clients/clients.pxi"             # accepting clients, and receiving their requests
+include "native/clients/backups.pxi"             # a snapshot that a client reads piece by piece
+include "native/clients/client_digests.pxi"      # the hash of such a snapshot, at an index that the client chooses
+include "native/clients/withdrawal.pxi"          # what a node still does when its files are lost
 
-include "waiters.pxi"           # requests that wait until the store changes
-include "queries.pxi"           # reads, watches and status, answered from the store
-include "proposals.pxi"         # from requests to log entries, and from results to answers
-include "loop.pxi"              # one turn: wait, receive, step, write, send, apply, answer
-include "node.pxi"              # the Python class for a node
+include "native/members/members.pxi"             # the members, according to the configuration in the log
+include "native/members/store_version.pxi"       # upgrades of the replicated store
+include "native/members/member_changes.pxi"      # membership changes and leadership transfers
+
+include "native/ttl/key_ages.pxi"                # how a time to live goes on over elections and restarts
+include "native/ttl/key_expiry.pxi"              # the end of keys whose time to live has passed
+include "native/ttl/first_use.pxi"               # the first write with a time to live raises the store version
+
+include "native/requests/member_requests.pxi"    # how requests about members reach the leader
+include "native/requests/waiters.pxi"            # requests that wait until the store changes
+include "native/requests/queries.pxi"            # reads, watches and status, answered from the store
+include "native/requests/proposals.pxi"          # from requests to log entries
+include "native/requests/apply.pxi"              # from committed entries to the store, and to answers
+
+include "native/loop.pxi"                        # one turn: wait, receive, step, write, send, apply, answer
+include "native/node.pxi"                        # the Python class for a node

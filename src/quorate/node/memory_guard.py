@@ -21,9 +21,9 @@ from quorate._inherited import DaemonThread
 from quorate._system import release_free_memory
 from quorate.errors import QuorateError
 from quorate.node.autopilot.documents import from_json, to_json
+from quorate.node.cluster.own_keys import replace_own_key
 from quorate.node.memory import MIB, RESERVE_BYTES
 from quorate.node.node import NativeNode
-from quorate.node.own_keys import replace_own_key
 from quorate.store import commands
 from quorate.store.views import Limit, Status
 

@@ -29,12 +29,10 @@ from quorate.engine.slot import Turn
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, NotHappened, NotLeader, QuorateError
 from quorate.limits import MEMBERS_MAX, NODE_NAME_MAX
 from quorate.node import _node
-from quorate.node.bulletin import Bulletin
-from quorate.node.copies import check_copy
-from quorate.node.joining import learn
-from quorate.node.lookout import Lookout, Placement
-from quorate.node.lost_files import LossReporter
-from quorate.node.membership import (
+from quorate.node.cluster.bulletin import Bulletin
+from quorate.node.cluster.copies import check_copy
+from quorate.node.cluster.joining import learn
+from quorate.node.cluster.membership import (
     RANDOM_IDS,
     REQUEST_TRANSFER,
     Manager,
@@ -44,11 +42,13 @@ from quorate.node.membership import (
     member_id,
     read_status,
 )
+from quorate.node.cluster.own_name import is_own_name, wait_for_name
+from quorate.node.cluster.split_brain import Placement, SplitBrainGuard
+from quorate.node.cluster.unused_directory import is_unused, reset_unused
 from quorate.node.memory import MemoryBudget, describe_shortage
-from quorate.node.own_name import is_own_name, wait_for_name
-from quorate.node.unused_directory import is_unused, reset_unused
-from quorate.node.warnings import WarningLog
-from quorate.storage import Faults, Storage
+from quorate.node.reports.lost_files import LossReporter
+from quorate.node.reports.warnings import WarningLog
+from quorate.storage import Faults, Storage, layout
 from quorate.storage.descriptors import open_notifier, socket_above_standard
 from quorate.storage.directory import Identity
 from quorate.store import Reader
@@ -90,7 +90,7 @@ class NativeNode:
     * ``secret``: the file with the secret of the cluster (None: that of QUORATE_SECRET). Every connection must prove
       it, and is encrypted. ``insecure`` allows connections without it, and, if there is no secret, an address that
       other hosts can reach.
-    * ``lookout``: asks the other members before this node founds a cluster, and reports a second one.
+    * ``split_brain_guard``: asks the other members before this node founds a cluster, and reports a second one.
     * ``memory``: the budget of a node that has a memory limit to itself. It joins no cluster that is too large.
     * ``faults``: makes the disk fail, for tests.
 
@@ -123,7 +123,7 @@ class NativeNode:
         secret: str | os.PathLike[str] | None = None,
         max_clients: int = 4096,
         segment_bytes: int | None = None,
-        lookout: Lookout | None = None,
+        split_brain_guard: SplitBrainGuard | None = None,
         memory: MemoryBudget | None = None,
         faults: Faults | None = None,
     ) -> None:
@@ -181,7 +181,7 @@ class NativeNode:
         self._max_clients = max_clients
         self._segment_bytes = segment_bytes
         self._faults = faults
-        self.lookout: Final = lookout
+        self.split_brain_guard: Final = split_brain_guard
         self.memory: Final = memory
         self._listen = listen
         self._resolved: Address | None = None  # what wait_for_own_name() has found, for the next start
@@ -254,8 +254,8 @@ class NativeNode:
             is_copy = self._listen_address and check_copy(
                 stored, self.id, self._address_as_copy(), self._listen_address, self._secret
             )
-            if self.lookout is not None and self._listen_address:
-                self.lookout.begin(run, self._placement(), self.bulletin)
+            if self.split_brain_guard is not None and self._listen_address:
+                self.split_brain_guard.begin(run, self._placement(), self.bulletin)
             run.start(self.name)
             if is_copy:  # clients would otherwise be redirected to the original
                 self.change_address(self.id, self.address, timeout=60.0)
@@ -362,7 +362,7 @@ class NativeNode:
         return sorted(self.first_members) if is_founder else [], endpoints
 
     def _is_old(self) -> bool:
-        return self.data_dir is not None and os.path.exists(os.path.join(self.data_dir, "IDENTITY"))
+        return self.data_dir is not None and os.path.exists(os.path.join(self.data_dir, layout.IDENTITY))
 
     def _listener(self) -> socket.socket:
         may_listen = self._insecure or self._secret is not None
@@ -415,8 +415,8 @@ class NativeNode:
         """
         self._stops += 1
         with self._turn.taken():
-            if self.lookout is not None:
-                self.lookout.end()
+            if self.split_brain_guard is not None:
+                self.split_brain_guard.end()
             if self._warnings is not None:
                 self._warnings.end()
             if self._run is not None:
@@ -568,8 +568,8 @@ class NativeNode:
     ) -> MemberStatus:
         """Add a member, which is started with ``join=``. Returns when it has caught up and votes.
 
-        See :class:`~quorate.node.membership.Manager` for this method and the next ones. Each can be called on any
-        member, and again after an error.
+        See :class:`~quorate.node.cluster.membership.Manager` for this method and the next ones. Each can be called
+        on any member, and again after an error.
         """
         check_switch("promote", promote)
         return self._manager().add(name, address, id=id, promote=promote, timeout=_seconds(timeout))

@@ -1,4 +1,4 @@
-"""The write-ahead log and snapshots: the only package that writes files of a data directory.
+"""The write-ahead log and snapshots: the files of a data directory, all of which `layout.py` lists.
 
 Of Raft it uses only terms, indexes and votes. It depends on no socket and not on the replicated store.
 """

@@ -25,6 +25,7 @@ from posix.stat cimport fstat, stat, struct_stat
 from posix.unistd cimport dup2
 
 from quorate.errors import InvalidArgument, NodeFailed, Overloaded, StorageError
+from quorate.storage import layout
 from quorate.storage.meta import SnapshotMeta
 
 include "io.pxi"        # every system call on a file, and faults for tests

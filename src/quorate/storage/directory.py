@@ -1,12 +1,4 @@
-"""A data directory: its layout, its identity, and the lock that lets one process open it at a time::
-
-LOCK         locked with flock by the process that has the directory open
-IDENTITY     format, cluster, node, incarnation; the last file of a new directory
-log/         segments (16-digit sequence number), and `reserve`, the next one
-snapshots/   finished snapshots, and `.part` files of unfinished ones
-PEERS        what a node with the setting `peers` has promised or learned
-SHARE        locked with flock by the process that runs a shared node
-socket       through which the other processes use that node
+"""A data directory: its identity, and the lock that lets one process open it at a time. `layout.py` lists its files.
 
 The directory itself is locked too, because people delete lock files that look stale.
 """
@@ -29,6 +21,7 @@ from quorate._paths import real_directory
 from quorate._system import lock_directory
 from quorate.errors import ConfigError, InvalidArgument, StorageError
 from quorate.limits import NODE_NAME_MAX
+from quorate.storage import layout
 from quorate.storage._storage import Faults, checksum, sync_directory, write_file
 from quorate.storage.descriptors import above_standard
 
@@ -97,7 +90,7 @@ class Identity:
         """
         if path is None:
             return None
-        file = Path(path) / "IDENTITY"
+        file = Path(path) / layout.IDENTITY
         try:
             content = file.read_bytes()
         except (FileNotFoundError, NotADirectoryError):
@@ -188,7 +181,7 @@ class DataDirectory:
             self._refuse_foreign()
         try:
             self._take_lock(create)
-            identity_path = self.path / "IDENTITY"
+            identity_path = self.path / layout.IDENTITY
             self.committed = identity_path.exists()
             """Whether the directory is complete. Without IDENTITY its first start was interrupted, and begins again."""
             if self.committed:
@@ -205,7 +198,7 @@ class DataDirectory:
                 raise InvalidArgument(f"cannot create {self.path} without the id of its node: pass node=")
             else:
                 self.identity = Identity.new(cluster=cluster, node=node, name=name or "")
-                for part in ("log", "snapshots"):
+                for part in (layout.LOG, layout.SNAPSHOTS):
                     (self.path / part).mkdir(mode=PRIVATE, exist_ok=True)
                 sync_directory(str(self.path), faults)
                 for folder in created:
@@ -217,9 +210,7 @@ class DataDirectory:
     def _refuse_foreign(self) -> None:
         """Refuse a directory with files of other programs, because the path is probably wrong."""
         names = {path.name for path in self.path.iterdir()}
-        # After a power failure during the first start, IDENTITY and LOCK may be missing beside these.
-        ours = {"lost+found", "log", "snapshots", "IDENTITY.new", "PEERS", "SHARE", "socket"}
-        if "IDENTITY" in names or "LOCK" in names or not names - ours:
+        if layout.IDENTITY in names or layout.LOCK in names or names <= {"lost+found", *layout.FIRST_FILES}:
             return
         raise ConfigError(
             f"cannot use {self.path} as data directory: it is not empty, and has no data of Quorate (but "
@@ -227,8 +218,8 @@ class DataDirectory:
         )
 
     def _take_lock(self, create: bool) -> None:
-        path = self.path / "LOCK"
-        if not create and not path.exists() and not (self.path / "IDENTITY").exists():
+        path = self.path / layout.LOCK
+        if not create and not path.exists() and not (self.path / layout.IDENTITY).exists():
             raise StorageError("not a data directory: LOCK is missing", file=str(path))
         _open_locks.add(self)
         self._root = above_standard(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
@@ -257,7 +248,7 @@ class DataDirectory:
             )
         holder = ""
         with contextlib.suppress(OSError):
-            holder = (self.path / "LOCK").read_bytes()[:200].decode(errors="replace").strip()
+            holder = (self.path / layout.LOCK).read_bytes()[:200].decode(errors="replace").strip()
         return ConfigError(
             f"the data directory {self.path} is open in another process"
             + (f" ({holder})" if holder else "")
@@ -275,7 +266,7 @@ class DataDirectory:
                 shown = [value.hex() if isinstance(value, bytes) else repr(value) for value in (actual, expected)]
                 raise StorageError(
                     f"the directory belongs to {kind} {shown[0]}, not {shown[1]}",
-                    file=str(self.path / "IDENTITY"),
+                    file=str(self.path / layout.IDENTITY),
                     advice="Start each node with its own name and directory. Do not empty the directory: a member that "
                     "loses its data has to be removed from its cluster and added again",
                 )
@@ -283,12 +274,12 @@ class DataDirectory:
     @property
     def log_path(self) -> str:
         """Path of the segments."""
-        return str(self.path / "log")
+        return str(self.path / layout.LOG)
 
     @property
     def snapshot_path(self) -> str:
         """Path of the snapshots."""
-        return str(self.path / "snapshots")
+        return str(self.path / layout.SNAPSHOTS)
 
     @property
     def descriptors(self) -> tuple[int, int]:
@@ -297,7 +288,7 @@ class DataDirectory:
 
     def commit(self) -> None:
         """Write IDENTITY. From now on the directory is complete, and a missing log is an error."""
-        write_file(str(self.path / "IDENTITY"), self.identity.encode(), self.faults)
+        write_file(str(self.path / layout.IDENTITY), self.identity.encode(), self.faults)
         self.committed = True
 
     def replace_identity(self, identity: Identity) -> None:

@@ -390,7 +390,7 @@ cdef int open_files(Log log, uint64_t segment_bytes, progress) except -1:
 cdef int discard_interrupted_start(Log log, Replayed replayed) except -1:
     """Delete the segment of an interrupted first start: there is no IDENTITY, and no node has written anything."""
     if len(replayed.segments) > 1 or replayed.last != (0, 0) or replayed.hard_state != (0, 0, 0):
-        raise StorageError("IDENTITY is missing, and the log is not empty", file=str(log.directory.path / "IDENTITY"),
+        raise StorageError("IDENTITY is missing, and the log is not empty", file=str(log.directory.path / layout.IDENTITY),
                            advice="Restore the file from a backup: it says to which node the data belongs")
     remove_file(replayed.segments[0][0], log.faults)
     log.report.append("the first start was interrupted, and begins again")

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from quorate._system import exchange_names
 from quorate.errors import ConfigError, InvalidArgument, StorageError
+from quorate.storage import layout
 from quorate.storage._storage import Log, Replayed, open_reader, replay, sync_directory
 from quorate.storage.directory import DataDirectory, Identity
 from quorate.storage.meta import SnapshotMeta
@@ -128,19 +129,21 @@ def check_directory(path: str | os.PathLike[str], *, progress: Callable[[int, in
     """
     check = Check(str(path))
     where = Path(os.path.abspath(path))
-    if not (where / "log").is_dir():
+    if not (where / layout.LOG).is_dir():
         raise ConfigError(f"{where} is not a data directory: it has no folder log")
     if irregular := _irregular(where):
         advice = "Move it away: a data directory has only regular files"
         check._problem(StorageError("not a regular file", file=str(irregular), advice=advice))
         return check
     names = []
-    if (where / "snapshots").is_dir():
-        names = sorted(name for name in os.listdir(where / "snapshots") if name.endswith(".snap"))
+    if (where / layout.SNAPSHOTS).is_dir():
+        names = sorted(name for name in os.listdir(where / layout.SNAPSHOTS) if name.endswith(".snap"))
     else:
         advice = "Restore the folder from a copy, or remove this node and add it again with an empty directory"
-        check._problem(StorageError("the folder of snapshots is missing", file=str(where / "snapshots"), advice=advice))
-    segments = len([name for name in os.listdir(where / "log") if name.endswith(".log")])
+        check._problem(
+            StorageError("the folder of snapshots is missing", file=str(where / layout.SNAPSHOTS), advice=advice)
+        )
+    segments = len([name for name in os.listdir(where / layout.LOG) if name.endswith(".log")])
     whole = segments + len(names)
 
     def step(done: int) -> None:
@@ -155,13 +158,13 @@ def check_directory(path: str | os.PathLike[str], *, progress: Callable[[int, in
         except StorageError as error:
             check._problem(error)
         try:
-            log = replay(str(where / "log"), progress=lambda done, _: step(done))
+            log = replay(str(where / layout.LOG), progress=lambda done, _: step(done))
         except StorageError as error:
             check._problem(error)
         else:
             _describe(check, log)
         for number, name in enumerate(names):
-            file = str(where / "snapshots" / name)
+            file = str(where / layout.SNAPSHOTS / name)
             try:
                 with open_reader(file) as reader:
                     reader.prove()
@@ -188,7 +191,7 @@ def check_directory(path: str | os.PathLike[str], *, progress: Callable[[int, in
         check._problem(
             StorageError(
                 f"the log begins after entry {check.base[1]}, and no undamaged snapshot reaches so far",
-                file=str(where / "snapshots"),
+                file=str(where / layout.SNAPSHOTS),
                 advice="Restore the newest snapshot file from a copy; or remove this node and add it again",
             )
         )
@@ -197,7 +200,7 @@ def check_directory(path: str | os.PathLike[str], *, progress: Callable[[int, in
 
 def _irregular(where: Path) -> Path | None:
     """Return a pipe, device or socket in the directory, or None. Opening one could wait forever."""
-    for folder in (where, where / "log", where / "snapshots"):
+    for folder in (where, where / layout.LOG, where / layout.SNAPSHOTS):
         for path in sorted(folder.iterdir()) if folder.is_dir() else ():
             mode = path.lstat().st_mode
             if not stat.S_ISREG(mode) and not stat.S_ISDIR(mode) and not (stat.S_ISLNK(mode) and path.is_file()):
@@ -413,7 +416,7 @@ def _put_aside(old: Path, fresh: Path) -> None:
     """Remove the remains of an earlier recovery. A complete directory is kept: it may be the old one."""
     if not fresh.exists():
         return
-    identity = fresh / "IDENTITY"
+    identity = fresh / layout.IDENTITY
     if identity.exists():
         os.rename(fresh, _kept(old, Identity.decode(identity.read_bytes(), file=str(identity))))
     else:
@@ -427,11 +430,11 @@ def _exchange_content(volume: Path, fresh: Path, kept: Path) -> None:
     belongs to another cluster. The call can be repeated after a crash.
     """
     kept.mkdir(exist_ok=True)
-    if (fresh / "IDENTITY").exists():
-        shutil.copy2(volume / "IDENTITY", kept / "IDENTITY")
+    if (fresh / layout.IDENTITY).exists():
+        shutil.copy2(volume / layout.IDENTITY, kept / layout.IDENTITY)
         sync_directory(str(kept))
-        os.rename(fresh / "IDENTITY", volume / "IDENTITY")
-    for name in ("log", "snapshots"):
+        os.rename(fresh / layout.IDENTITY, volume / layout.IDENTITY)
+    for name in (layout.LOG, layout.SNAPSHOTS):
         if (fresh / name).exists():
             if (volume / name).exists():
                 os.rename(volume / name, kept / name)
@@ -439,7 +442,7 @@ def _exchange_content(volume: Path, fresh: Path, kept: Path) -> None:
     for folder in (kept, volume):
         sync_directory(str(folder))
     shutil.rmtree(fresh)
-    (kept / "LOCK").touch()
+    (kept / layout.LOCK).touch()
 
 
 def _finish_recovery(old: Path, fresh: Path) -> NewCluster:
@@ -516,7 +519,7 @@ def recover(
     fresh = old / _RECOVERING if is_volume else old.with_name(f"{old.name}.recovering")
     if is_volume and fresh.exists() and (finished := _finish_in_volume(old, fresh)):
         return finished
-    if not old.exists() and (fresh / "IDENTITY").exists():
+    if not old.exists() and (fresh / layout.IDENTITY).exists():
         return _finish_recovery(old, fresh)
     with Storage(old, create=False) as storage:
         old_identity = storage.identity

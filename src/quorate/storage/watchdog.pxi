@@ -292,10 +292,10 @@ cdef int wal_watch(Wal *wal, object directory, const string &snapshot_path) exce
     cdef Watchdog *dog = &wal.watchdog
     cdef int result
     dog.root = os.fsencode(directory.path)
-    dog.lock_path = os.fsencode(directory.path / "LOCK")
+    dog.lock_path = os.fsencode(directory.path / layout.LOCK)
     dog.root_fd, dog.lock_fd = directory.descriptors
     dog.holder = directory.holder
-    dog.constant_files.push_back(describe_path(os.fsencode(directory.path / "IDENTITY")))
+    dog.constant_files.push_back(describe_path(os.fsencode(directory.path / layout.IDENTITY)))
     dog.constant_files.push_back(describe_file(os.fsencode(directory.snapshot_path), -1))
     dog.snapshot = describe_path(snapshot_path)
     dog.samples.reserve(SAMPLES_MAX)

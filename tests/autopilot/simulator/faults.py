@@ -8,7 +8,7 @@ from autopilot.simulator.clock import Script
 from autopilot.simulator.machines import Machine
 from autopilot.simulator.replica import UNANSWERED_SECONDS
 from autopilot.simulator.world import World
-from quorate.node.membership import REMOVE
+from quorate.node.cluster.membership import REMOVE
 
 
 def _duration(world: World) -> float:

@@ -13,7 +13,7 @@ from autopilot.simulator.machines import Disk, Network
 from quorate import raft
 from quorate.node.autopilot.documents import Card, Record
 from quorate.node.autopilot.policy import Decision
-from quorate.node.membership import DEMOTE, PROMOTE, REMOVE
+from quorate.node.cluster.membership import DEMOTE, PROMOTE, REMOVE
 
 if TYPE_CHECKING:
     from autopilot.simulator.process import Process

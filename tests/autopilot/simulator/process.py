@@ -10,12 +10,12 @@ from autopilot.simulator.clock import Script
 from autopilot.simulator.machines import Disk, Machine
 from autopilot.simulator.replica import Replica, RosterWrite
 from quorate import raft
-from quorate.node.autopilot import founding
+from quorate.node.autopilot import bootstrap
 from quorate.node.autopilot.documents import Card, Founder, Message, Record
 from quorate.node.autopilot.host import View
 from quorate.node.autopilot.pilot import Phase, Pilot
 from quorate.node.autopilot.policy import Decision
-from quorate.node.membership import Membership
+from quorate.node.cluster.membership import Membership
 
 if TYPE_CHECKING:
     from autopilot.simulator.world import World
@@ -124,7 +124,7 @@ class Process:
 
     def _resolved(self, peers: list[str]) -> None:
         self.peers = peers
-        self.pilot.survey.resolved(peers, () if peers else self.settings.peers, self.machine.address, self.clock.now)
+        self.pilot.discovery.resolved(peers, () if peers else self.settings.peers, self.machine.address, self.clock.now)
         self.notify()
 
     def ask(self, address: str, knock: Message) -> None:
@@ -140,7 +140,7 @@ class Process:
 
     def _answered(self, address: str, card: Card | None) -> None:
         self.answered_by[address] = card.id if card else 0
-        self.pilot.survey.answered(address, card, "" if card else "no answer", self.clock.now)
+        self.pilot.discovery.answered(address, card, "" if card else "no answer", self.clock.now)
         self.notify()
 
     def save(self, record: Record) -> None:
@@ -149,7 +149,7 @@ class Process:
         self.world.laws.saved(self, record)
         self.machine.disk.record = record
         if not self.replica:
-            self.machine.disk.founders = founding.first_voters(record)
+            self.machine.disk.founders = bootstrap.first_voters(record)
         self._risk_power_failure()
 
     def _risk_power_failure(self) -> None:
@@ -167,7 +167,7 @@ class Process:
 
     def restart(self, record: Record) -> None:
         machine, old = self.machine, self.machine.disk
-        disk = Disk(record._replace(abandons="", recovers=False, has_log=True), founding.first_voters(record))
+        disk = Disk(record._replace(abandons="", recovers=False, has_log=True), bootstrap.first_voters(record))
         if record.recovers:
             cluster, predecessors = self.world.random.randbytes(16).hex(), (*record.predecessors, record.cluster)
             disk.record = disk.record._replace(cluster=cluster, predecessors=predecessors, accepted=None)

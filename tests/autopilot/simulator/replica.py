@@ -1,6 +1,6 @@
 """The real Raft core, inside a model of the node.
 
-The model follows peer_hello.pxi for connections, members.pxi for the table of peers and the standing, and
+The model follows handshake.pxi for connections, members.pxi for the table of peers and the standing, and
 member_changes.pxi for changes. It does not refuse a change that costs the majority: the policy must not ask for one.
 """
 
@@ -14,7 +14,7 @@ from autopilot.simulator.machines import Machine
 from quorate import raft
 from quorate.node.autopilot.documents import Roster
 from quorate.node.autopilot.host import View
-from quorate.node.membership import ADD, DEMOTE, MOVE, PROMOTE, Membership, MemberStatus
+from quorate.node.cluster.membership import ADD, DEMOTE, MOVE, PROMOTE, Membership, MemberStatus
 
 if TYPE_CHECKING:
     from autopilot.simulator.world import World

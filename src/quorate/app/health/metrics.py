@@ -30,7 +30,7 @@ from quorate.app.health.status import STATUSES, QueueLoad, Report
 from quorate.app.model.extensions import Observer, outcome_of
 from quorate.app.runtime.host import Host
 from quorate.errors import ConfigError
-from quorate.node.metrics import MISSING
+from quorate.node.reports.metrics import MISSING
 
 __all__ = ["BUCKETS", "CallStatistics", "Histogram", "MetricsFile", "Source", "add_to_registry", "merge_processes"]
 

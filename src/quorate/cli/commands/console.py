@@ -90,7 +90,7 @@ def console(
 
 def _probes(address: str | None, has_started: threading.Event) -> contextlib.AbstractContextManager[object]:
     """Return the server for ``--http``. The console stays ready in a later outage, because its pages explain it."""
-    from quorate.node.health import Health
+    from quorate.node.reports.health import Health
 
     def ready(timeout: float) -> None:
         if not has_started.is_set():

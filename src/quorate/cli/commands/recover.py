@@ -48,7 +48,7 @@ def recover(directory: Path | None, url: str | None, force: bool, yes: bool, tim
 
 
 def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
-    from quorate.node.new_cluster import fold, sole_voter
+    from quorate.node.cluster.restore import fold, sole_voter
 
     if not (yes or as_json):
         click.confirm(

@@ -59,7 +59,7 @@ def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: f
     rights. The backup of a directory has every entry that its node knew to be committed. If a running member has
     lost its files, the backup needs no quorum.
     """
-    from quorate.node.new_cluster import fold
+    from quorate.node.cluster.restore import fold
 
     has_url = ctx.get_parameter_source("url") is click.core.ParameterSource.COMMANDLINE
     paths = tuple(map(expand_home, paths))
@@ -140,7 +140,7 @@ def restore(
     tokens continue above those of the old cluster, and of every earlier restore.
     """
     from quorate.cli.data.offline import warn_of_fixed_gap
-    from quorate.node.new_cluster import first_configuration, fold
+    from quorate.node.cluster.restore import first_configuration, fold
 
     node, voters = assign_ids(name, node, words(members or ""))
     try:

@@ -20,11 +20,11 @@ from quorate.cli.output.tables import console, fitted
 from quorate.client.urls import parse_url
 from quorate.engine.secret import secret_of
 from quorate.errors import NoQuorum, Unsupported
-from quorate.node.history import history_alarms, past_rollbacks
-from quorate.node.lookout import WAITING, second_cluster_reports
-from quorate.node.lost_files import describe_loss
-from quorate.node.metrics import metrics_text
-from quorate.node.standing import PAUSED, describe_role, describe_waits, is_policy_paused, needed_members
+from quorate.node.cluster.split_brain import WAITING, second_cluster_reports
+from quorate.node.reports.lost_files import describe_loss
+from quorate.node.reports.metrics import metrics_text
+from quorate.node.reports.rollbacks import history_alarms, past_rollbacks
+from quorate.node.reports.standing import PAUSED, describe_role, describe_waits, is_policy_paused, needed_members
 
 __all__ = ["query_members", "status"]
 

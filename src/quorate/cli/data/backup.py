@@ -1,6 +1,6 @@
 """Backs up a running cluster: chooses a member, reads its snapshot in chunks, and writes a snapshot file.
 
-The file has the format of an offline backup. `node/backups.pxi` is the server side.
+The file has the format of an offline backup. `node/native/clients/backups.pxi` is the server side.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from quorate.errors import (
     Rejected,
     Unsupported,
 )
-from quorate.node.membership import OWN_VIEW, Membership
+from quorate.node.cluster.membership import OWN_VIEW, Membership
 from quorate.storage.directory import DataDirectory
 from quorate.storage.meta import SnapshotMeta
 from quorate.storage.snapshots import Snapshots

@@ -1,4 +1,6 @@
-"""Compares the stores of running members by their digests at one index. `node/client_digests.pxi` is the server side.
+"""Compares the stores of running members by their digests at one index.
+
+`node/native/clients/client_digests.pxi` is the server side.
 
 A member can hash only a version that it has not left behind yet. So each attempt names an index ahead of all members.
 The distance grows if a member gets there before the request, and falls back to 0 if the writes stop before that index.

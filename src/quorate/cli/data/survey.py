@@ -15,11 +15,11 @@ from quorate.engine.addresses import Address, parse_address
 from quorate.engine.messages import Kind, decode_status
 from quorate.engine.secret import secret_of
 from quorate.errors import QuorateError
-from quorate.node.bulletin import read_bulletin
-from quorate.node.joining import TurnedAway, ask_one
-from quorate.node.lookout import OTHER_CLUSTER, WAITING
-from quorate.node.membership import OWN_VIEW, Membership, MemberStatus
-from quorate.node.sightings import Sighting, describe_clusters
+from quorate.node.cluster.bulletin import read_bulletin
+from quorate.node.cluster.joining import TurnedAway, ask_one
+from quorate.node.cluster.membership import OWN_VIEW, Membership, MemberStatus
+from quorate.node.cluster.split_brain import OTHER_CLUSTER, WAITING
+from quorate.node.cluster.split_brain_evidence import Sighting, describe_clusters
 
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret

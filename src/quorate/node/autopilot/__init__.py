@@ -8,8 +8,8 @@ These files have no clock, socket, disk or thread, and run unchanged in the simu
     settings.py    the settings, and their checks
     documents.py   the card, the record in a node's directory, and the roster in the store
     host.py        what the other files need from a node
-    survey.py      whose cards to read, and what they said
-    founding.py    how empty nodes agree on one new cluster
+    discovery.py   whose cards to read, and what they said
+    bootstrap.py   how empty nodes agree on one new cluster
     policy.py      the next change of the members, as a function of their health
     governor.py    the leader's part: it measures that health, and carries the change out
     recovery.py    when a survivor may begin a new cluster

@@ -11,7 +11,7 @@ import types
 import typing
 from typing import Any, Final, NamedTuple, TypeVar
 
-from quorate.node.membership import RANDOM_IDS
+from quorate.node.cluster.membership import RANDOM_IDS
 
 __all__ = [
     "FORMAT",

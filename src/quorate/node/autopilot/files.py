@@ -14,28 +14,26 @@ from typing import Final
 from quorate.errors import StorageError
 from quorate.node.autopilot.documents import FORMAT, Record, from_json, to_json
 from quorate.node.autopilot.pilot import new_record
-from quorate.node.new_cluster import fold, sole_voter
+from quorate.node.cluster.restore import fold, sole_voter
+from quorate.storage import layout
 from quorate.storage._storage import checksum, replay, sync_directory, write_file
 from quorate.storage.directory import DataDirectory, Identity
 from quorate.storage.offline import abandon_recovery, clock_index, is_recovering, recover
 
 __all__ = ["finish_recovery", "load_record", "prepare", "save_record"]
 
-NAME: Final = "PEERS"
 PREDECESSORS_MAX: Final = 64
-CLUSTER_FILES: Final = ("log", "snapshots", "HISTORY", "ACKNOWLEDGED", "OUTVOTED", "AGES", "WAITING", "IDENTITY")
-"""What belongs to one cluster, in the order in which it is moved aside. The node moves them while IDENTITY is there."""
 
 
 def save_record(directory: Path, record: Record) -> None:
     """Replace the record durably: one line of JSON, and one with its checksum."""
     line = json.dumps(to_json(record)).encode()
-    write_file(str(directory / NAME), b"%s\ncrc32c %08x\n" % (line, checksum(line)))
+    write_file(str(directory / layout.PEERS), b"%s\ncrc32c %08x\n" % (line, checksum(line)))
 
 
 def load_record(directory: Path) -> Record | None:
     """Return the record of a directory, or None if it has none. Raises StorageError if the file cannot be used."""
-    file = directory / NAME
+    file = directory / layout.PEERS
     try:
         line, _, last_line = file.read_bytes().partition(b"\n")
     except (FileNotFoundError, NotADirectoryError):
@@ -110,9 +108,9 @@ def _fits(record: Record | None, identity: Identity) -> bool:
 
 def _move_aside(path: Path, identity: Identity) -> None:
     """Move the files of a cluster into a folder that is a data directory of its own. Only a person deletes it."""
-    kept = path / f"left-{identity.incarnation:016x}"
+    kept = path / f"{layout.LEFT_PREFIX}{identity.incarnation:016x}"
     kept.mkdir(exist_ok=True)
-    for name in CLUSTER_FILES:
+    for name in layout.CLUSTER_FILES:
         if (path / name).exists():
             os.rename(path / name, kept / name)
             sync_directory(str(kept))

@@ -12,11 +12,11 @@ from typing import Final, final
 
 from quorate.limits import MEMBERS_MAX
 from quorate.node.autopilot import policy
+from quorate.node.autopilot.discovery import CALM_SECONDS, EAGER_SECONDS, Discovery
 from quorate.node.autopilot.documents import Card
 from quorate.node.autopilot.host import Host, View
 from quorate.node.autopilot.settings import Settings
-from quorate.node.autopilot.survey import CALM_SECONDS, EAGER_SECONDS, Survey
-from quorate.node.membership import MemberStatus
+from quorate.node.cluster.membership import MemberStatus
 
 __all__ = ["FRESH_SECONDS", "Governor"]
 
@@ -45,12 +45,12 @@ class _Attendance:
 class Governor:
     """Changes the members while this node leads ``term``."""
 
-    def __init__(self, settings: Settings, host: Host, survey: Survey, term: int, now: float) -> None:
+    def __init__(self, settings: Settings, host: Host, discovery: Discovery, term: int, now: float) -> None:
         self.term: Final = term
         self.is_paused = False
         self.spares: tuple[int, ...] = ()
         self.refused: tuple[tuple[int, str], ...] = ()
-        self._settings, self._host, self._survey = settings, host, survey
+        self._settings, self._host, self._discovery = settings, host, discovery
         self._elected_at = now
         self._cards: dict[int, Card] = {}
         self._attendance: dict[int, _Attendance] = {}
@@ -74,22 +74,22 @@ class Governor:
         is_vote_due = not self.is_paused and policy.is_vote_due(situation)
         self.spares = () if is_vote_due else tuple(learner.id for learner in learners if learner.is_caught_up)
         if is_vote_due:
-            self._survey.ask((learner.address for learner in learners), now, FRESH_SECONDS / 2)
+            self._discovery.ask((learner.address for learner in learners), now, FRESH_SECONDS / 2)
         decision = policy.decide(situation)
         if decision is None:
             is_waiting = is_vote_due or self.refused or len(self.spares) < len(learners)
-            return self._survey.pace(now) if is_waiting or now - self._elected_at < FRESH_SECONDS else CHECK_SECONDS
+            return self._discovery.pace(now) if is_waiting or now - self._elected_at < FRESH_SECONDS else CHECK_SECONDS
         last, last_at = self._last_decision
-        if decision == last and now - last_at < self._survey.pace(now):  # it has failed
-            return self._survey.pace(now)
+        if decision == last and now - last_at < self._discovery.pace(now):  # it has failed
+            return self._discovery.pace(now)
         self._last_decision = decision, now
         self._host.carry_out(decision, view)
         return 0.0
 
     def _has_tried(self, addresses: list[str]) -> bool:
         """Return whether an attempt to read a card has ended in this term at each of these addresses."""
-        others = set(addresses) - {"", self._survey.own_address}
-        return all(self._survey.age(address, self._elected_at) <= 0 for address in others)
+        others = set(addresses) - {"", self._discovery.own_address}
+        return all(self._discovery.age(address, self._elected_at) <= 0 for address in others)
 
     def _note_holdouts(self, names: list[str], now: float) -> None:
         self.is_paused = bool(names)
@@ -115,7 +115,7 @@ class Governor:
                 card
                 for id, card in cards.items()
                 if id not in members and card.size and not card.is_leaving
-                if self._survey.age(card.address, now) < policy.NAMESAKE_SECONDS
+                if self._discovery.age(card.address, now) < policy.NAMESAKE_SECONDS
             ],
             roster=view.roster,
             replace_after=self._settings.replace_after,
@@ -125,25 +125,25 @@ class Governor:
 
     def _read_cards(self, own: Card, members: dict[int, MemberStatus], now: float) -> dict[int, Card]:
         """Return this term's cards by id. An announced address counts only once the node has answered there."""
-        survey = self._survey
-        read = [item for item in survey.cards(self._elected_at) if item[1].cluster == own.cluster]
+        discovery = self._discovery
+        read = [item for item in discovery.cards(self._elected_at) if item[1].cluster == own.cluster]
         announced = [card.address for address, card in read if address != card.address]
-        addresses = [*survey.peers, *(member.address for member in members.values()), *announced]
-        survey.ask(addresses, now, CALM_SECONDS)
-        survey.ask([address for address in addresses if survey.age(address, self._elected_at) > 0], now, 0.0)
+        addresses = [*discovery.peers, *(member.address for member in members.values()), *announced]
+        discovery.ask(addresses, now, CALM_SECONDS)
+        discovery.ask([address for address in addresses if discovery.age(address, self._elected_at) > 0], now, 0.0)
         cards: dict[int, Card] = {}
         for address, card in read:
             member = members.get(card.id)
             if member is not None and address != member.address:
                 # As long as the member answers at its recorded address, it has not moved, and this is a copy of it.
-                resident = survey.card_at(member.address)
+                resident = discovery.card_at(member.address)
                 if resident is not None and resident.id == card.id and resident.run != card.run:
-                    survey.ask([member.address], now, FRESH_SECONDS)
+                    discovery.ask([member.address], now, FRESH_SECONDS)
                     continue
             if address == card.address or not card.size:
                 cards[card.id] = card
             elif member is not None:
-                there = survey.card_at(card.address)
+                there = discovery.card_at(card.address)
                 cards[card.id] = card if there and there.id == card.id else card._replace(address=member.address)
         return cards
 
@@ -157,7 +157,7 @@ class Governor:
             if attendance is None or attendance.answers != answers:
                 absences = 0 if attendance is None else attendance.absences + attendance.answers
                 self._attendance[id] = _Attendance(answers, now, last_index, absences)
-                self._survey.note_news(now)
+                self._discovery.note_news(now)
             elif now - attendance.since >= FORGIVE_SECONDS:
                 attendance.absences = 0
                 if member is None:
@@ -176,6 +176,6 @@ class Governor:
             # Under load nobody has the very end of the log, so it is compared with the end of a moment ago.
             is_caught_up=(member.match or 0) >= max(attendance.first_index, self._log_ends[0]),
             is_steady=now - attendance.since >= STEADY_SECONDS[min(attendance.absences, len(STEADY_SECONDS) - 1)],
-            is_checked=self._survey.age(member.address, now) <= min(FRESH_SECONDS, now - self._elected_at),
+            is_checked=self._discovery.age(member.address, now) <= min(FRESH_SECONDS, now - self._elected_at),
             is_stopped=stopped_run is not None and (card is None or card.run == stopped_run),
         )

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 from quorate.node.autopilot.documents import Card, Message, Record, Roster
 from quorate.node.autopilot.policy import Decision
-from quorate.node.membership import Membership
+from quorate.node.cluster.membership import Membership
 
 __all__ = ["Host", "View"]
 
@@ -35,10 +35,10 @@ class Host(Protocol):
     """The node of a pilot. It calls `Pilot.step` when the last step asked for it, and whenever there is news."""
 
     def resolve(self) -> None:
-        """Begin to look up ``peers``, and later call `Survey.resolved`."""
+        """Begin to look up ``peers``, and later call `Discovery.resolved`."""
 
     def ask(self, address: str, knock: Message) -> None:
-        """Begin to read a card, and later call `Survey.answered`. The other node passes the knock to `Pilot.hear`."""
+        """Begin to read a card, and later call `Discovery.answered`. The knock goes to `Pilot.hear` there."""
 
     def save(self, record: Record) -> None:
         """Store the record durably."""

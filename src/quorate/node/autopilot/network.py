@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 from quorate.engine.addresses import Address, parse_address
 from quorate.errors import ConfigError
 from quorate.node.autopilot.documents import TOPIC, Card, Message, from_json, to_json
-from quorate.node.bulletin import read_bulletin
-from quorate.node.membership import encode_endpoint
+from quorate.node.cluster.bulletin import read_bulletin
+from quorate.node.cluster.membership import encode_endpoint
 
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret

@@ -20,14 +20,14 @@ from quorate.config import RaftConfig
 from quorate.engine.secret import read_secret
 from quorate.errors import ConfigError, NodeFailed, NoQuorum, QuorateError
 from quorate.node.autopilot import files
+from quorate.node.autopilot.bootstrap import first_voters
 from quorate.node.autopilot.documents import RANDOM_IDS, TOPIC, Card, Record
-from quorate.node.autopilot.founding import first_voters
 from quorate.node.autopilot.network import read_card
 from quorate.node.autopilot.pilot import Phase, new_record
 from quorate.node.autopilot.runner import Runner
 from quorate.node.autopilot.settings import PORT, parse_settings
-from quorate.node.lookout import Lookout
-from quorate.node.membership import encode_endpoint
+from quorate.node.cluster.membership import encode_endpoint
+from quorate.node.cluster.split_brain import SplitBrainGuard
 from quorate.node.node import RETRY_SECONDS, NativeNode, address_of, stop_in_order_at_end
 from quorate.storage import Storage
 from quorate.storage.directory import DataDirectory, Identity
@@ -80,8 +80,8 @@ class PeerNode(NativeNode):
         has_ipv6 = any(address.startswith("[") for address in (*self.settings.peers, self.settings.advertise))
         listen = listen or listed_address or (f"[::]:{PORT}" if has_ipv6 else f"0.0.0.0:{PORT}")
         own = {RANDOM_IDS.start: (name, listen if isinstance(listen, str) else address_of(listen))}
-        self._lookout: Final = Lookout(guards_founding=False)
-        options |= {"listen": listen, "data_dir": data_dir, "config": config, "lookout": self._lookout}
+        self._guard: Final = SplitBrainGuard(guards_founding=False)
+        options |= {"listen": listen, "data_dir": data_dir, "config": config, "split_brain_guard": self._guard}
         super().__init__(name, RANDOM_IDS.start, own, **options)
         self._record = Record(self.id, name)
         self._runner: Runner | None = None
@@ -214,7 +214,7 @@ class PeerNode(NativeNode):
 
     def report_rivals(self, addresses: Sequence[str]) -> None:
         """See `Host`."""
-        self._lookout.watch(addresses)
+        self._guard.watch(addresses)
 
     def _fail(self, error: Exception) -> None:
         self._failure = error if isinstance(error, NodeFailed) else NodeFailed(f"the node stopped: {error}")
@@ -227,7 +227,7 @@ class PeerNode(NativeNode):
     @property
     def address(self) -> str:
         """The address that this node announces, or, until it knows that, the one on which it listens."""
-        return (self._runner and self._runner.pilot.survey.own_address) or self.settings.advertise or super().address
+        return (self._runner and self._runner.pilot.discovery.own_address) or self.settings.advertise or super().address
 
     def shared_address(self) -> str:
         """See `NativeNode`. Only the process that runs the node finds its address, so this asks that process."""

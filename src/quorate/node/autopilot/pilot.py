@@ -20,12 +20,12 @@ from typing import Final, final
 
 from quorate.errors import StorageError
 from quorate.limits import MEMBERS_MAX
-from quorate.node.autopilot import founding, recovery
+from quorate.node.autopilot import bootstrap, recovery
+from quorate.node.autopilot.discovery import CALM_SECONDS, EAGER_SECONDS, Discovery
 from quorate.node.autopilot.documents import RANDOM_IDS, Card, Message, Record
 from quorate.node.autopilot.governor import FRESH_SECONDS, Governor
 from quorate.node.autopilot.host import Host, View
 from quorate.node.autopilot.settings import Settings
-from quorate.node.autopilot.survey import CALM_SECONDS, EAGER_SECONDS, Survey
 
 __all__ = ["LEAVE_SECONDS", "Phase", "Pilot", "new_record"]
 
@@ -64,9 +64,9 @@ class Pilot:
         self.phase = Phase.JOINING if record.cluster else Phase.EMPTY
         self.record = record
         self.card = Card(record.id, record.name, size=settings.size, run=generator.getrandbits(48))
-        self.survey: Final = Survey(host, now)
+        self.discovery: Final = Discovery(host, now)
         self._settings, self._host, self._generator = settings, host, generator
-        self._proposer = founding.Proposer(generator)
+        self._proposer = bootstrap.Proposer(generator)
         self._governor: Governor | None = None
         self._knocks: dict[str, Message] = {}
         self._hints: dict[int, tuple[str, str]] = {}
@@ -119,16 +119,16 @@ class Pilot:
         self._show(view, waits_for, now)
         self._warn(waits_for, now)
         if waits_for:
-            pause = min(pause, EAGER_SECONDS if self.phase is Phase.LEAVING else self.survey.pace(now))
+            pause = min(pause, EAGER_SECONDS if self.phase is Phase.LEAVING else self.discovery.pace(now))
         return pause if self.record is before else 0.0
 
     # An empty node
 
     def _find_or_found(self, now: float) -> str:
-        survey, record = self.survey, self.record
-        survey.resolve(now, survey.pace(now))
-        survey.ask(survey.peers, now, survey.pace(now))
-        cards = [card for _, card in survey.cards() if card.id != record.id]
+        discovery, record = self.discovery, self.record
+        discovery.resolve(now, discovery.pace(now))
+        discovery.ask(discovery.peers, now, discovery.pace(now))
+        cards = [card for _, card in discovery.cards() if card.id != record.id]
         # A node that only knocks may be of any cluster that once had this address, so it counts only as a co-founder.
         founded = [card for card in cards if record.accepted and card.cluster == record.accepted.cluster]
         clusters = founded[:1] or self._clusters_of_peers()
@@ -136,14 +136,14 @@ class Pilot:
             found = " and ".join(sorted(f"{card.cluster} at {card.name}" for card in clusters))
             return f"a person to choose between the clusters {found}; set `cluster`, or correct `peers`"
         if clusters:
-            if founded or survey.has_asked(survey.peers):
+            if founded or discovery.has_asked(discovery.peers):
                 self._enter(_joined(record, clusters[0]), f"joining the cluster of {clusters[0].name}")
             return "the answers of its peers"
         if self._settings.cluster:
             return f"a peer that belongs to the cluster {self._settings.cluster} (the setting `cluster`)"
-        quorum = founding.find_quorum(self.card, survey)
-        obstacle = founding.find_obstacle(quorum, survey)
-        record = founding.accept(record, [card for card in cards if card.may_found])
+        quorum = bootstrap.find_quorum(self.card, discovery)
+        obstacle = bootstrap.find_obstacle(quorum, discovery)
+        record = bootstrap.accept(record, [card for card in cards if card.may_found])
         if not obstacle and record == self.record:  # so that its own card in the quorum is up to date
             record = self._proposer.advance(record, quorum, now)
         if record.cluster:
@@ -153,7 +153,7 @@ class Pilot:
         return obstacle or "its peers to agree to a new cluster"
 
     def _clusters_of_peers(self) -> list[Card]:
-        cards = [card for card in map(self.survey.card_at, self.survey.peers) if card is not None]
+        cards = [card for card in map(self.discovery.card_at, self.discovery.peers) if card is not None]
         return recovery.living_clusters(
             [card for card in cards if self._settings.cluster in ("", card.cluster, *card.predecessors)]
         )
@@ -172,25 +172,25 @@ class Pilot:
     # A node of a cluster, without a leader or without a place
 
     def _search(self, view: View, now: float) -> str:
-        survey = self.survey
+        discovery = self.discovery
         if self.phase is Phase.READY and not _is_member(view):
             self.phase = Phase.JOINING
         if self.record.is_removed:
-            survey.resolve(now, CALM_SECONDS)  # which also forgets old answers
+            discovery.resolve(now, CALM_SECONDS)  # which also forgets old answers
             return REFUSALS["removed"]
-        cards = [card for _, card in survey.cards() if card.cluster == self.record.cluster]
+        cards = [card for _, card in discovery.cards() if card.cluster == self.record.cluster]
         leaders = [card for card in cards if card.leader == card.id != self.record.id]
-        age_max = CALM_SECONDS if leaders else survey.pace(now)
-        survey.resolve(now, age_max)
-        survey.ask(self._all_addresses(view), now, age_max)
+        age_max = CALM_SECONDS if leaders else discovery.pace(now)
+        discovery.resolve(now, age_max)
+        discovery.ask(self._all_addresses(view), now, age_max)
         # The recorded address of a leader that has just moved is still the old one.
         leader_addresses = [card.address for card in leaders] + [card.leader_address for card in cards]
-        survey.ask(leader_addresses, now, survey.pace(now))
+        discovery.ask(leader_addresses, now, discovery.pace(now))
         if leaders:
             return self._apply_to(leaders[-1])
-        silent = recovery.missing_majority(self.card, [card for _, card in survey.cards()], view.membership)
-        if silent and _is_member(view) and survey.has_asked(self._all_addresses(view)):
-            address = survey.own_address
+        silent = recovery.missing_majority(self.card, [card for _, card in discovery.cards()], view.membership)
+        if silent and _is_member(view) and discovery.has_asked(self._all_addresses(view)):
+            address = discovery.own_address
             url = address if address.startswith("unix:") else f"quorate://{address}"
             return (
                 f"a majority of the voters, but finds no node with the data of {', '.join(silent)}; start them, or if "
@@ -206,18 +206,20 @@ class Pilot:
             return REFUSALS[refusal]
         if leader.is_paused or not leader.size:
             return f"the leader {leader.name}, which adds nodes only once all members have the setting `peers`"
-        return f"the leader {leader.name} to reach it at {self.survey.own_address}; if that is wrong, set `advertise`"
+        return (
+            f"the leader {leader.name} to reach it at {self.discovery.own_address}; if that is wrong, set `advertise`"
+        )
 
     def _follow_successor(self, view: View, now: float) -> None:
         """Leave a cluster that a person has replaced by a recovery, or, if this node has no data, by a restore."""
         if self.phase not in (Phase.JOINING, Phase.READY) or self.record.is_removed or not self._has_lost_leader(now):
             return
-        old, cards = self.record.cluster, [card for _, card in self.survey.cards()]
+        old, cards = self.record.cluster, [card for _, card in self.discovery.cards()]
         if any(card.cluster == old and card.leader == card.id != self.record.id for card in cards):
             return
         successors = recovery.living_clusters([card for card in cards if old in card.predecessors])
         if not successors and not self.card.has_data and not _is_member(view):
-            successors = self._clusters_of_peers() if self.survey.has_asked(self.survey.peers) else []
+            successors = self._clusters_of_peers() if self.discovery.has_asked(self.discovery.peers) else []
         if len(successors) == 1 and successors[0].cluster != old and successors[0].has_data:
             record = _joined(new_record(self.record.name, self._generator), successors[0])
             self._restart(record._replace(abandons=old), f"leaving the cluster {old} for {record.cluster}")
@@ -231,12 +233,14 @@ class Pilot:
         if not self.card.leader:
             if now < since:
                 return
-            self.survey.resolve(now, now - since)
-            unasked = [address for address in self._all_addresses(view) if not self.survey.has_asked([address], since)]
-            self.survey.ask(unasked, now, 0.0)
-            if unasked or self.survey.resolved_at < since:
+            self.discovery.resolve(now, now - since)
+            unasked = [
+                address for address in self._all_addresses(view) if not self.discovery.has_asked([address], since)
+            ]
+            self.discovery.ask(unasked, now, 0.0)
+            if unasked or self.discovery.resolved_at < since:
                 return
-        if objection := recovery.find_objection(self.card, [card for _, card in self.survey.cards(since)]):
+        if objection := recovery.find_objection(self.card, [card for _, card in self.discovery.cards(since)]):
             self.refuse_recovery(self._ticket, objection)
         else:
             record = self.record._replace(recovers=True, is_removed=False)
@@ -248,7 +252,7 @@ class Pilot:
         self._host.restart(record)
 
     def _all_addresses(self, view: View) -> list[str]:
-        return [*self.survey.peers, *(member.address for member in view.membership.members)]
+        return [*self.discovery.peers, *(member.address for member in view.membership.members)]
 
     def _has_lost_leader(self, now: float) -> bool:
         """Return whether this node has been without a leader for longer than an election takes."""
@@ -257,13 +261,13 @@ class Pilot:
     # A member with a leader
 
     def _follow(self, view: View, now: float) -> str:
-        survey = self.survey
+        discovery = self.discovery
         if self.record.is_removed:  # a person has added it again
             self._save(self.record._replace(is_removed=False))
-        survey.resolve(now, CALM_SECONDS)
-        answer = survey.answers.get(self.card.leader_address)
+        discovery.resolve(now, CALM_SECONDS)
+        answer = discovery.answers.get(self.card.leader_address)
         if self.phase is not Phase.READY or (answer is not None and answer.serial != self.card.serial):
-            survey.ask([self.card.leader_address], now, survey.pace(now))
+            discovery.ask([self.card.leader_address], now, discovery.pace(now))
         if self.phase is Phase.JOINING and view.is_settled:
             leader = self._leader_card(view)
             is_spare = leader is not None and (self.record.id in leader.spares or not leader.size)
@@ -280,13 +284,13 @@ class Pilot:
             self._governor = None
             return CALM_SECONDS
         if self._governor is None or self._governor.term != view.term:
-            self._governor = Governor(self._settings, self._host, self.survey, view.term, now)
+            self._governor = Governor(self._settings, self._host, self.discovery, view.term, now)
         return self._governor.step(self.card, view, now)
 
     def _may_stop(self, view: View, now: float) -> bool:
         is_released = view.roster is not None and (self.record.id, self.card.run) in view.roster.stopped
         # A ready node does not read the leader's card, so the last one may be from before the policy began.
-        is_paused = self._is_policy_paused(view) and self.survey.has_asked([self.card.leader_address], self._left_at)
+        is_paused = self._is_policy_paused(view) and self.discovery.has_asked([self.card.leader_address], self._left_at)
         if is_released or is_paused or not _is_member(view) or self._has_lost_leader(now):
             return True
         if now - self._left_at < LEAVE_SECONDS:
@@ -295,7 +299,7 @@ class Pilot:
         return True
 
     def _leader_card(self, view: View) -> Card | None:
-        card = self.card if view.leader == self.record.id else self.survey.card_at(self.card.leader_address)
+        card = self.card if view.leader == self.record.id else self.discovery.card_at(self.card.leader_address)
         return card if card is not None and card.id == view.leader else None
 
     def _is_policy_paused(self, view: View) -> bool:
@@ -307,23 +311,25 @@ class Pilot:
     def _answer_knocks(self, now: float) -> None:
         knocks, self._knocks = self._knocks, {}
         for address, knock in knocks.items():
-            card = self.survey.card_at(address)
+            card = self.discovery.card_at(address)
             if card is None or card.run != knock.run or card.serial < knock.serial:
-                self.survey.ask([address], now, 0.0 if card else EAGER_SECONDS)
+                self.discovery.ask([address], now, 0.0 if card else EAGER_SECONDS)
             elif self._governor is not None:  # it admits only nodes that have just answered
-                self.survey.ask([address], now, FRESH_SECONDS)
+                self.discovery.ask([address], now, FRESH_SECONDS)
 
     def _pass_on_findings(self, view: View) -> None:
         """Tell the host where members have answered, and which peers belong to a second cluster."""
         own, members = self.card, {member.id for member in view.membership.members}
-        cards = self.survey.cards()
+        cards = self.discovery.cards()
         hints = {card.id: (card.name, at) for at, card in cards if card.cluster == own.cluster and card.id in members}
         if own.address:
             hints[own.id] = own.name, own.address
         if hints != self._hints:
             self._hints = hints
             self._host.hint(hints)
-        rivals = sorted(address for address, card in cards if _are_rivals(own, card) and address in self.survey.peers)
+        rivals = sorted(
+            address for address, card in cards if _are_rivals(own, card) and address in self.discovery.peers
+        )
         if rivals != self._rivals:
             self._rivals = rivals
             self._host.report_rivals(rivals)
@@ -332,7 +338,7 @@ class Pilot:
         record, governor = self.record, self._governor
         leader = view.membership.find(view.leader) if self._leaderless_since is None else None
         card = self.card._replace(
-            address=self.survey.own_address,
+            address=self.discovery.own_address,
             store_bytes_max=self._settings.store_bytes_max,
             zone=self._settings.zone,
             may_vote=self._settings.voter,
@@ -357,8 +363,8 @@ class Pilot:
         )
         if card != self.card or not card.serial:
             self.card = card._replace(serial=card.serial + 1)
-            self.survey.knock = Message(card.address, card.run, self.card.serial)
-            self.survey.note_news(now)
+            self.discovery.knock = Message(card.address, card.run, self.card.serial)
+            self.discovery.note_news(now)
             self._host.show(self.card, serves_clients=_is_member(view) and waits_for not in REFUSALS.values())
 
     def _warn(self, waits_for: str, now: float) -> None:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from quorate.limits import MEMBERS_MAX
 from quorate.node.autopilot.documents import RANDOM_IDS, Card, Roster
-from quorate.node.membership import ADD, DEMOTE, MOVE, PROMOTE, REMOVE
+from quorate.node.cluster.membership import ADD, DEMOTE, MOVE, PROMOTE, REMOVE
 
 __all__ = ["Decision", "Member", "Situation", "decide", "holdouts", "is_vote_due", "refusal", "voter_count"]
 

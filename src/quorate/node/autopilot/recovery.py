@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from quorate.node.autopilot.documents import Card
-from quorate.node.membership import Membership
+from quorate.node.cluster.membership import Membership
 
 __all__ = ["find_objection", "living_clusters", "missing_majority"]
 

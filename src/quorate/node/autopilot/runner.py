@@ -27,8 +27,8 @@ from quorate.node.autopilot.host import View
 from quorate.node.autopilot.pilot import LEAVE_SECONDS, Phase, Pilot
 from quorate.node.autopilot.policy import Decision
 from quorate.node.autopilot.settings import WILDCARDS, Settings
-from quorate.node.bulletin import Bulletin
-from quorate.node.membership import (
+from quorate.node.cluster.bulletin import Bulletin
+from quorate.node.cluster.membership import (
     OWN_VIEW,
     REMOVE,
     REQUEST_CHANGE,
@@ -38,7 +38,7 @@ from quorate.node.membership import (
     encode_change,
     encode_endpoint,
 )
-from quorate.node.own_keys import replace_own_key
+from quorate.node.cluster.own_keys import replace_own_key
 from quorate.store.views import Result, Status
 
 if TYPE_CHECKING:
@@ -81,10 +81,10 @@ class Runner:
         self.save, self.enter, self.restart = owner.save, owner.enter, owner.restart
         self.report_rivals = owner.report_rivals
         self.pilot: Final = Pilot(settings, record, self, SystemRandom(), time.monotonic())
-        self.pilot.survey.own_address = settings.advertise or ("" if listening.host in WILDCARDS else str(listening))
+        self.pilot.discovery.own_address = settings.advertise or ("" if listening.host in WILDCARDS else str(listening))
         self._bulletin, self._run, self._settings = owner.bulletin, run, settings
         self._listening, self._insecure = listening, insecure
-        self._fixed_address = self.pilot.survey.own_address
+        self._fixed_address = self.pilot.discovery.own_address
         self._events: queue.SimpleQueue[Callable[[float], None]] = queue.SimpleQueue()  # each takes the time
         self._thread = DaemonThread(self._work, f"quorate-peers-{record.name}")
         self._roster: Roster | None = None
@@ -202,7 +202,7 @@ class Runner:
         def look_up() -> None:
             peers, unknown_names = network.resolve(self._settings.peers, prefers_ipv6=":" in self._listening.host)
             own_address = self._fixed_address or network.find_own_address(peers, self._listening.port)
-            self._events.put(partial(self.pilot.survey.resolved, peers, unknown_names, own_address))
+            self._events.put(partial(self.pilot.discovery.resolved, peers, unknown_names, own_address))
 
         _in_thread(look_up)
 
@@ -216,7 +216,7 @@ class Runner:
             except (QuorateError, OSError, ValueError) as error:
                 reason = getattr(error, "strerror", None) or str(error)
             finally:
-                self._events.put(partial(self.pilot.survey.answered, address, card, reason))
+                self._events.put(partial(self.pilot.discovery.answered, address, card, reason))
 
         _in_thread(read)
 

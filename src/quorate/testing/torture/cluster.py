@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from quorate.config import RaftConfig
 from quorate.errors import NoQuorum, QuorateError
-from quorate.node.membership import member_id
+from quorate.node.cluster.membership import member_id
 from quorate.testing.child_process import Child
 from quorate.testing.processes import reserve_port
 from quorate.testing.torture.proxy import Network

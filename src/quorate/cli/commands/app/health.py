@@ -22,8 +22,8 @@ from quorate.app.health.metrics import merge_processes
 from quorate.app.health.queue_metrics import collect_queues
 from quorate.app.health.status import QueueLoad
 from quorate.errors import ConfigError, Unreachable
-from quorate.node.health import Health
-from quorate.node.metrics import MISSING
+from quorate.node.reports.health import Health
+from quorate.node.reports.metrics import MISSING
 
 __all__ = ["queue_server", "supervisor_server", "worker_server"]
 

@@ -35,7 +35,7 @@ from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.client.urls import redact
 from quorate.engine.python import python_module
 from quorate.errors import CallFailed, ConfigError
-from quorate.node.health import Health
+from quorate.node.reports.health import Health
 
 __all__ = [
     "GC_THRESHOLDS", "WorkerSettings", "apply_options", "hide_passwords_in_argv", "run_apps", "run_worker", "supervise",

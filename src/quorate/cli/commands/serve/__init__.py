@@ -27,16 +27,16 @@ from quorate.cli.processes.signals import Signals
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, NoQuorum
 from quorate.node.autopilot.settings import warn_of_unused
-from quorate.node.lookout import Lookout
-from quorate.node.membership import first_members
+from quorate.node.cluster.membership import first_members
+from quorate.node.cluster.split_brain import SplitBrainGuard
+from quorate.node.cluster.unused_directory import binding_identity
 from quorate.node.memory import MemoryBudget, find_budget
 from quorate.node.memory_guard import guarding_memory
-from quorate.node.metrics import metrics_available
 from quorate.node.node import NativeNode
-from quorate.node.unused_directory import binding_identity
+from quorate.node.reports.metrics import metrics_available
 
 if TYPE_CHECKING:
-    from quorate.node.health import Health
+    from quorate.node.reports.health import Health
 
 __all__ = ["serve"]
 
@@ -216,7 +216,7 @@ def _health_server(address: str, node: NativeNode, started: threading.Event) -> 
             raise NoQuorum("the node is starting")
         node.wait_ready(timeout=seconds)
 
-    from quorate.node.health import Health  # importing an HTTP server adds a third to a node's startup time
+    from quorate.node.reports.health import Health  # importing an HTTP server adds a third to a node's startup time
 
     return Health(
         address,
@@ -267,7 +267,7 @@ def make_node(
         secret=secret,
         insecure=insecure,
         max_clients=max_clients,
-        lookout=Lookout(),
+        split_brain_guard=SplitBrainGuard(),
         memory=memory,
     )
 

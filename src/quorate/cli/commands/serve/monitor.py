@@ -13,7 +13,7 @@ from typing import Any, Final
 from quorate.cli.commands.serve.systemd import SystemdNotifier
 from quorate.cli.processes.signals import Signals
 from quorate.errors import ConfigError, Overloaded, QuorateError, RequestTimeout
-from quorate.node.lookout import WAITING, second_cluster_reports
+from quorate.node.cluster.split_brain import WAITING, second_cluster_reports
 from quorate.node.node import NativeNode
 from quorate.version import __version__
 

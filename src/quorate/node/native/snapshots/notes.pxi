@@ -1,9 +1,5 @@
 """Small files in the data directory, for what a node should still know after a restart, such as that a disk went back in time.
-
-    HISTORY        the history of the newest snapshot (raft/history.pxi)
-    ACKNOWLEDGED   the last entry that this node has lost
-    OUTVOTED       the entries of this node that the majority lacks; the node does not start again
-    AGES           how long ago the revisions were written (key_ages.pxi)
+storage/layout.py lists them.
 
 They are files of their own, so that earlier releases can still read the log and the snapshots. A node works without them, and
 then only notices less. So a note that is damaged, or is left from another incarnation, counts as missing.
@@ -13,10 +9,11 @@ cdef enum:
     NOTE_VERSION = 1
     NOTE_HEADER = 13  # u32 CRC32C of the rest, u8 version, u64 incarnation
 
-cdef const char *HISTORY_NOTE = b"/HISTORY"
-cdef const char *ACKNOWLEDGED_NOTE = b"/ACKNOWLEDGED"
-cdef const char *OUTVOTED_NOTE = b"/OUTVOTED"
-cdef const char *AGES_NOTE = b"/AGES"
+cdef dict NOTE_NAMES = {name: f"/{name}".encode() for name in layout.NOTES}  # owns the four texts below
+cdef const char *HISTORY_NOTE = NOTE_NAMES[layout.HISTORY]
+cdef const char *ACKNOWLEDGED_NOTE = NOTE_NAMES[layout.ACKNOWLEDGED]
+cdef const char *OUTVOTED_NOTE = NOTE_NAMES[layout.OUTVOTED]
+cdef const char *AGES_NOTE = NOTE_NAMES[layout.AGES]
 
 
 cdef int write_note(Snapshots *snapshots, const char *name, const vector[uint8_t] *content) except -1 nogil:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, final
 from quorate.node.autopilot.documents import Card, Message
 from quorate.node.autopilot.host import Host
 
-__all__ = ["CALM_SECONDS", "EAGER_SECONDS", "Answer", "Survey"]
+__all__ = ["CALM_SECONDS", "EAGER_SECONDS", "Answer", "Discovery"]
 
 EAGER_SECONDS: Final = 0.1
 """The shortest time between two reads of a card."""
@@ -35,7 +35,7 @@ class Answer(NamedTuple):
 
 
 @final
-class Survey:
+class Discovery:
     """The answers of other nodes. It has at most one question in flight for each address."""
 
     def __init__(self, host: Host, now: float) -> None:

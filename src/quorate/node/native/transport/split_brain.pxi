@@ -1,4 +1,4 @@
-"""The loop's part in keeping two clusters apart. It refuses the other cluster's nodes, and lookout.py reports them."""
+"""The loop's part in keeping two clusters apart. It refuses the other cluster's nodes, and split_brain.py reports them."""
 
 cdef enum:
     FOREIGN_CALLERS_MAX = 8  # that wait for Python; further ones call again

@@ -13,9 +13,9 @@ from collections.abc import Iterable, Sequence
 from random import Random
 from typing import Final, final
 
+from quorate.node.autopilot.discovery import Discovery
 from quorate.node.autopilot.documents import Ballot, Card, Founder, Proposal, Record
 from quorate.node.autopilot.policy import voter_count
-from quorate.node.autopilot.survey import Survey
 
 __all__ = ["Proposer", "accept", "find_obstacle", "find_quorum", "first_voters"]
 
@@ -34,20 +34,22 @@ def accept(record: Record, cards: Iterable[Card]) -> Record:
     return record
 
 
-def find_quorum(own: Card, survey: Survey) -> list[Card]:
+def find_quorum(own: Card, discovery: Discovery) -> list[Card]:
     """Return the cards of this node and its peers, by id. A node with several addresses counts once."""
-    cards = {card.id: card for card in map(survey.card_at, survey.other_peers()) if card is not None} | {own.id: own}
+    cards = {card.id: card for card in map(discovery.card_at, discovery.other_peers()) if card is not None} | {
+        own.id: own
+    }
     return [cards[id] for id in sorted(cards)]
 
 
-def find_obstacle(quorum: Sequence[Card], survey: Survey) -> str:
+def find_obstacle(quorum: Sequence[Card], discovery: Discovery) -> str:
     """Return what these nodes must wait for before they found a cluster, or nothing."""
-    if survey.unknown_names:
-        return f"an address for {', '.join(survey.unknown_names)}"
-    if not survey.peers:
+    if discovery.unknown_names:
+        return f"an address for {', '.join(discovery.unknown_names)}"
+    if not discovery.peers:
         return "the addresses of its peers"
-    if silent := [address for address in survey.other_peers() if survey.card_at(address) is None]:
-        errors = [f"{at} ({survey.answers[at].error})" if at in survey.answers else at for at in sorted(silent)]
+    if silent := [address for address in discovery.other_peers() if discovery.card_at(address) is None]:
+        errors = [f"{at} ({discovery.answers[at].error})" if at in discovery.answers else at for at in sorted(silent)]
         return f"an answer from {', '.join(errors)}, because every peer must agree to a new cluster"
     names = [card.name for card in quorum]
     for card in quorum:

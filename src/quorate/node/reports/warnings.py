@@ -16,10 +16,10 @@ from typing import Any, Final
 from quorate._inherited import DaemonThread
 from quorate.engine.queues import get_within
 from quorate.errors import QuorateError
-from quorate.node.history import HistoryLog
-from quorate.node.lost_files import LossReporter
-from quorate.node.membership import ASK_SECONDS, OWN_VIEW, REQUEST_MEMBERS, Membership
+from quorate.node.cluster.membership import ASK_SECONDS, OWN_VIEW, REQUEST_MEMBERS, Membership
 from quorate.node.memory import CAPACITY_MIN, describe_shortage, find_budget
+from quorate.node.reports.lost_files import LossReporter
+from quorate.node.reports.rollbacks import HistoryLog
 
 __all__ = ["WARNINGS", "CounterChanges", "WarningLog"]
 

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Final
 from quorate._inherited import DaemonThread
 from quorate.engine.addresses import Address, parse_address
 from quorate.errors import ConfigError, QuorateError
-from quorate.node.joining import send_request
-from quorate.node.membership import OWN_VIEW, REQUEST_MEMBERS, Membership, MemberStatus
+from quorate.node.cluster.joining import send_request
+from quorate.node.cluster.membership import OWN_VIEW, REQUEST_MEMBERS, Membership, MemberStatus
 
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret

@@ -9,14 +9,12 @@ from __future__ import annotations
 import contextlib
 import os
 from pathlib import Path
-from typing import Final
 
+from quorate.storage import layout
 from quorate.storage._storage import replay, sync_directory
 from quorate.storage.directory import DataDirectory, Identity
 
 __all__ = ["binding_identity", "is_unused", "mark_waiting", "reset_unused"]
-
-WAITING: Final = "WAITING"
 
 Directory = str | os.PathLike[str] | None
 
@@ -27,17 +25,19 @@ def mark_waiting(directory: Directory, *, waits: bool) -> None:
         return
     with contextlib.suppress(OSError):
         if waits:
-            Path(directory, WAITING).touch()
+            Path(directory, layout.WAITING).touch()
         else:
-            Path(directory, WAITING).unlink()
+            Path(directory, layout.WAITING).unlink()
 
 
 def is_unused(directory: Directory) -> bool:
     """Return whether the node of a directory has waited, and has stored neither an entry nor a snapshot."""
-    if directory is None or not os.path.exists(Path(directory, WAITING)):
+    if directory is None or not os.path.exists(Path(directory, layout.WAITING)):
         return False
     # The mark alone proves nothing, because earlier releases ignore it.
-    return replay(os.path.join(directory, "log")).last == (0, 0) and not any(Path(directory).glob("snapshots/*"))
+    return replay(os.path.join(directory, layout.LOG)).last == (0, 0) and not any(
+        Path(directory, layout.SNAPSHOTS).glob("*")
+    )
 
 
 def binding_identity(directory: Directory) -> Identity | None:
@@ -57,6 +57,6 @@ def reset_unused(directory: Directory, cluster: bytes, node: int) -> None:
         if not is_unused(directory):
             return
         # The mark goes last, so that the next start finishes this after a crash.
-        for file in (locked.path / "IDENTITY", *Path(locked.log_path).iterdir(), locked.path / WAITING):
+        for file in (locked.path / layout.IDENTITY, *Path(locked.log_path).iterdir(), locked.path / layout.WAITING):
             file.unlink(missing_ok=True)
             sync_directory(str(file.parent))

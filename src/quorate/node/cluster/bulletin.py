@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final, final
 from quorate.engine.addresses import Address
 from quorate.engine.slot import Turn
 from quorate.errors import ConfigError
-from quorate.node.joining import BULLETIN_LABEL, Welcome, exchange
-from quorate.node.membership import REQUEST_MEMBERS
+from quorate.node.cluster.joining import BULLETIN_LABEL, Welcome, exchange
+from quorate.node.cluster.membership import REQUEST_MEMBERS
 
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret

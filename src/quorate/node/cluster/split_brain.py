@@ -1,6 +1,6 @@
 """The thread that keeps an empty node from founding a second cluster, and reports one that has arisen anyway.
 
-It asks other nodes as a client does. The loop refuses the messages of another cluster by itself (`foundings.pxi`), so
+It asks other nodes as a client does. The loop refuses the messages of another cluster by itself (`split_brain.pxi`), so
 a late report loses no data. A node whose members are all connected asks none of them.
 
     asks ──► may found ◄──► waits      while the log is empty; it waits if a listed node has data
@@ -27,16 +27,16 @@ from quorate._inherited import DaemonThread
 from quorate.engine.addresses import parse_address
 from quorate.engine.queues import get_within
 from quorate.errors import NodeFailed, QuorateError
-from quorate.node.bulletin import Bulletin
-from quorate.node.joining import Welcome
-from quorate.node.membership import NO_MAJORITY, OWN_VIEW, REQUEST_MEMBERS, Membership, member_id
-from quorate.node.sightings import Sighting, describe_clusters, sight
-from quorate.node.unused_directory import mark_waiting
+from quorate.node.cluster.bulletin import Bulletin
+from quorate.node.cluster.joining import Welcome
+from quorate.node.cluster.membership import NO_MAJORITY, OWN_VIEW, REQUEST_MEMBERS, Membership, member_id
+from quorate.node.cluster.split_brain_evidence import Sighting, describe_clusters, sight
+from quorate.node.cluster.unused_directory import mark_waiting
 
 if TYPE_CHECKING:
     from quorate.node._node import NodeRun
 
-__all__ = ["OTHER_CLUSTER", "WAITING", "Lookout", "Placement", "second_cluster_reports"]
+__all__ = ["OTHER_CLUSTER", "WAITING", "Placement", "SplitBrainGuard", "second_cluster_reports"]
 
 OTHER_CLUSTER: Final = "other_cluster"
 """A topic of the bulletin: how many ``nodes`` of another cluster answer, and the ``report`` about them."""
@@ -70,7 +70,7 @@ class Placement:
 
 
 @final
-class Lookout:
+class SplitBrainGuard:
     """Looks for other clusters, over all runs of one node. Without ``guards_founding``, an empty node asks nobody."""
 
     def __init__(self, *, guards_founding: bool = True) -> None:
@@ -87,7 +87,7 @@ class Lookout:
         self.end()
         self._ended = queue.SimpleQueue()
         watch = _Watch(self, run, placement, bulletin, self._ended)
-        DaemonThread(watch.run, f"quorate-lookout-{placement.name}").start()
+        DaemonThread(watch.run, f"quorate-split-brain-{placement.name}").start()
 
     def end(self) -> None:
         """Stop the thread. May be called again."""
@@ -99,9 +99,14 @@ class _Watch:
     """The state of the thread for one run. It does not keep the run alive."""
 
     def __init__(
-        self, lookout: Lookout, run: NodeRun, placement: Placement, bulletin: Bulletin, ended: queue.SimpleQueue[None]
+        self,
+        guard: SplitBrainGuard,
+        run: NodeRun,
+        placement: Placement,
+        bulletin: Bulletin,
+        ended: queue.SimpleQueue[None],
     ) -> None:
-        self._lookout = lookout
+        self._guard = guard
         self._run = weakref.ref(run)
         self._placement = placement
         self._bulletin = bulletin
@@ -110,7 +115,7 @@ class _Watch:
         self._founded: dict[str, Sighting] = {}  # the listed nodes because of which this one founds nothing
         self._callers: dict[str, int] = {}  # those of the last report, with the id that they asked for
         self._trusted_until: dict[str, float] = {}
-        self._is_guarding = lookout.guards_founding and bool(placement.listed or placement.join)
+        self._is_guarding = guard.guards_founding and bool(placement.listed or placement.join)
         run.hold_founding(self._is_guarding)
         bulletin.post(OTHER_CLUSTER, {"nodes": 0})
         if WAITING in bulletin.topics:
@@ -253,7 +258,7 @@ class _Watch:
         missing = self._missing_members(own)
         unknown = {address: name for address, name in placement.listed.items() if not own.membership.find(name)}
         callers = self._callers | self._running().take_foreign_callers()
-        further = set(self._lookout.further_addresses)
+        further = set(self._guard.further_addresses)
         if placement.id != member_id(placement.name) or len(own.membership.members) == 1:
             further.update(placement.join)  # after a node has joined, these addresses may pass to strangers
         self._trusted_until = {address: until for address, until in self._trusted_until.items() if until > now}
@@ -272,7 +277,7 @@ class _Watch:
         for sighting in self._ask(addresses):
             if not sighting.is_founded:
                 continue
-            is_copy = sighting.welcome.node == placement.id and sighting.address in self._lookout.further_addresses
+            is_copy = sighting.welcome.node == placement.id and sighting.address in self._guard.further_addresses
             if not is_copy and not sighting.is_apart_from(own):
                 self._trusted_until[sighting.address] = now + TRUST_SECONDS
             elif is_in_our_place(sighting):

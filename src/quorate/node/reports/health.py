@@ -25,7 +25,7 @@ from typing import Any, Final, final
 from quorate._inherited import block_sigpipe
 from quorate.engine.addresses import Address, listen_on, parse_address
 from quorate.errors import ConfigError, QuorateError
-from quorate.node.metrics import CONTENT_TYPE, metrics_text
+from quorate.node.reports.metrics import CONTENT_TYPE, metrics_text
 from quorate.storage.descriptors import socket_above_standard
 
 __all__ = ["Health"]

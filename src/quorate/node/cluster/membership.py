@@ -27,7 +27,7 @@ from quorate.errors import (
     RequestTimeout,
 )
 from quorate.limits import NODE_NAME_MAX
-from quorate.node.joining import BULLETIN_LABEL, TurnedAway, ask_one, exchange
+from quorate.node.cluster.joining import BULLETIN_LABEL, TurnedAway, ask_one, exchange
 from quorate.node.memory import describe_shortage
 from quorate.storage.directory import Identity
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from quorate.engine.addresses import parse_address
-from quorate.node.joining import Welcome, send_request
-from quorate.node.membership import OWN_VIEW, REQUEST_MEMBERS, Membership
+from quorate.node.cluster.joining import Welcome, send_request
+from quorate.node.cluster.membership import OWN_VIEW, REQUEST_MEMBERS, Membership
 
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, final
 
 from quorate.errors import StorageError
-from quorate.node.membership import Membership
+from quorate.node.cluster.membership import Membership
 
 __all__ = ["HistoryLog", "history_alarms", "outvoted_error", "past_rollbacks"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from quorate.node.lookout import WAITING
+from quorate.node.cluster.split_brain import WAITING
 
 __all__ = ["PAUSED", "describe_role", "describe_waits", "is_policy_paused", "needed_members"]
 

@@ -1,0 +1,9 @@
+"""What a node tells people and their monitoring. These files only read its state.
+
+health.py        liveness, readiness and metrics over HTTP
+metrics.py       the status as Prometheus text
+warnings.py      warnings about unexpected callers, clients and members
+rollbacks.py     reports of a disk that went back in time
+lost_files.py    reports of a data directory that has vanished
+standing.py      words for a node's role, in `quorate status` and the console
+"""
