@@ -18,7 +18,7 @@ def test_table_and_the_page_on_formats_describe_every_file():
 
 
 def test_nodes_and_storage_take_the_names_from_the_table():
-    quoted = re.compile('"/?({})"'.format("|".join(name for name in NAMES if name.isupper())))
+    quoted = re.compile('^(?!__all__).*"/?({})"'.format("|".join(filter(str.isupper, NAMES))), re.M)
     paths = [path for package in ("node", "storage", "api") for path in (TREE / "src/quorate" / package).rglob("*.p*")]
     sources = [path for path in paths if path.suffix in (".py", ".pyx", ".pxi")]
     assert [path.name for path in sources if quoted.search(path.read_text(encoding="utf-8"))] == ["layout.py"]
