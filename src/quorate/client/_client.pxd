@@ -227,6 +227,13 @@ cdef cppclass PublishedState:
     vector[uint64_t] connected_nodes
     ClientStats stats
 
+# What the client of a forked child begins with (forks.pxi).
+cdef cppclass KnownCluster:
+    cbool has_id
+    uint8_t[16] id
+    uint64_t fingerprint
+    vector[KnownMember] members
+
 cdef cppclass ClientLoop:
     # Constant after start.
     poller *poll
@@ -301,6 +308,10 @@ cdef cppclass ClientLoop:
     pthread_cond_t changed             # the leader, the state or the topology changed, or the thread ended
     PublishedState published
     Rollback unlogged                  # the last rollback, until a Python thread logs it; else zeros. `seen` is also atomic
+
+    # Read without the lock, and only in a forked child.
+    KnownCluster known[2]              # the thread fills one of them, and then points to it
+    uint64_t newest_known              # atomic: 0 or 1
 
 # Initializes what the loop owns. The caller sets the rest.
 cdef int loop_init(ClientLoop *loop) except -1

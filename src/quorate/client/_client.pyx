@@ -60,6 +60,7 @@ include "inflight.pxi"        # requests from the queue to their answers
 include "revision.pxi"        # does the cluster still have the history that the client has seen?
 include "refusals.pxi"        # requests that no node will take
 include "session_driver.pxi"  # client sessions
+include "forks.pxi"           # what a forked child takes over
 include "loop.pxi"            # the native thread: begin here
 include "native_client.pxi"   # the Python class for a client
 include "load.pxi"            # a load generator

@@ -118,6 +118,7 @@ cdef int publish_topology(ClientLoop *loop, bint connected) except -1 nogil:
     published.cluster_known = loop.cluster_known
     memcpy(published.cluster, loop.cluster, 16)
     published.members = loop.members
+    keep_for_children(loop)
     published.connected_nodes.clear()
     for i in range(<uint32_t> CONNECTIONS_MAX):
         if loop.connections[i].state == CONNECTION_OPEN:

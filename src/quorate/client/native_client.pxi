@@ -74,6 +74,8 @@ cdef class NativeClient:
     * ``follow``: also connect to members that are not in ``addresses``.
     * ``secret``: proves the client's identity, and encrypts every connection.
     * ``anonymous``: do not identify this process, so that no node ends the client's sessions when it exits.
+    * ``parent``: a client of the process from which this one was forked. If it has the same addresses, this client begins with
+      the members and the cluster's id that it had learned.
 
     Raises ConfigError for invalid addresses, and InvalidArgument for other invalid arguments. All threads may use it. A forked
     child cannot.
@@ -92,7 +94,8 @@ cdef class NativeClient:
     cdef readonly object secret  # Secret or None
 
     def __cinit__(
-        self, addresses, *, cluster=None, label="", bint near=True, bint follow=True, Secret secret=None, bint anonymous=False
+        self, addresses, *, cluster=None, label="", bint near=True, bint follow=True, Secret secret=None, bint anonymous=False,
+        NativeClient parent=None,
     ):
         cdef ClientLoop *loop
         cdef bytes encoded_address
@@ -135,6 +138,8 @@ cdef class NativeClient:
             if (endpoint_add(loop, encoded_address, len(encoded_address), True) < 0
                     or loop.endpoints.back().last_error.kind == ERROR_ADDRESS):
                 raise ConfigError(f"invalid address {address}: too long, or without a port to connect to")
+        if parent is not None and parent.addresses == self.addresses and (parent.forked or parent.loop.pid != own_pid):
+            inherit_cluster(loop, parent.loop)
         loop.mail = mailbox_new(QUEUE_MAX)
         loop.poll = poller_new(DESCRIPTORS_MAX)
         if loop.mail == NULL or loop.poll == NULL:
