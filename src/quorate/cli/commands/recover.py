@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from quorate.cli.data.offline import warn_of_fixed_gap
-from quorate.cli.inputs.options import PathParam, Seconds
+from quorate.cli.inputs.options import PathParam, Seconds, UrlOption
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console
 from quorate.storage.offline import clock_index
@@ -18,7 +18,9 @@ __all__ = ["recover"]
 
 @click.command()
 @click.argument("directory", type=PathParam(exists=True, file_okay=False), required=False)
-@click.option("--url", metavar="URL", help="Recover a running node that has --peers. QUORATE_URL is never used.")
+@click.option(
+    "--url", cls=UrlOption, metavar="URL", help="Recover a running node that has --peers. QUORATE_URL is never used."
+)
 @click.option("--force-new-cluster", "force", is_flag=True, help="Required, because it abandons the old cluster.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(

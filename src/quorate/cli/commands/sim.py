@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quorate.cli.inputs.options import Seconds, json_option
+from quorate.cli.inputs.options import ListOption, Seconds, json_option
 
 if TYPE_CHECKING:
     from quorate.testing.simulation.seeds import Outcome
@@ -57,7 +57,9 @@ class Seeds(click.ParamType[list[int]] if TYPE_CHECKING else click.ParamType):  
 
 
 @click.command()
-@click.option("--seeds", type=Seeds(), default="1..100", show_default=True, help="7, 1..1000, or 1..10,42.")
+@click.option(
+    "--seeds", cls=ListOption, type=Seeds(), default="1..100", show_default=True, help="7, 1..1000, or 1..10,42."
+)
 @click.option(
     "--nodes", type=click.IntRange(1, 15), default=3, show_default=True, help="Number of voters at the start."
 )

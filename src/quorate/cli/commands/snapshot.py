@@ -14,7 +14,7 @@ from quorate._system import expand_home
 from quorate.cli import visible
 from quorate.cli.data.backup import save_running
 from quorate.cli.inputs.connection import url_option
-from quorate.cli.inputs.options import PathParam, Seconds, json_option
+from quorate.cli.inputs.options import ListOption, PathParam, Seconds, json_option
 from quorate.cli.inputs.text import words
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console
@@ -106,8 +106,9 @@ def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
 @click.option("--name", default="", help="Name of the node that the directory is for.")
 @click.option("--node", type=click.IntRange(1), help="Id of the node, instead of its name.")
 @click.option(
-    "--members", metavar="NAMES", help="All members of the new cluster, by name or by id.  [default: this node alone]"
-)
+    "--members", cls=ListOption, metavar="NAMES",
+    help="All members of the new cluster, by name or by id.  [default: this node alone]",
+)  # fmt: skip
 @click.option(
     "--time",
     "seconds",

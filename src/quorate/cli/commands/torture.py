@@ -14,7 +14,7 @@ import click
 from rich.text import Text
 
 from quorate.cli import visible
-from quorate.cli.inputs.options import PathParam, json_option
+from quorate.cli.inputs.options import ListOption, PathParam, json_option
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console, table
 from quorate.cli.processes.signals import exit_on_signal
@@ -40,7 +40,7 @@ DETAIL_LENGTH_MAX = 1500
 )
 @click.option("--seed", type=click.IntRange(0), help="Seed of the schedule.  [default: random, and printed]")
 @click.option(
-    "--faults", default="all", show_default=True, metavar="LIST",
+    "--faults", cls=ListOption, default="all", show_default=True, metavar="LIST",
     help="all, none, or kinds and groups (processes, network, disks, clocks, members), separated by commas. Pass "
          "list to describe them.",
 )  # fmt: skip
@@ -48,8 +48,9 @@ DETAIL_LENGTH_MAX = 1500
     "--replacements", type=click.IntRange(1), help="With --faults theseus: replace so many nodes, and ignore --minutes."
 )
 @click.option(
-    "--workloads", default="all", show_default=True, metavar="LIST", help="Operations that the clients perform."
-)
+    "--workloads", cls=ListOption, default="all", show_default=True, metavar="LIST",
+    help="Operations that the clients perform.",
+)  # fmt: skip
 @click.option(
     "--store", type=click.Choice(["cluster", "postgres", "postgres-standby", ALONE], case_sensitive=False),
     default="cluster", show_default=True, metavar="STORE",

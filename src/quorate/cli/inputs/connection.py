@@ -5,13 +5,13 @@ from __future__ import annotations
 import click
 
 from quorate.cli.inputs.local_cluster import local_url
-from quorate.cli.inputs.options import Seconds, combine, json_option
+from quorate.cli.inputs.options import Seconds, UrlOption, combine, json_option
 from quorate.client.urls import VARIABLE
 
 __all__ = ["client_options", "url_option", "wait_option"]
 
 url_option = click.option(
-    "--url", envvar=VARIABLE, default=local_url, metavar="URL",
+    "--url", cls=UrlOption, envvar=VARIABLE, default=local_url, metavar="URL",
     help="quorate://host:port,host:port, or the URL of PostgreSQL, etcd, ZooKeeper or Consul.  "
     "[default: QUORATE_URL, or `quorate up` in this directory]",
 )  # fmt: skip

@@ -6,7 +6,7 @@ import contextlib
 import math
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -14,7 +14,17 @@ import click
 
 from quorate._system import expand_home
 
-__all__ = ["KEY", "PathParam", "Seconds", "combine", "console_option", "json_option", "single_option"]
+__all__ = [
+    "KEY",
+    "ListOption",
+    "PathParam",
+    "Seconds",
+    "UrlOption",
+    "combine",
+    "console_option",
+    "json_option",
+    "single_option",
+]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -94,6 +104,36 @@ class Seconds(click.FloatRange):
     def _describe_range(self) -> str:
         """Return the range for the help text. For one without bounds, click would print ``x<=None``."""
         return "" if self.min is None and self.max is None else super()._describe_range()
+
+
+class ListOption(click.Option):
+    """An option whose value is a list with commas: ``--peers a --peers b`` means ``--peers a,b``.
+
+    Unlike with ``multiple=True``, the value is one text, like that of an environment variable or a default.
+    """
+
+    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
+        parser.add_option(obj=self, opts=self.opts, dest=self.name, action="append", nargs=1)
+
+    def consume_value(self, ctx: click.Context, opts: Mapping[str, Any]) -> Any:
+        name = self.name or ""
+        if isinstance(values := opts.get(name), list):
+            opts = {**opts, name: self.merge(list(dict.fromkeys(values[::-1]))[::-1])}
+        return super().consume_value(ctx, opts)
+
+    def merge(self, values: list[str]) -> str:
+        """Return the value for these distinct texts from the command line."""
+        return ",".join(values)
+
+
+class UrlOption(ListOption):
+    """A URL has settings, so two cannot be joined. The last one counts, which lets it override that of an alias."""
+
+    def merge(self, values: list[str]) -> str:
+        if len(values) > 1:
+            advice = "to name several nodes, write quorate://host:port,host:port"
+            click.echo(f"Warning: only the last {self.opts[0]} is used; {advice}", err=True)
+        return values[-1]
 
 
 def single_option(*names: str, **settings: Any) -> Callable[[F], F]:

@@ -12,7 +12,7 @@ import click
 from quorate.cli.data.cluster_directory import DEFAULT_DIRECTORY, ClusterDirectory
 from quorate.cli.inputs.connection import wait_option
 from quorate.cli.inputs.local_cluster import local_url
-from quorate.cli.inputs.options import Seconds, console_option
+from quorate.cli.inputs.options import Seconds, UrlOption, console_option
 from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.console import console_process
 from quorate.client.urls import VARIABLE
@@ -24,7 +24,7 @@ __all__ = ["run"]
 @click.command()
 @click.argument("target", metavar="MODULE:APP")
 @click.option(
-    "--url", envvar=VARIABLE, metavar="URL",
+    "--url", cls=UrlOption, envvar=VARIABLE, metavar="URL",
     help="quorate://host:port,host:port, or the URL of PostgreSQL, etcd, ZooKeeper or Consul.  "
     "[default: QUORATE_URL, or a cluster on this machine]",
 )  # fmt: skip

@@ -15,7 +15,7 @@ import click
 from quorate import aio
 from quorate.cli.commands.app.admin import app_argument, store_option
 from quorate.cli.inputs.connection import client_options
-from quorate.cli.inputs.options import PathParam
+from quorate.cli.inputs.options import PathParam, UrlOption
 from quorate.cli.output.formats import report_done
 from quorate.cli.output.tables import console
 from quorate.errors import InvalidArgument
@@ -87,7 +87,7 @@ def import_(
 @app_argument
 @store_option
 @click.option("--to-store", metavar="URL", help="The new store: postgresql://…, or cluster.  [default: --store]")
-@click.option("--to-url", metavar="URL", help="The new cluster.  [default: --url]")
+@click.option("--to-url", cls=UrlOption, metavar="URL", help="The new cluster.  [default: --url]")
 @slots_option
 @replace_option
 @client_options
