@@ -15,6 +15,8 @@ from typing import NamedTuple
 
 TREE = Path(__file__).resolve().parents[1]
 DEPLOY = TREE / "examples" / "deploy"
+ONLY_FOR_HELM = r"(?m)^(# Source: .*| *app.kubernetes.io/managed-by: .*| *helm.sh/chart: .*)?\n"
+UPGRADE = "Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/containers.md.\n"
 
 
 class Manifest(NamedTuple):
@@ -36,6 +38,8 @@ MANIFESTS = [
           quorate secret new cluster.key
           kubectl create secret generic quorate --from-file=cluster.key
           kubectl apply -f kubernetes.yaml
+        When they are ready, uncomment QUORATE_CLUSTER below, with the id that `quorate status` shows in one of the
+        pods, and apply the file again.
         """,
     ),
     Manifest(
@@ -72,6 +76,8 @@ MANIFESTS = [
           quorate secret new cluster.key
           kubectl create secret generic auction --from-file=cluster.key
           kubectl apply -f kubernetes-embedded.yaml
+        When they are ready, uncomment QUORATE_CLUSTER below, with the id that `quorate status` shows in one of the
+        pods, and apply the file again.
         """,
     ),
 ]
@@ -80,10 +86,10 @@ MANIFESTS = [
 def render(manifest: Manifest) -> str:
     version = runpy.run_path(str(TREE / "src/quorate/version.py"))["__version__"]
     command = ["helm", "template", manifest.release, "chart", f"--show-only=templates/{manifest.template}"]
-    command.append(f"--set=image=example.org/quorate:{version},{manifest.values}")
-    body = re.sub(r"(?m)^(# Source: .*)?\n", "", subprocess.check_output(command, cwd=DEPLOY, text=True))
+    command.append(f"--set=image=example.org/quorate:{version},selectors=strict,nodes.zone=machine,{manifest.values}")
+    body = re.sub(ONLY_FOR_HELM, "", subprocess.check_output(command, cwd=DEPLOY, text=True))
     head = "Generated from the chart by tools/render_manifests.py. Replace the image with yours (see Dockerfile)."
-    return textwrap.indent(head + textwrap.dedent(manifest.instructions), "# ") + body
+    return textwrap.indent(head + textwrap.dedent(manifest.instructions) + UPGRADE, "# ") + body
 
 
 def main() -> None:

@@ -1,10 +1,10 @@
 # Prometheus alert rules. List this file under rule_files, and name the scrape jobs "quorate" for the nodes and
-# "quorate-workers" for the workers.
+# "quorate-workers" for the workers. If one Prometheus watches several clusters, give each its own label `namespace`.
 groups:
   - name: quorate-nodes
     rules:
       - alert: QuorateNoLeader
-        expr: sum by (job) (quorate_role{role="leader"}) == 0
+        expr: sum by (namespace, job) (quorate_role{role="leader"}) == 0
         for: 10s
         labels: {severity: critical}
         annotations:
@@ -77,7 +77,7 @@ groups:
           summary: "The workers at {{ $labels.instance }} do not answer."
 
       - alert: QuorateNoWorkers
-        expr: absent(up{job="quorate-workers"} == 1)
+        expr: max by (namespace) (up{job="quorate-workers"}) == 0 or absent(up{job="quorate-workers"})
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -98,14 +98,14 @@ groups:
           summary: "Process {{ $labels.process }} at {{ $labels.instance }} keeps exiting. See its log."
 
       - alert: QuorateStoreDown
-        expr: min by (app) (quorate_app_store_up) == 0
+        expr: min by (namespace, app) (quorate_app_store_up) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "A worker of {{ $labels.app }} cannot read its store. See `quorate app status {{ $labels.app }}`."
 
       - alert: QuorateSlotsWithoutOwner
-        expr: max by (app, component) (quorate_app_unowned_slots) > 0
+        expr: max by (namespace, app, component) (quorate_app_unowned_slots) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -114,23 +114,23 @@ groups:
       # The first part sees rare calls, and the second also those that fail before they start, as in on_activate.
       - alert: QuorateCallsFailing
         expr: |
-          sum by (app, component) (rate(quorate_app_calls_total{outcome=~"error|refused|interrupted"}[5m]))
-            / sum by (app, component) (rate(quorate_app_calls_total[5m])) > 0.05
-          or max by (app, component) (quorate_app_health_reason{reason="calls_failing"})
+          sum by (namespace, app, component) (rate(quorate_app_calls_total{outcome=~"error|refused|interrupted"}[5m]))
+            / sum by (namespace, app, component) (rate(quorate_app_calls_total[5m])) > 0.05
+          or max by (namespace, app, component) (quorate_app_health_reason{reason="calls_failing"})
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "Over 5% of the calls to {{ $labels.component }} fail. See the logs of the workers."
 
       - alert: QuorateWorkLate
-        expr: histogram_quantile(0.9, sum by (app, kind, le) (rate(quorate_app_lateness_seconds_bucket[5m]))) > 5
+        expr: histogram_quantile(0.9, sum by (namespace, app, kind, le) (rate(quorate_app_lateness_seconds_bucket[5m]))) > 5
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "One {{ $labels.kind }} in ten is over 5 seconds late. See `quorate app status {{ $labels.app }}`."
 
       - alert: QuorateKeyOverloaded
-        expr: sum by (app, component) (rate(quorate_app_events_total{event=~"overloaded|expired"}[5m])) > 0
+        expr: sum by (namespace, app, component) (rate(quorate_app_events_total{event=~"overloaded|expired"}[5m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -138,7 +138,7 @@ groups:
 
       - alert: QuorateBacklog
         expr: >
-          max by (app, component, reason)
+          max by (namespace, app, component, reason)
           (quorate_app_health_reason{reason=~"messages_waiting|reminders_overdue|runs_undeclared"})
         for: 5m
         labels: {severity: warning}
@@ -146,40 +146,40 @@ groups:
           summary: "Stored work of {{ $labels.component }} does not move. See `quorate app status {{ $labels.app }}`."
 
       - alert: QuorateMessageSetAside
-        expr: max by (app, component) (quorate_app_backlog{kind="set_aside"}) > 0
+        expr: max by (namespace, app, component) (quorate_app_backlog{kind="set_aside"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "A message could not be delivered. See `quorate app messages {{ $labels.app }}`."
 
       - alert: QuorateRunStuck
-        expr: max by (app, component) (quorate_app_backlog{kind="stuck"}) > 0
+        expr: max by (namespace, app, component) (quorate_app_backlog{kind="stuck"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "A run of {{ $labels.component }} is stuck. See `quorate app runs list {{ $labels.app }}`."
 
       - alert: QuorateRunWouldBeStuck
-        expr: sum by (app, component, line) (quorate_app_runs_would_be_stuck) > 0
+        expr: sum by (namespace, app, component, line) (quorate_app_runs_would_be_stuck) > 0
         labels: {severity: warning}
         annotations:
           summary: "Runs of {{ $labels.component }} will be stuck at {{ $labels.line }}. Roll back, or deploy a fix."
 
       - alert: QuorateStepsFailing
-        expr: max by (app, component, reason) (quorate_app_health_reason{reason=~"steps_failing|runs_failing"})
+        expr: max by (namespace, app, component, reason) (quorate_app_health_reason{reason=~"steps_failing|runs_failing"})
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "Over 5% of the steps or runs of {{ $labels.component }} fail. See the logs of the workers."
 
       - alert: QuorateLimitDeadlock
-        expr: max by (app, component) (quorate_app_health_reason{reason="limit_deadlock"})
+        expr: max by (namespace, app, component) (quorate_app_health_reason{reason="limit_deadlock"})
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "Holders of {{ $labels.component }} wait for queued runs. See `quorate app status {{ $labels.app }}`."
 
       - alert: QuorateLimitWaitLong
-        expr: max by (app, limit) (quorate_app_limit_oldest_wait_seconds) > 3600
+        expr: max by (namespace, app, limit) (quorate_app_limit_oldest_wait_seconds) > 3600
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -188,15 +188,15 @@ groups:
       # Without workers, these series come from `quorate app queues APP --metrics HOST:PORT`.
       - alert: QuorateQueueBehind
         expr: |
-          max by (app, queue) (quorate_app_queue_oldest_wait_seconds)
-            > max by (app, queue) (quorate_app_queue_behind_seconds)
+          max by (namespace, app, queue) (quorate_app_queue_oldest_wait_seconds)
+            > max by (namespace, app, queue) (quorate_app_queue_behind_seconds)
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The queue {{ $labels.queue }} is behind. See `quorate app queues {{ $labels.app }}`."
 
       - alert: QuorateStoreFilling
-        expr: max by (app) (quorate_app_health_reason{reason=~"store_filling|store_crowded"})
+        expr: max by (namespace, app) (quorate_app_health_reason{reason=~"store_filling|store_crowded"})
         for: 5m
         labels: {severity: warning}
         annotations:

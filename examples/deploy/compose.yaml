@@ -3,6 +3,9 @@
 #   docker compose up --build --detach
 #   docker compose exec worker quorate app call auction:app Auction vase bid '{"bidder": "anna", "cents": 500}'
 #   docker compose logs console     # shows the link to open
+#   docker compose exec node-a quorate status
+# Finally, write the cluster's id from that command to the file .env, as AUCTION_CLUSTER=ID, and run `up` again. Then
+# nodes that have lost their volumes cannot found a second cluster. To begin anew, remove that line.
 name: auction
 
 x-quorate: &quorate
@@ -22,6 +25,7 @@ x-node: &node
   <<: *quorate
   environment:
     QUORATE_PEERS: node-a:7400,node-b:7400,node-c:7400
+    QUORATE_CLUSTER: ${AUCTION_CLUSTER:-}
     QUORATE_URL: &url quorate://node-a:7400,node-b:7400,node-c:7400  # for `docker compose exec node-a quorate status`
     # The containers share processors and a disk, so elections wait longer than by default.
     QUORATE_RAFT: heartbeat_ms=100,election_timeout_min_ms=1000,election_timeout_max_ms=2000

@@ -3,43 +3,68 @@
 #   quorate secret new cluster.key
 #   kubectl create secret generic auction --from-file=cluster.key
 #   kubectl apply -f kubernetes-embedded.yaml
+# When they are ready, uncomment QUORATE_CLUSTER below, with the id that `quorate status` shows in one of the
+# pods, and apply the file again.
+# Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/containers.md.
 ---
 # A drain takes one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: auction
+  name: "auction"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "auction"
+    app.kubernetes.io/component: node
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: auction}
+    matchLabels:
+      app: "auction"
+      app.kubernetes.io/name: quorate
+      app.kubernetes.io/instance: "auction"
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: auction
+  name: "auction"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "auction"
+    app.kubernetes.io/component: node
 spec:
   clusterIP: None
   # The nodes have to find each other before any of them is ready.
   publishNotReadyAddresses: true
-  selector: {app: auction}
+  selector:
+    app: "auction"
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "auction"
   ports:
     - {name: quorate, port: 7400}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: auction
+  name: "auction"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "auction"
+    app.kubernetes.io/component: node
 spec:
-  serviceName: auction
+  serviceName: "auction"
   replicas: 3
   # Start all pods at once. By default the second waits until the first is ready, which needs a majority.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app: auction}
+    matchLabels: {app: "auction"}
   template:
     metadata:
-      labels: {app: auction}
+      labels:
+        app: "auction"
+        app.kubernetes.io/name: quorate
+        app.kubernetes.io/instance: "auction"
+        app.kubernetes.io/component: node
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -53,13 +78,27 @@ spec:
       terminationGracePeriodSeconds: 45
       topologySpreadConstraints:
         - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
+          topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {app: auction}
+            matchLabels:
+              app: "auction"
+              app.kubernetes.io/name: quorate
+              app.kubernetes.io/instance: "auction"
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app: "auction"
+                    app.kubernetes.io/name: quorate
+                    app.kubernetes.io/instance: "auction"
       containers:
         - name: quorate
-          image: example.org/quorate:0.9.0
+          image: "example.org/quorate:0.9.0"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -72,6 +111,12 @@ spec:
               value: auction:7400
             - name: QUORATE_SIZE
               value: "3"
+            # With the cluster's id, nodes that have lost their volumes cannot found a second cluster.
+            # - {name: QUORATE_CLUSTER, value: "ID"}
+            # The cluster spreads its votes, so that it survives the loss of all nodes with one value.
+            - name: QUORATE_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: "spec.nodeName"}
             - name: QUORATE_LISTEN
               value: "0.0.0.0:7400"
             - name: QUORATE_HTTP
@@ -114,7 +159,7 @@ spec:
       volumes:
         - name: cluster-secret
           secret:
-            secretName: auction
+            secretName: "auction"
             defaultMode: 0440
   volumeClaimTemplates:
     - metadata:

@@ -3,20 +3,31 @@
 # postgresql://auction:PASSWORD@db.example/auction?sslmode=verify-full&sslrootcert=system&max_lease=10
 #   kubectl create secret generic auction-database --from-file=url
 #   kubectl apply -f kubernetes-postgres.yaml
+# Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/containers.md.
 ---
 # Only workers, and pods with the label calls-auction, may connect to the workers' ports.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: auction
+  name: "auction"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
+    app.kubernetes.io/component: worker
 spec:
   podSelector:
-    matchLabels: {app: auction}
+    matchLabels:
+      app: "auction"
+      app.kubernetes.io/name: quorate
+      app.kubernetes.io/instance: "quorate"
   policyTypes: [Ingress]
   ingress:
     - from:
         - podSelector:
-            matchLabels: {app: auction}
+            matchLabels:
+              app: "auction"
+              app.kubernetes.io/name: quorate
+              app.kubernetes.io/instance: "quorate"
         - podSelector:
             matchLabels: {calls-auction: "true"}
       ports:
@@ -28,27 +39,42 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: auction
+  name: "auction"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
+    app.kubernetes.io/component: worker
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: auction}
+    matchLabels:
+      app: "auction"
+      app.kubernetes.io/name: quorate
+      app.kubernetes.io/instance: "quorate"
 ---
 # Workers need no Service: callers find their addresses in the store.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: auction
+  name: "auction"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
+    app.kubernetes.io/component: worker
 spec:
   replicas: 3
   # An old worker stops only after its replacement has joined.
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
-    matchLabels: {app: auction}
+    matchLabels: {app: "auction"}
   template:
     metadata:
-      labels: {app: auction}
+      labels:
+        app: "auction"
+        app.kubernetes.io/name: quorate
+        app.kubernetes.io/instance: "quorate"
+        app.kubernetes.io/component: worker
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -62,13 +88,27 @@ spec:
       terminationGracePeriodSeconds: 45
       topologySpreadConstraints:
         - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
+          topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {app: auction}
+            matchLabels:
+              app: "auction"
+              app.kubernetes.io/name: quorate
+              app.kubernetes.io/instance: "quorate"
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app: "auction"
+                    app.kubernetes.io/name: quorate
+                    app.kubernetes.io/instance: "quorate"
       containers:
         - name: worker
-          image: example.org/quorate:0.9.0
+          image: "example.org/quorate:0.9.0"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -88,7 +128,7 @@ spec:
                 fieldRef: {fieldPath: status.podIP}
             - name: QUORATE_URL
               valueFrom:
-                secretKeyRef: {name: auction-database, key: url}
+                secretKeyRef: {name: "auction-database", key: url}
           ports:
             - {name: calls, containerPort: 7500}
             - {name: http, containerPort: 7480}
@@ -113,8 +153,8 @@ spec:
               cpu: 250m
               memory: 256Mi
           volumeMounts:
-            - {name: scratch-0, mountPath: /tmp}
-            - {name: scratch-1, mountPath: /data}
+            - {name: scratch-0, mountPath: "/tmp"}
+            - {name: scratch-1, mountPath: "/data"}
       volumes:
         - {name: scratch-0, emptyDir: {}}
         - {name: scratch-1, emptyDir: {}}

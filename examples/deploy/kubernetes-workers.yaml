@@ -3,20 +3,31 @@
 #   quorate secret grant auction --secret cluster.key --write .quorate/app/auction/ -o auction.key
 #   kubectl create secret generic auction --from-file=auction.key
 #   kubectl apply -f kubernetes-workers.yaml
+# Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/containers.md.
 ---
 # Only workers, and pods with the label calls-auction, may connect to the workers' ports.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: auction
+  name: "auction"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
+    app.kubernetes.io/component: worker
 spec:
   podSelector:
-    matchLabels: {app: auction}
+    matchLabels:
+      app: "auction"
+      app.kubernetes.io/name: quorate
+      app.kubernetes.io/instance: "quorate"
   policyTypes: [Ingress]
   ingress:
     - from:
         - podSelector:
-            matchLabels: {app: auction}
+            matchLabels:
+              app: "auction"
+              app.kubernetes.io/name: quorate
+              app.kubernetes.io/instance: "quorate"
         - podSelector:
             matchLabels: {calls-auction: "true"}
       ports:
@@ -28,27 +39,42 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: auction
+  name: "auction"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
+    app.kubernetes.io/component: worker
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: auction}
+    matchLabels:
+      app: "auction"
+      app.kubernetes.io/name: quorate
+      app.kubernetes.io/instance: "quorate"
 ---
 # Workers need no Service: callers find their addresses in the store.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: auction
+  name: "auction"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
+    app.kubernetes.io/component: worker
 spec:
   replicas: 3
   # An old worker stops only after its replacement has joined.
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
-    matchLabels: {app: auction}
+    matchLabels: {app: "auction"}
   template:
     metadata:
-      labels: {app: auction}
+      labels:
+        app: "auction"
+        app.kubernetes.io/name: quorate
+        app.kubernetes.io/instance: "quorate"
+        app.kubernetes.io/component: worker
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -62,13 +88,27 @@ spec:
       terminationGracePeriodSeconds: 45
       topologySpreadConstraints:
         - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
+          topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {app: auction}
+            matchLabels:
+              app: "auction"
+              app.kubernetes.io/name: quorate
+              app.kubernetes.io/instance: "quorate"
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app: "auction"
+                    app.kubernetes.io/name: quorate
+                    app.kubernetes.io/instance: "quorate"
       containers:
         - name: worker
-          image: example.org/quorate:0.9.0
+          image: "example.org/quorate:0.9.0"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -115,12 +155,12 @@ spec:
               memory: 256Mi
           volumeMounts:
             - {name: grant, mountPath: /grant, readOnly: true}
-            - {name: scratch-0, mountPath: /tmp}
-            - {name: scratch-1, mountPath: /data}
+            - {name: scratch-0, mountPath: "/tmp"}
+            - {name: scratch-1, mountPath: "/data"}
       volumes:
         - name: grant
           secret:
-            secretName: auction
+            secretName: "auction"
             defaultMode: 0440
             items: [{key: auction.key, path: key}]
         - {name: scratch-0, emptyDir: {}}

@@ -3,43 +3,68 @@
 #   quorate secret new cluster.key
 #   kubectl create secret generic quorate --from-file=cluster.key
 #   kubectl apply -f kubernetes.yaml
+# When they are ready, uncomment QUORATE_CLUSTER below, with the id that `quorate status` shows in one of the
+# pods, and apply the file again.
+# Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/containers.md.
 ---
 # A drain takes one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: quorate
+  name: "quorate"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
+    app.kubernetes.io/component: node
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: quorate}
+    matchLabels:
+      app: "quorate"
+      app.kubernetes.io/name: quorate
+      app.kubernetes.io/instance: "quorate"
 ---
 apiVersion: v1
 kind: Service
 metadata:
-  name: quorate
+  name: "quorate"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
+    app.kubernetes.io/component: node
 spec:
   clusterIP: None
   # The nodes have to find each other before any of them is ready.
   publishNotReadyAddresses: true
-  selector: {app: quorate}
+  selector:
+    app: "quorate"
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
   ports:
     - {name: quorate, port: 7400}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: quorate
+  name: "quorate"
+  labels:
+    app.kubernetes.io/name: quorate
+    app.kubernetes.io/instance: "quorate"
+    app.kubernetes.io/component: node
 spec:
-  serviceName: quorate
+  serviceName: "quorate"
   replicas: 3
   # Start all pods at once. By default the second waits until the first is ready, which needs a majority.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app: quorate}
+    matchLabels: {app: "quorate"}
   template:
     metadata:
-      labels: {app: quorate}
+      labels:
+        app: "quorate"
+        app.kubernetes.io/name: quorate
+        app.kubernetes.io/instance: "quorate"
+        app.kubernetes.io/component: node
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -51,16 +76,28 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       # A node hands its vote on within 10 seconds. A worker in the same process takes up to 30 before that.
       terminationGracePeriodSeconds: 45
-      # Two nodes on one machine would fail together.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: "quorate"
+              app.kubernetes.io/name: quorate
+              app.kubernetes.io/instance: "quorate"
       affinity:
         podAntiAffinity:
+          # Two nodes on one machine would fail together.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: {app: quorate}
+                matchLabels:
+                  app: "quorate"
+                  app.kubernetes.io/name: quorate
+                  app.kubernetes.io/instance: "quorate"
       containers:
         - name: quorate
-          image: example.org/quorate:0.9.0
+          image: "example.org/quorate:0.9.0"
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -77,6 +114,12 @@ spec:
               value: quorate:7400
             - name: QUORATE_SIZE
               value: "3"
+            # With the cluster's id, nodes that have lost their volumes cannot found a second cluster.
+            # - {name: QUORATE_CLUSTER, value: "ID"}
+            # The cluster spreads its votes, so that it survives the loss of all nodes with one value.
+            - name: QUORATE_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: "spec.nodeName"}
             - name: QUORATE_LISTEN
               value: "0.0.0.0:7400"
             - name: QUORATE_HTTP
@@ -119,7 +162,7 @@ spec:
       volumes:
         - name: cluster-secret
           secret:
-            secretName: quorate
+            secretName: "quorate"
             defaultMode: 0440
   volumeClaimTemplates:
     - metadata:

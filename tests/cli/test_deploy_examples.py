@@ -25,8 +25,23 @@ def documents() -> dict[str, Any]:
 
 def test_all_files_name_the_image_of_this_version() -> None:
     text = "".join(path.read_text() for path in (DEPLOY / "Dockerfile", *DEPLOY.glob("*.yaml")))
-    assert set(re.findall(r"example\.org/quorate:(\S+)", text)) == {__version__}
-    assert yaml.safe_load((DEPLOY / "chart/Chart.yaml").read_text())["version"] == __version__
+    assert set(re.findall(r"example\.org/quorate:([^\s\"]+)", text)) == {__version__}
+    chart = yaml.safe_load((DEPLOY / "chart/Chart.yaml").read_text())
+    assert chart["version"] == chart["appVersion"] == __version__
+
+
+def test_schema_of_the_chart_names_exactly_its_values() -> None:
+    values = yaml.safe_load((DEPLOY / "chart/values.yaml").read_text())
+    schema = json.loads((DEPLOY / "chart/values.schema.json").read_text())["properties"]
+    assert schema.keys() - {"global", "enabled"} == values.keys()
+    for name, section in values.items():
+        if isinstance(section, dict):
+            assert (schema[name]["properties"].keys(), schema[name]["additionalProperties"]) == (section.keys(), False)
+
+
+def test_alerts_keep_namespaces_apart() -> None:
+    groupings = re.findall(r"\b(?:sum|min|max|avg|count|group)\b( by \(\w+| ?\()", (DEPLOY / "alerts.yaml").read_text())
+    assert set(groupings) == {" by (namespace"}
 
 
 @pytest.mark.parametrize("name", sorted(path.name for path in DEPLOY.glob("kubernetes*.yaml")))
@@ -52,8 +67,9 @@ def test_network_policy_lets_workers_reach_each_other(name: str) -> None:
     policy, deployment = manifests["NetworkPolicy"], manifests["Deployment"]
     sources = {port["port"]: rule.get("from") for rule in policy["ingress"] for port in rule["ports"]}
     assert sources.keys() == {port["name"] for port in deployment["template"]["spec"]["containers"][0]["ports"]}
-    assert policy["podSelector"] == deployment["selector"]
-    assert {"podSelector": deployment["selector"]} in sources["calls"]
+    selected, labels = policy["podSelector"]["matchLabels"], deployment["template"]["metadata"]["labels"]
+    assert deployment["selector"]["matchLabels"].items() < selected.items() <= labels.items()
+    assert {"podSelector": policy["podSelector"]} in sources["calls"]
 
 
 def test_kubernetes_settings_start_a_node_that_answers_its_probes(tmp_path: Path) -> None:

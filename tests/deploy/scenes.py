@@ -17,6 +17,7 @@ Scene = Callable[[Namespace], None]
 SCENES: dict[str, Scene] = {}
 WORKERS = {"workers.app": "auction:app", "workers.replicas": 2, "workers.scratch": ["/data"]}
 ANY_MACHINE = {"nodes.onePerMachine": False}  # there are only three
+RELEASE_LABELS = "app.kubernetes.io/name=quorate app.kubernetes.io/instance=quorate"
 SATURATED_SECONDS = 75  # longer than the liveness probe and `replace_after` wait
 FILL = """
 import os, quorate
@@ -50,10 +51,13 @@ def delete_volumes(kube: Namespace, *pods: str) -> None:
 
 @scene
 def install(kube: Namespace) -> None:
-    """Install with only the image. Add workers and the console while DNS is late, and restart everything."""
+    """Install with only the image, and set the id. Add workers and the console while DNS is late, and restart all."""
     kube.helm({}, "--wait")
     kube.settle()
-    print(kube.quorate("status"))
+    status = kube.quorate("status")
+    print(status)
+    kube.helm({"nodes.cluster": re.search(r"the id of the cluster is (\w+)", status)[1]}, "--wait")
+    kube.settle()
     read_secret = "kubectl get secret quorate -o jsonpath={.data}"
     secret = kube.run(read_secret)
 
@@ -105,6 +109,7 @@ def upgrade_manifests(kube: Namespace) -> None:
     """Apply the plain manifests over those of 0.8.0, after which a lost volume needs no person."""
     install_earlier_release(kube)
     with kube.load():
+        kube.run(f"kubectl label pods -l 'app in (quorate,auction)' {RELEASE_LABELS}")
         kube.run("cd examples/deploy; kubectl apply -f kubernetes.yaml -f kubernetes-workers.yaml")
         kube.settle()
         delete_volumes(kube, "quorate-1")
@@ -174,7 +179,8 @@ def restore(kube: Namespace) -> None:
     assert file.name in kube.run("kubectl logs -l app=quorate-backup")
     kube.quorate("put moment after")
 
-    kube.run("helm uninstall quorate --wait; kubectl delete pvc -l app=quorate")
+    kube.run("helm uninstall quorate --wait")
+    kube.run("kubectl get pvc -o name | grep -E '/data-quorate-[0-9]+$' | xargs kubectl delete")
     kube.helm({"restore": file.name}, "--wait --wait-for-jobs")
     cluster = kube.run("kubectl logs job/quorate-restore").partition("cluster:")[2].split()[0]
     kube.helm({"restore": "", "nodes.cluster": cluster})

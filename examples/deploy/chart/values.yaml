@@ -1,6 +1,8 @@
 # The only value that you must set. Build the image from ../Dockerfile.
 image: ""
 imagePullSecrets: []
+# Always, IfNotPresent or Never. By default Kubernetes chooses by the tag.
+imagePullPolicy: ""
 
 # The address on which pods listen. Write "[::]" if they have IPv6 addresses.
 listen: 0.0.0.0
@@ -9,16 +11,25 @@ listen: 0.0.0.0
 # Set this if you deploy with `helm template` or Argo CD: they cannot read the former secret, and would replace it.
 existingSecret: ""
 
+# Which pods the Service, the budgets, the NetworkPolicy and the monitors select. `strict` means those of this release.
+# `broad` means all with the same label `app`, which is the only label of the pods of 0.9.0. `auto` is strict unless
+# such a pod still runs. `helm template` and Argo CD cannot see the pods, so with them set `strict` once none is left.
+selectors: auto
+
 nodes:
   # Without nodes, workers and the console use PostgreSQL alone.
   enabled: true
   replicas: 3
   # How many nodes found the cluster, and the fewest voters that it keeps.
   size: 3
-  # The id from `quorate status`. With it, empty nodes never found another cluster. A restore prints a new one.
+  # Set this after the installation, to the id from `quorate status`.
+  # With it, empty nodes never found another cluster. A restore prints a new one.
   cluster: ""
   # Two nodes on one machine fail together. Turn this off if you have fewer machines than replicas.
   onePerMachine: true
+  # What the votes are spread over: `machine`, or `zone` for the pod's label topology.kubernetes.io/zone, which
+  # Kubernetes sets since 1.35. `auto` means `zone` if Kubernetes is that new and onePerMachine is on.
+  zone: auto
   storage: 10Gi
   storageClass: ""
   # Pods share processors and disks, so elections wait longer than by default. A killed leader is replaced at once.
@@ -37,6 +48,8 @@ nodes:
   env: []
   # Further fields of the pod's spec, such as nodeSelector, tolerations or priorityClassName.
   pod: {}
+  podLabels: {}
+  podAnnotations: {}
 
 postgres:
   # A Secret whose key `url` has the URL of your database. Beside nodes, the database keeps only the app's state.
@@ -63,11 +76,16 @@ workers:
     requests: {cpu: 250m, memory: 256Mi}
   env: []
   pod: {}
+  podLabels: {}
+  podAnnotations: {}
 
 console:
   enabled: false
   resources:
     requests: {cpu: 50m, memory: 128Mi}
+  pod: {}
+  podLabels: {}
+  podAnnotations: {}
 
 backup:
   # A cron schedule, such as "0 3 * * *". Without it there are no backups.
@@ -76,6 +94,11 @@ backup:
   claim: ""
   # How many files to keep.
   keep: 14
+  resources:
+    requests: {cpu: 100m, memory: 128Mi}
+  pod: {}
+  podLabels: {}
+  podAnnotations: {}
 
 # A file in backup.claim. While this is set, nothing runs but a Job that restores the file into the first node's volume.
 restore: ""

@@ -23,7 +23,10 @@ securityContext:
 {{- end }}
 
 {{- define "quorate.container" -}}
-image: {{ required "image is not set: build examples/deploy/Dockerfile, and add --set image=NAME" .Values.image }}
+image: {{ required "image is not set: build examples/deploy/Dockerfile, and add --set image=NAME" .Values.image | quote }}
+{{- with .Values.imagePullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
@@ -49,26 +52,48 @@ readinessProbe:
   timeoutSeconds: 10
 {{- end }}
 
-{{/* This and the next take the value of the pods' label `app`. */}}
+{{/*
+Spreads pods over zones and machines. Takes the root, the workload's name, and whether machines must differ.
+Machines are left to the affinity, because the scheduler ignores all constraints on a machine that has no zone.
+*/}}
 {{- define "quorate.spread" -}}
+{{- $selector := include "quorate.selector" (initial .) -}}
 topologySpreadConstraints:
   - maxSkew: 1
-    topologyKey: kubernetes.io/hostname
+    topologyKey: topology.kubernetes.io/zone
     whenUnsatisfiable: ScheduleAnyway
     labelSelector:
-      matchLabels: {app: {{ . }}}
+      matchLabels: {{- $selector | nindent 8 }}
+affinity:
+  podAntiAffinity:
+    {{- if last . }}
+    # Two nodes on one machine would fail together.
+    requiredDuringSchedulingIgnoredDuringExecution:
+      - topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels: {{- $selector | nindent 12 }}
+    {{- else }}
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {{- $selector | nindent 14 }}
+    {{- end }}
 {{- end }}
 
+{{/* Takes the root, the workload's name, and the component. */}}
 {{- define "quorate.budget" -}}
 # A drain takes one pod at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ . }}
+  name: {{ index . 1 | quote }}
+  labels: {{- include "quorate.labels" (list (first .) (last .)) | nindent 4 }}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app: {{ . }}}
+    matchLabels: {{- include "quorate.selector" (initial .) | nindent 6 }}
 {{- end }}
 
 {{- define "quorate.url" -}}
@@ -80,20 +105,29 @@ quorate://{{ .Release.Name }}:7400
 {{- end }}
 
 {{- define "quorate.workersName" -}}
-{{ .Values.workers.deployment | default (regexReplaceAll "[^a-z0-9]+" (include "quorate.appName" . | lower) "-") }}
+{{ .Values.workers.deployment | default (regexReplaceAll "[^a-z0-9]+" (include "quorate.appName" . | lower) "-" | trimAll "-") }}
+{{- end }}
+
+{{/* A CronJob's name has at most 52 characters. The hash keeps releases apart whose names begin alike. */}}
+{{- define "quorate.backupName" -}}
+{{- if gt (len .Release.Name) 45 -}}
+{{ .Release.Name | trunc 36 }}-{{ .Release.Name | sha256sum | trunc 8 }}-backup
+{{- else -}}
+{{ .Release.Name }}-backup
+{{- end }}
 {{- end }}
 
 {{- define "quorate.secretVolume" -}}
 - name: cluster-secret
   secret:
-    secretName: {{ .Values.existingSecret | default .Release.Name }}
+    secretName: {{ .Values.existingSecret | default .Release.Name | quote }}
     defaultMode: 0440
 {{- end }}
 
 {{- define "quorate.claim" -}}
 accessModes: [ReadWriteOnce]
 {{- with .Values.nodes.storageClass }}
-storageClassName: {{ . }}
+storageClassName: {{ quote . }}
 {{- end }}
 resources:
   requests: {storage: {{ .Values.nodes.storage }}}
@@ -110,11 +144,14 @@ resources:
 {{- with .Values.postgres.secret }}
 - name: {{ ternary "QUORATE_APP_STORE" "QUORATE_URL" $.Values.nodes.enabled }}
   valueFrom:
-    secretKeyRef: {name: {{ . }}, key: url}
+    secretKeyRef: {name: {{ quote . }}, key: url}
 {{- end }}
 {{- end }}
 
-{{/* Writes /grant/key, so that the main container never sees the cluster's secret. Takes `root`, `name` and `right`. */}}
+{{/*
+Writes /grant/key, so that the main container never sees the cluster's secret. Takes `root`, `name`, `right`, and the
+`resources` of the main container. A quota requires some, and these add nothing to what the pod reserves.
+*/}}
 {{- define "quorate.deriveGrant" -}}
 initContainers:
   - name: grant
@@ -122,6 +159,7 @@ initContainers:
     # An init container may run again, and the command overwrites no file.
     command: [sh, -ec, 'rm -f /grant/key; exec quorate secret grant "$@"', sh]
     args: [{{ quote .name }}, {{ quote .right }}, --secret=/secret/cluster.key, --output=/grant/key]
+    resources: {{- toYaml .resources | nindent 6 }}
     volumeMounts:
       - {name: cluster-secret, mountPath: /secret, readOnly: true}
       - {name: grant, mountPath: /grant}

@@ -1,18 +1,21 @@
 {{- if and .Values.backup.schedule (not .Values.restore) }}
+{{- $name := include "quorate.backupName" . }}
+{{- /* `helm upgrade --reuse-values` does not see defaults that are newer than the release. */}}
+{{- $resources := .Values.backup.resources | default (dict "requests" (dict "cpu" "100m" "memory" "128Mi")) }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ .Release.Name }}-backup
+  name: {{ $name }}
+  labels: {{- include "quorate.labels" (list . "backup") | nindent 4 }}
 spec:
   schedule: {{ quote .Values.backup.schedule }}
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
       template:
-        metadata:
-          labels: {app: {{ .Release.Name }}-backup}
+        metadata: {{- include "quorate.podMetadata" (list . "backup" $name .Values.backup) | nindent 10 }}
         spec:
-          {{- include "quorate.pod" . | nindent 10 }}
+          {{- include "quorate.merge" (list (include "quorate.pod" .) .Values.backup.pod) | nindent 10 }}
           restartPolicy: Never
           containers:
             - name: backup
@@ -31,13 +34,12 @@ spec:
                   value: {{ include "quorate.url" . }}
                 - name: QUORATE_SECRET
                   value: /secret/cluster.key
-              resources:
-                requests: {cpu: 100m, memory: 128Mi}
+              resources: {{- toYaml $resources | nindent 16 }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
                 - {name: cluster-secret, mountPath: /secret, readOnly: true}
           volumes:
             - name: backup
-              persistentVolumeClaim: {claimName: {{ .Values.backup.claim }}}
+              persistentVolumeClaim: {claimName: {{ quote .Values.backup.claim }}}
             {{- include "quorate.secretVolume" . | nindent 12 }}
 {{- end }}

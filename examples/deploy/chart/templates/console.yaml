@@ -5,20 +5,20 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: {{ $name }}
+  labels: {{- include "quorate.labels" (list . "console") | nindent 4 }}
 spec:
   selector:
     matchLabels: {app: {{ $name }}}
   template:
-    metadata:
-      labels:
-        app: {{ $name }}
+    metadata: {{- include "quorate.podMetadata" (list . "console" $name .Values.console) | nindent 6 }}
         {{- if .Values.workers.app }}
         calls-{{ include "quorate.workersName" . }}: "true"
         {{- end }}
     spec:
-      {{- include "quorate.pod" . | nindent 6 }}
+      {{- include "quorate.merge" (list (include "quorate.pod" .) .Values.console.pod) | nindent 6 }}
       {{- if .Values.nodes.enabled }}
-      {{- include "quorate.deriveGrant" (dict "root" . "name" "console" "right" "--read=") | nindent 6 }}
+      {{- $grant := dict "root" . "name" "console" "right" "--read=" "resources" .Values.console.resources }}
+      {{- include "quorate.deriveGrant" $grant | nindent 6 }}
       volumes:
         {{- include "quorate.grantVolumes" . | nindent 8 }}
       {{- end }}

@@ -2,16 +2,20 @@
 {{ include "quorate.pod" . }}
 # A node hands its vote on within 10 seconds. A worker in the same process takes up to 30 before that.
 terminationGracePeriodSeconds: 45
-{{- if .Values.nodes.onePerMachine }}
-# Two nodes on one machine would fail together.
-affinity:
-  podAntiAffinity:
-    requiredDuringSchedulingIgnoredDuringExecution:
-      - topologyKey: kubernetes.io/hostname
-        labelSelector:
-          matchLabels: {app: {{ .Release.Name }}}
-{{- else }}
-{{ include "quorate.spread" .Release.Name }}
+{{ include "quorate.spread" (list . .Release.Name .Values.nodes.onePerMachine) }}
+{{- end }}
+
+{{/*
+The field of the pod that names what fails together. Kubernetes gives pods the zone of their machine since 1.35.
+If a machine has no zone, the field is empty, and with one node on each machine the pod's address stands for it.
+*/}}
+{{- define "quorate.zoneField" -}}
+{{- $setting := .Values.nodes.zone | default "auto" }}
+{{- $hasZones := semverCompare ">=1.35-0" .Capabilities.KubeVersion.Version }}
+{{- if or (eq $setting "zone") (and (eq $setting "auto") $hasZones .Values.nodes.onePerMachine) -}}
+metadata.labels['topology.kubernetes.io/zone']
+{{- else -}}
+spec.nodeName
 {{- end }}
 {{- end }}
 
@@ -20,31 +24,32 @@ affinity:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ $name }}
+  name: {{ quote $name }}
+  labels: {{- include "quorate.labels" (list . "node") | nindent 4 }}
 spec:
   clusterIP: None
   # The nodes have to find each other before any of them is ready.
   publishNotReadyAddresses: true
-  selector: {app: {{ $name }}}
+  selector: {{- include "quorate.selector" (list . $name) | nindent 4 }}
   ports:
     - {name: quorate, port: 7400}
 ---
-{{ include "quorate.budget" $name }}
+{{ include "quorate.budget" (list . $name "node") }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}
+  name: {{ quote $name }}
+  labels: {{- include "quorate.labels" (list . "node") | nindent 4 }}
 spec:
-  serviceName: {{ $name }}
+  serviceName: {{ quote $name }}
   replicas: {{ .Values.nodes.replicas }}
   # Start all pods at once. By default the second waits until the first is ready, which needs a majority.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {app: {{ $name }}}
+    matchLabels: {app: {{ quote $name }}}
   template:
-    metadata:
-      labels: {app: {{ $name }}}
+    metadata: {{- include "quorate.podMetadata" (list . "node" $name .Values.nodes) | nindent 6 }}
     spec:
       {{- include "quorate.merge" (list (include "quorate.nodePod" .) .Values.nodes.pod) | nindent 6 }}
       containers:
@@ -56,9 +61,18 @@ spec:
               value: {{ $name }}:7400
             - name: QUORATE_SIZE
               value: {{ quote .Values.nodes.size }}
+            # With the cluster's id, nodes that have lost their volumes cannot found a second cluster.
             {{- with .Values.nodes.cluster }}
             - name: QUORATE_CLUSTER
               value: {{ quote . }}
+            {{- else }}
+            # - {name: QUORATE_CLUSTER, value: "ID"}
+            {{- end }}
+            {{- if not (contains `"name":"QUORATE_ZONE"` (toJson .Values.nodes.env)) }}
+            # The cluster spreads its votes, so that it survives the loss of all nodes with one value.
+            - name: QUORATE_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: {{ include "quorate.zoneField" . | quote }}}
             {{- end }}
             - name: QUORATE_LISTEN
               value: "{{ .Values.listen }}:7400"

@@ -5,7 +5,9 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: data-{{ $name }}-0
-  labels: {app: {{ $name }}}
+  labels:
+    app: {{ quote $name }}
+    {{- include "quorate.labels" (list . "node") | nindent 4 }}
   annotations:
     helm.sh/resource-policy: keep
 spec:
@@ -15,9 +17,11 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-restore
+  labels: {{- include "quorate.labels" (list . "restore") | nindent 4 }}
 spec:
   backoffLimit: 0
   template:
+    metadata: {{- include "quorate.podMetadata" (list . "restore" (print $name "-restore") .Values.backup) | nindent 6 }}
     spec:
       {{- include "quorate.merge" (list (include "quorate.pod" .) .Values.nodes.pod) | nindent 6 }}
       restartPolicy: Never
@@ -35,5 +39,5 @@ spec:
         - name: data
           persistentVolumeClaim: {claimName: data-{{ $name }}-0}
         - name: backup
-          persistentVolumeClaim: {claimName: {{ .Values.backup.claim }}}
+          persistentVolumeClaim: {claimName: {{ quote .Values.backup.claim }}}
 {{- end }}

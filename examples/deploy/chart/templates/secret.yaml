@@ -3,7 +3,8 @@
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ quote .Release.Name }}
+  labels: {{- include "quorate.labels" (list . "node") | nindent 4 }}
   annotations:
     # The volumes and the clients' grants outlive the release too.
     helm.sh/resource-policy: keep

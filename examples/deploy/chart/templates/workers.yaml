@@ -2,7 +2,7 @@
 {{ include "quorate.pod" . }}
 # On SIGTERM a worker hands over its keys. It needs no preStop hook.
 terminationGracePeriodSeconds: {{ add .Values.workers.stopSeconds 15 }}
-{{ include "quorate.spread" (include "quorate.workersName" .) }}
+{{ include "quorate.spread" (list . (include "quorate.workersName" .) false) }}
 {{- end }}
 
 {{- if and .Values.workers.app (not .Values.restore) }}
@@ -10,21 +10,23 @@ terminationGracePeriodSeconds: {{ add .Values.workers.stopSeconds 15 }}
 {{- $name := include "quorate.workersName" . }}
 {{- $app := include "quorate.appName" . }}
 {{- $derivesGrant := and .Values.nodes.enabled (not $workers.grantSecret) }}
-{{ include "quorate.budget" $name }}
+{{- $selector := include "quorate.selector" (list . $name) }}
+{{ include "quorate.budget" (list . $name "worker") }}
 ---
 # Only workers, and pods with the label calls-{{ $name }}, may connect to the workers' ports.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ $name }}
+  name: {{ quote $name }}
+  labels: {{- include "quorate.labels" (list . "worker") | nindent 4 }}
 spec:
   podSelector:
-    matchLabels: {app: {{ $name }}}
+    matchLabels: {{- $selector | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
     - from:
         - podSelector:
-            matchLabels: {app: {{ $name }}}
+            matchLabels: {{- $selector | nindent 14 }}
         - podSelector:
             matchLabels: {calls-{{ $name }}: "true"}
       ports:
@@ -40,22 +42,22 @@ spec:
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ $name }}
+  name: {{ quote $name }}
+  labels: {{- include "quorate.labels" (list . "worker") | nindent 4 }}
 spec:
   replicas: {{ $workers.replicas }}
   # An old worker stops only after its replacement has joined.
   strategy:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
-    matchLabels: {app: {{ $name }}}
+    matchLabels: {app: {{ quote $name }}}
   template:
-    metadata:
-      labels: {app: {{ $name }}}
+    metadata: {{- include "quorate.podMetadata" (list . "worker" $name $workers) | nindent 6 }}
     spec:
       {{- include "quorate.merge" (list (include "quorate.workerPod" .) $workers.pod) | nindent 6 }}
       {{- if $derivesGrant }}
       {{- $right := printf "--write=.quorate/app/%s/" $app }}
-      {{- include "quorate.deriveGrant" (dict "root" . "name" $name "right" $right) | nindent 6 }}
+      {{- include "quorate.deriveGrant" (dict "root" . "name" $name "right" $right "resources" $workers.resources) | nindent 6 }}
       {{- end }}
       containers:
         - name: worker
@@ -90,7 +92,7 @@ spec:
             - {name: grant, mountPath: /grant, readOnly: true}
             {{- end }}
             {{- range $number, $path := $workers.scratch }}
-            - {name: scratch-{{ $number }}, mountPath: {{ $path }}}
+            - {name: scratch-{{ $number }}, mountPath: {{ quote $path }}}
             {{- end }}
       volumes:
         {{- if $derivesGrant }}
@@ -98,7 +100,7 @@ spec:
         {{- else if .Values.nodes.enabled }}
         - name: grant
           secret:
-            secretName: {{ $workers.grantSecret }}
+            secretName: {{ quote $workers.grantSecret }}
             defaultMode: 0440
             items: [{key: {{ $app }}.key, path: key}]
         {{- end }}
