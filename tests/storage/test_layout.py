@@ -27,6 +27,6 @@ def test_nodes_and_storage_take_the_names_from_the_table():
 def test_running_node_has_only_files_of_the_table(tmp_path):
     address = f"unix:{tmp_path}/a"
     with quorate.Node("a", peers=address, listen=address, size=1, data_dir=tmp_path / "data", shared=True) as node:
-        node.put("key", b"", ttl=60, timeout=60)
+        node.wait_ready(60)
         names = {path.name.removesuffix(".new") for path in (tmp_path / "data").iterdir()}
     assert {layout.IDENTITY, layout.PEERS, layout.SHARE} <= names <= NAMES
