@@ -25,6 +25,9 @@ def all_options(command=main):
 @pytest.mark.parametrize(
     ("line", "name", "value"),
     [
+        ("serve --peers a:1 --peers b:1,c:1", "peers", "a:1,b:1,c:1"),
+        ("serve --join a:1 --join b:1", "join", "a:1,b:1"),
+        ("serve --members a=a:1 --members b=b:1", "members", {"a": "a:1", "b": "b:1"}),
         ("torture --faults kill --faults clocks,disks", "faults", "kill,clocks,disks"),
         ("torture --faults theseus --faults theseus", "faults", "theseus"),
         ("torture --workloads locks --workloads=registers", "workloads", "locks,registers"),
@@ -50,5 +53,5 @@ def test_every_option_with_a_list_or_a_url_notices_a_repetition():
     for option in all_options():
         if option.opts[0].endswith("-url"):
             assert isinstance(option, UrlOption), option
-        elif (option.metavar or "").endswith(("LIST", "NAMES")):
+        elif (option.metavar or "").endswith(("LIST", "NAMES", ",…")):
             assert isinstance(option, ListOption) or option.multiple, option

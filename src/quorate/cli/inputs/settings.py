@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from quorate.cli.inputs.options import ListOption
 from quorate.cli.inputs.text import words
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError
@@ -57,10 +58,14 @@ class Setting(click.Option):
         return words(value) if self.multiple and value else super().value_from_envvar(ctx)
 
 
-def setting(flag: str, **attributes: Any) -> Callable[[F], F]:
+class ListSetting(Setting, ListOption):
+    """A setting whose flag may be repeated to add to its list."""
+
+
+def setting(flag: str, *, is_list: bool = False, **attributes: Any) -> Callable[[F], F]:
     """Return an option that also reads an environment variable: QUORATE_DATA_DIR for ``--data-dir``."""
     name = flag.partition("/")[0].strip("-").upper().replace("-", "_")
-    return click.option(flag, cls=Setting, envvar=f"QUORATE_{name}", **attributes)
+    return click.option(flag, cls=ListSetting if is_list else Setting, envvar=f"QUORATE_{name}", **attributes)
 
 
 class MembersParam(MembersType):

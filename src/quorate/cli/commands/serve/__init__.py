@@ -52,7 +52,7 @@ FILE_SETTINGS: Final = {
     "replace_after": float,
     "zone": str,
     "voter": bool,
-    "join": str,
+    "join": list,
     "listen": str,
     "max_clients": int,
     "data_dir": str,
@@ -76,7 +76,7 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
     expose_value=False, callback=_load_config, metavar="FILE", help="TOML file with these settings.",
 )  # fmt: skip
 @setting(
-    "--peers", metavar="ADDRESS,…",
+    "--peers", is_list=True, metavar="ADDRESS,…",
     help="Addresses of the nodes, or a name that resolves to all of them. They then run their cluster by themselves.",
 )  # fmt: skip
 @setting("--name", help="Name of this node.  [default with --peers: the stored name, or the host's]")
@@ -99,11 +99,11 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
     help="With --peers: whether this node may get a vote. It has all data either way.  [default: --voter]",
 )  # fmt: skip
 @setting(
-    "--members", type=MembersParam(), metavar="A=HOST:PORT,…",
+    "--members", is_list=True, type=MembersParam(), metavar="A=HOST:PORT,…",
     help="All members at the first start, including this node; the same on each node.  [default: this node alone]",
 )  # fmt: skip
 @setting(
-    "--join", metavar="ADDRESS,…",
+    "--join", is_list=True, metavar="ADDRESS,…",
     help="Use instead of --members: addresses of a running cluster that this node will be added to.",
 )  # fmt: skip
 @setting(
