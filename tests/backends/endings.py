@@ -35,7 +35,7 @@ def end_from_outside(session: Any) -> None:
     elif "etcd" in module:
         from quorate.backends.etcd.wire import message
 
-        session._channel.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=session.id)).wait(20)
+        session._channel.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=session._lease.leases[-1])).wait(20)
     elif "postgres" in module:
         end = "CALL {schema}.quorate_kv_end($1, $2, $3, NULL, NULL)"
         session._thread.ask(session._channel.fetch, end, lambda: (session.id,)).wait(20)

@@ -63,11 +63,12 @@ def encoded(text):
     return base64.b64encode(text.encode()).decode()
 
 
-def ask(cluster, path, body=None, method=None):
+def ask(cluster, path, body=None, method=None, member=None):
     """Send a request to etcd or Consul with full rights."""
     method = method or ("POST" if cluster.name.startswith("etcd") else "PUT")
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(f"http://{cluster.members[0].address}{path}", data, cluster.headers, method=method)
+    address = (member or cluster.members[0]).address
+    request = urllib.request.Request(f"http://{address}{path}", data, cluster.headers, method=method)
     with urllib.request.urlopen(request, timeout=PATIENCE) as response:
         return json.loads(response.read() or b"null")
 

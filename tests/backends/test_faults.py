@@ -17,6 +17,7 @@ from backends.servers import CONSUL, ETCD, Cluster, Unavailable
 from backends.torture import Servers, run
 from polling import until
 from quorate.backends.consul.names import id_of
+from quorate.backends.etcd.lease_ids import session_of
 from quorate.errors import LockLost, QuorateError, Rejected, SessionLost
 from quorate.testing.child_process import Child, ChildFailed
 from quorate.testing.torture.proxy import Network
@@ -142,7 +143,9 @@ def end_session(cluster: Cluster, number: int) -> None:
     if cluster.name.startswith("zookeeper"):
         end_zookeeper_session([cluster.leader().address], number)
     elif cluster.name.startswith("etcd"):
-        ask(cluster, "/v3/lease/revoke", {"ID": number})
+        for lease in ask(cluster, "/v3/lease/leases", {})["leases"]:
+            if session_of(int(lease["ID"])) == number:
+                ask(cluster, "/v3/lease/revoke", lease)
     else:
         for session in ask(cluster, "/v1/session/list", method="GET"):
             if id_of(session["ID"]) == number:

@@ -5,9 +5,6 @@
 
 The workloads and their checks are those of `quorate torture`. Every connection of a client goes through a proxy, which
 cuts, delays and breaks it. All clients run in this process. `test_faults.py` has clients in other processes.
-
-On etcd, `pause_leader` can break mutual exclusion, because the woken leader revokes leases that its successor has
-renewed. docs/reference/backends.md describes that defect, against which Quorate has no protection but tokens.
 """
 
 from __future__ import annotations

@@ -35,6 +35,10 @@ class Layout:
         """Return the key that reserves the permits of a lost session; see `consul/guard.py`."""
         return b"%sguards/%016x" % (self.own, session)
 
+    def witness(self, lease: int) -> bytes:
+        """Return the key that stays on a lease while the other keys leave it; see `etcd/moves.py`."""
+        return b"%switnesses/%016x" % (self.own, lease)
+
     def revocation(self, session: int, acquisition: int) -> bytes:
         """Return the key that stores why an operator revoked an acquisition."""
         return b"%s%x.%x" % (self.revocations, session, acquisition)

@@ -7,7 +7,7 @@ an ``op`` for each would be a third of that work.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
 from quorate.aio import Client, Session
@@ -19,10 +19,15 @@ from quorate.errors import QuorateError
 from quorate.store import KeyValue, commands
 
 if TYPE_CHECKING:
+    from quorate.app.placement.table import Worker
     from quorate.backends.client_session import ServiceSession
     from quorate.backends.consul.session import ConsulSession
+    from quorate.backends.etcd.session import EtcdSession
 
-__all__ = ["create_claims", "delete_claims", "find_lingering_owner", "forget_claims", "read_claims", "replace_claims"]
+__all__ = [
+    "allow_lease_moves", "create_claims", "delete_claims", "find_lingering_owner", "forget_claims", "read_claims",
+    "replace_claims",
+]  # fmt: skip
 
 REPLACED_CLAIMS_MAX: Final = {"zookeeper": ZOOKEEPER_GUARDED_ROWS_MAX, "consul": 21}
 """How many claims one transaction replaces. On Consul, each takes three of the 64 operations.
@@ -77,6 +82,19 @@ def forget_claims(client: Client, session: Session, slot_ids: Sequence[SlotId]) 
         cast("ConsulSession", executor.transactions.session).forget_keys(_full_keys(client, slot_ids))
 
 
+def allow_lease_moves(client: Client, session: Session, workers: Iterable[Worker]) -> None:
+    """Let a worker's session outlast elections of etcd only while all workers can follow it to another lease.
+
+    A worker of an earlier release takes the lease of a row for its session. It would free the permits of a moved
+    session, and refuse its requests for tasks. So the session ends instead, and its worker joins again.
+    """
+    if client.capabilities.service == "etcd":
+        executor = cast("ServiceSession", session._client_session).executor
+        assert executor is not None, "the session has been opened"
+        is_allowed = all(worker.knows_lease_moves for worker in workers)
+        cast("EtcdSession", executor.transactions.session).allow_moves(is_allowed)
+
+
 async def read_claims(client: Client, slot_ids: Sequence[SlotId]) -> dict[SlotId, KeyValue | None]:
     """Return the rows of claims, from the store itself."""
     rows: dict[SlotId, KeyValue | None] = {}
@@ -89,11 +107,11 @@ async def read_claims(client: Client, slot_ids: Sequence[SlotId]) -> dict[SlotId
 async def find_lingering_owner(client: Client, component: str | None = None) -> str | None:
     """Return a worker that has left but still has a claim, or None.
 
-    Call this only when the app or component has no registered workers. Only on ZooKeeper can a claim outlast its
-    worker's row; see `backends/zookeeper/companions.py`. While the claim exists, commits that the worker had already
-    sent can still succeed.
+    Call this only when the app or component has no registered workers. A claim can outlast its worker's row only on
+    ZooKeeper (see `backends/zookeeper/companions.py`), and on etcd if the worker dies while its keys move to another
+    lease. While the claim exists, commits that the worker had already sent can still succeed.
     """
-    if client.capabilities.service != "zookeeper":
+    if client.capabilities.service not in ("zookeeper", "etcd"):
         return None
     rows = await client.range(prefix=CLAIMS if component is None else f"{CLAIMS}{component}/", limit=1)
     return rows[0].value.decode() if rows else None

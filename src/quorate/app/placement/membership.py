@@ -28,7 +28,14 @@ from quorate.app.core.records.slots import Claim, Declaration, Offer, SlotId
 from quorate.app.core.records.wire import HandOver, Reply, SendAnswer
 from quorate.app.core.repeats import Repeats
 from quorate.app.placement.capacity import SessionCapacity
-from quorate.app.placement.claims import create_claims, delete_claims, forget_claims, read_claims, replace_claims
+from quorate.app.placement.claims import (
+    allow_lease_moves,
+    create_claims,
+    delete_claims,
+    forget_claims,
+    read_claims,
+    replace_claims,
+)
 from quorate.app.placement.failover_pause import FailoverPause
 from quorate.app.placement.own_process import OwnProcess
 from quorate.app.placement.plan import Placer, PlanWrite, encode_plans, has_successor
@@ -430,6 +437,7 @@ class Membership:
         self._replace_in_session = share_transactions(functools.partial(self._replace_claims, session, placer), service)
         while session.alive:
             self._changed.clear()
+            allow_lease_moves(self._client, session, self._watcher.table.workers.values())
             pause_at = time.monotonic() + PLANNING_SECONDS
             for _ in placer.prepare(self._watcher.table):
                 if time.monotonic() >= pause_at:

@@ -142,6 +142,8 @@ class Worker(msgspec.Struct, frozen=True, omit_defaults=True):
     """Identifies the worker's machine; see ``transport/machines.py``. Empty if the worker has no tunnel."""
     heeds_stalls: bool = False
     """Whether the worker follows the rows under ``STALL_MARKS``, and can be the deputy of the relay."""
+    knows_lease_moves: bool = False
+    """Whether the worker recognizes a session of etcd whose keys have moved to another lease."""
 
     @property
     def route(self) -> str:

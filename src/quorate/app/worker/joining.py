@@ -50,6 +50,7 @@ def describe_worker(
         format=NEWEST_FORMAT,
         orders_messages=True,
         heeds_stalls=True,
+        knows_lease_moves=True,
         process=runs.process,
         id=process_id(listener.stamper.id),
         machine="" if setup.peers.tunnel is None else listener.signs.machine,

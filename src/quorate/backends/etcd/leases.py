@@ -1,6 +1,15 @@
 """Sessions in etcd, which calls them leases, and the *renewer*, a thread that renews them.
 
 If the connected etcd server does not answer or has no leader, the renewer connects to another server.
+
+A leader that wakes from a pause may revoke the leases that have expired by its clock, although its successor has
+renewed them. A revocation has no term, so the new leader accepts it (`revokeExpiredLeases` in etcd's `server.go`). But
+a former leader can name only leases that it knew. So a session relies on a lease only in the term that granted it:
+
+- A renewal counts only if a linearizable read after it shows that term. The header of the renewal itself does not
+  prove that, because etcd fills it before it renews the lease.
+- In another term, the session keeps its deadline, takes a new lease, and moves its keys there; see `moves.py`. No
+  leader can consider the former lease expired before that deadline. If the move takes longer, the session ends.
 """
 
 from __future__ import annotations
@@ -9,22 +18,25 @@ import logging
 import math
 import os
 import queue
-import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
 from quorate._inherited import DaemonThread, rest_if_forked
 from quorate._system import lease_clock
 from quorate.backends.etcd.channel import MemberChannel
+from quorate.backends.etcd.lease_ids import new_session_id, successor_id
 from quorate.backends.etcd.members import Members
+from quorate.backends.etcd.moves import KeyMover
 from quorate.backends.etcd.watch import WatchSet, WatchStream
 from quorate.backends.etcd.wire import PROXY_ADVICE, MemberConnection, message
-from quorate.backends.reply import Reply
-from quorate.backends.service import Use
+from quorate.backends.layout import Layout
+from quorate.backends.reply import Reply, carry, no_pause, settled
+from quorate.backends.service import REFUSED, Use
+from quorate.client.flow import Flow
 from quorate.engine.queues import get_within
 from quorate.engine.slot import Slot
-from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, QuorateError
+from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, QuorateError, SessionLost
 
 __all__ = ["Lease", "LeaseRenewer"]
 
@@ -37,7 +49,7 @@ SILENCE_SHARE: Final = 1 / 3
 CONNECT_SECONDS: Final = 2.0
 """The longest wait for the servers when a client connects. With a short lease, the client waits less."""
 PAUSE_SECONDS: Final = 0.1
-"""Seconds between attempts to connect."""
+"""Seconds between attempts to connect, or to move keys."""
 REFUSAL_SECONDS: Final = (1.0, 30.0)
 """The first and the longest pause after a refused login. Checking a password is expensive for the servers."""
 PROXY_SECONDS: Final = 0.5
@@ -48,21 +60,31 @@ _log = logging.getLogger("quorate.backends")
 
 @final
 class Lease:
-    """The lifetime of a session. For ``Use.READING``, etcd is not asked for a lease, and ``id`` stays 0."""
+    """The lifetime of a session, with one lease of etcd after the other.
+
+    For ``Use.READING``, etcd is not asked for a lease, and ``id`` stays 0.
+    """
 
     def __init__(self, renewer: LeaseRenewer, ttl: float, report: Callable[[str], None], use: Use) -> None:
         self.opened: Final[Reply[None]] = Reply()
         self.ended: Final[Reply[None]] = Reply()  # set when the client stops using the lease
         self.is_over = False
-        self.id = 0
+        self.id = 0  # of the session, and of its first lease
+        self.leases: tuple[int, ...] = ()  # the newest is last; there are others until their keys have moved
+        self.mover = KeyMover(renewer.layout, 0)
         self.ttl = ttl
         self.report: Final = report
         self._renewer = renewer
-        self._confirmed_at = 0.0  # when the last acknowledged renewal was sent
+        self._confirmed_at = 0.0  # when the last renewal that counts was sent
         self._use = use
-        self._sent_at: float | None = None  # when the unanswered renewal was sent
+        self._term = 0  # etcd's term just before it granted the newest lease
+        self._successors = 0  # how many further leases were requested
+        self._attempt: Reply[None] = settled(None)  # the latest attempt to open or renew the lease
+        self._sent_at = 0.0  # when that attempt sent its latest request
         self._test_read: Reply[Any] | None = None  # if this read succeeds and the renewal hangs, suspect a proxy
         self._next_renewal_at = 0.0  # when the next renewal is due
+        self._may_move = True
+        self._has_warned = False  # of a move that etcd refuses
         self._closed: Reply[None] | None = None
 
     @property
@@ -76,74 +98,116 @@ class Lease:
         """Open or renew the lease if that is due. Return the ``lease_clock()`` time at which to call again."""
         if now < self._next_renewal_at:
             return self._next_renewal_at
-        if (sent := self._sent_at) is not None:
-            if now - sent > max(self.ttl * SILENCE_SHARE, PROXY_SECONDS):
-                if self._test_read is not None and self._test_read.done and self._test_read.error is None:
-                    self._renewer.warn_of_proxy(connection)
-                connection.fail(f"etcd at {connection.address} has not answered for {now - sent:.1f} s")
-        elif self._use is Use.READING:
-            # Without a lease, only a read shows whether the member still answers.
-            if not self.opened.set(None) and not self._renewer.has_leases:
-                self._sent_at = now
-                self._renewer.members.probe(connection).then(self._on_probe_reply)
-        elif self.id:
-            self._sent_at = now
-            connection.renew(self.id).then(lambda reply: self._on_renewal_reply(reply, now))
-            is_in_doubt = connection.has_user and self._renewer.is_renewal_untested
-            self._test_read = self._renewer.members.probe(connection) if is_in_doubt else None
-        else:
-            lease_id = secrets.randbits(62) | 1
-            request = message["LeaseGrantRequest"](TTL=max(math.ceil(self.ttl), 1), ID=lease_id)
-            # If the answer is lost, the client requests another lease. The first one has no keys and expires.
-            connection.ask("Lease/LeaseGrant", request).then(lambda reply: self._on_grant_reply(reply, now))
         self._next_renewal_at = now + self.ttl * RENEW_SHARE
+        if self._attempt.done:
+            self._sent_at = now
+            if self._use is Use.READING:
+                flow = self._probe(connection)
+            else:
+                flow = self._renew(connection) if self.id else self._open(connection)
+            self._attempt = carry(flow, no_pause)
+            self._attempt.then(self._finish_attempt)
+        elif (silence := now - self._sent_at) > max(self.ttl * SILENCE_SHARE, PROXY_SECONDS):
+            if self._test_read is not None and self._test_read.done and self._test_read.error is None:
+                self._renewer.warn_of_proxy(connection)
+            connection.fail(f"etcd at {connection.address} has not answered for {silence:.1f} s")
         return self._next_renewal_at
 
     def renew_at_once(self) -> None:
         """Renew at once, because there is a new connection."""
-        self._sent_at = None
+        self._sent_at = lease_clock()
         self._next_renewal_at = 0.0
 
-    def _on_grant_reply(self, reply: Reply[Any], sent: float) -> None:
-        if isinstance(reply.error, (NoQuorum, Indeterminate)):
-            self._next_renewal_at = 0.0
+    def allow_moves(self, is_allowed: bool) -> None:
+        """Allow or forbid that keys get a lease other than the first. If it is forbidden, the session ends instead."""
+        self._may_move = is_allowed
+        if not is_allowed and self._successors:
+            self.lose()
+
+    def _finish_attempt(self, attempt: Reply[None]) -> None:
+        error = attempt.error
+        if error is None or self.is_over or self._use is Use.READING:
             return
-        if reply.error is not None:
-            self.opened.fail(reply.error)
+        if not self.id and not isinstance(error, (NoQuorum, Indeterminate)):
+            self.opened.fail(error)
             self.close()
-            return
-        grant = reply.wait()
-        if self.id or self.is_over:
-            return  # a late answer
-        self.id, self._confirmed_at = grant.ID, sent
+        elif isinstance(error, SessionLost):
+            self.lose()
+        elif isinstance(error, QuorateError) and not isinstance(error, (*REFUSED, LimitExceeded)):
+            self._next_renewal_at = min(self._next_renewal_at, lease_clock() + PAUSE_SECONDS)
+            self._renewer.wake()
+        elif not self._has_warned:
+            self._has_warned = True
+            _log.warning("cannot renew a session of etcd, so its locks and keys are about to end: %s", error)
+
+    def _probe(self, connection: MemberConnection) -> Flow[None]:
+        """Without a lease, only a read shows whether the member still answers."""
+        if not self.opened.set(None) and not self._renewer.has_leases:
+            yield self._renewer.members.probe(connection)
+
+    def _read_term(self, connection: MemberConnection) -> Flow[int]:
+        self._sent_at = lease_clock()
+        return int((yield self._renewer.members.probe(connection)).header.raft_term)
+
+    def _grant(self, connection: MemberConnection, lease: int) -> Reply[Any]:
+        """Request a lease. If the answer is lost, the client requests another. The first has no keys and expires."""
+        self._sent_at = lease_clock()
+        return connection.ask("Lease/LeaseGrant", message["LeaseGrantRequest"](TTL=math.ceil(self.ttl) or 1, ID=lease))
+
+    def _open(self, connection: MemberConnection) -> Flow[None]:
+        # The header of the grant may have a later term than the grant itself, so read the term before.
+        self._term = yield from self._read_term(connection)
+        sent = lease_clock()
+        grant = yield self._grant(connection, new_session_id())
         if self.ttl < 1 or math.ceil(self.ttl) < grant.TTL:
             self._renewer.min_ttl = float(grant.TTL)
-            self.opened.fail(
-                LimitExceeded(
-                    f"etcd keeps leases for {grant.TTL} s at least, but {self.ttl:g} s was requested; choose a longer "
-                    "lease, or a shorter --election-timeout of the servers"
-                )
+            self._renewer.revoke([grant.ID], grant.TTL)
+            raise LimitExceeded(
+                f"etcd keeps leases for {grant.TTL} s at least, but {self.ttl:g} s was requested; choose a longer "
+                "lease, or a shorter --election-timeout of the servers"
             )
-            self.close()
-            return
-        self.ttl = float(grant.TTL)
+        self.id, self.leases, self.ttl, self._confirmed_at = grant.ID, (grant.ID,), float(grant.TTL), sent
+        self.mover = KeyMover(self._renewer.layout, self.id)
         self.opened.set(None)
 
-    def _on_probe_reply(self, reply: Reply[Any]) -> None:
-        self._sent_at = None
+    def _renew(self, connection: MemberConnection) -> Flow[None]:
+        while not self.is_over:
+            self._sent_at = sent = lease_clock()
+            renewal = connection.renew(self.leases[-1])
+            is_in_doubt = connection.has_user and self._renewer.is_renewal_untested
+            self._test_read = self._renewer.members.probe(connection) if is_in_doubt else None
+            remaining = yield renewal
+            self._renewer.is_renewal_untested = False
+            if remaining <= 0:
+                raise SessionLost("etcd has ended the session")
+            term = yield from self._read_term(connection)
+            if term == self._term and len(self.leases) == 1:
+                # A proxy that could not renew the lease answers with less than the full time to live. Backdate the
+                # renewal by the difference.
+                self._confirmed_at = max(self._confirmed_at, sent - max(self.ttl - remaining, 0.0))
+                self._has_warned = False
+                return
+            yield from self._replace_lease(connection, term)
 
-    def _on_renewal_reply(self, reply: Reply[int], sent: float) -> None:
-        self._sent_at = None
-        if reply.error is not None:
-            return  # the renewer connects again
-        self._renewer.is_renewal_untested = False
-        remaining = reply.wait()
-        if remaining <= 0:
-            self.lose()
-        else:
-            # A proxy that could not renew the lease answers with less than the full time to live. Backdate the renewal
-            # by the difference.
-            self._confirmed_at = max(self._confirmed_at, sent - max(self.ttl - remaining, 0.0))
+    def _replace_lease(self, connection: MemberConnection, term: int) -> Flow[None]:
+        """Move the keys to a lease of this term, and revoke the former leases."""
+
+        def ask(method: str, request: Any) -> Reply[Any]:
+            self._sent_at = lease_clock()  # a long move is not a silence
+            return connection.ask(method, request)
+
+        if term != self._term:
+            self._successors += 1
+            if not self._may_move:
+                raise SessionLost("etcd has elected a leader, and the session must not move to another lease")
+            grant = yield self._grant(connection, successor_id(self.id, self._successors))
+            self.leases, self._term = (*self.leases, grant.ID), term
+        if self.is_over:  # close() may have missed the new lease, which has no keys and expires
+            return
+        *former, newest = self.leases
+        yield from self.mover.move(ask, newest)
+        self.leases = (newest,)
+        self._renewer.revoke(former, self.ttl)
 
     def lose(self) -> None:
         """Close the lease, and report it as lost."""
@@ -156,7 +220,8 @@ class Lease:
         if self._closed is None:
             self.is_over = True
             self._closed = Reply()
-            self._renewer.revoke(self, self._closed)
+            self._renewer.forget(self)
+            self._renewer.revoke(self.leases, self.ttl, self._closed)
             self.ended.set(None)
         return self._closed
 
@@ -165,8 +230,9 @@ class Lease:
 class LeaseRenewer:
     """Keeps a client connected to etcd, and renews its leases. The first :meth:`grant` starts its thread."""
 
-    def __init__(self, channel: MemberChannel, members: Members, watches: WatchSet) -> None:
+    def __init__(self, channel: MemberChannel, members: Members, watches: WatchSet, layout: Layout) -> None:
         self.members: Final = members
+        self.layout: Final = layout
         self.min_ttl = 0.0  # see `Service.min_ttl`
         self.is_renewal_untested = True  # until it is known whether the servers answer renewals
         self._channel = channel
@@ -176,7 +242,7 @@ class LeaseRenewer:
         self._refusal_seconds = 0.0
         self._refused_until = 0.0
         self._leases: dict[Lease, None] = {}
-        self._to_revoke: dict[Lease, tuple[Reply[None], float]] = {}  # leases to revoke, and when they expire anyway
+        self._to_revoke: dict[int, tuple[Reply[None], float]] = {}  # leases to revoke, and when they expire anyway
         self._is_suspended = False
         self._is_closed = False
         self._wake_ups: queue.SimpleQueue[None] = queue.SimpleQueue()  # a value wakes the thread
@@ -191,7 +257,7 @@ class LeaseRenewer:
         """Start to open a lease, and return it at once. Its ``opened`` is set when it is ready."""
         lease = Lease(self, ttl, report, use)
         self._leases[lease] = None
-        self._wake()
+        self.wake()
         if self._may_start_thread.take():
             DaemonThread(self._run_renewals, "quorate-etcd").start()
         return lease
@@ -206,16 +272,24 @@ class LeaseRenewer:
                 PROXY_ADVICE,
             )
 
-    def revoke(self, lease: Lease, ended: Reply[None]) -> None:
-        """Revoke a lease now, or as soon as there is a connection."""
+    def forget(self, lease: Lease) -> None:
+        """Stop renewing a lease."""
         self._leases.pop(lease, None)
-        if not lease.id:
-            ended.set(None)
-            return
-        self._to_revoke[lease] = ended, time.monotonic() + lease.ttl
-        self._send_revocation(lease)
 
-    def _send_revocation(self, lease: Lease) -> None:
+    def revoke(self, leases: Sequence[int], ttl: float, ended: Reply[None] | None = None) -> None:
+        """Revoke leases now, or as soon as there is a connection. Set ``ended`` when all have ended."""
+
+        def revoke_all() -> Flow[None]:
+            replies = []
+            for lease in leases:
+                replies.append(self._to_revoke.setdefault(lease, (Reply(), time.monotonic() + ttl))[0])
+                self._send_revocation(lease)
+            for reply in replies:  # noqa: UP028
+                yield reply
+
+        carry(revoke_all(), no_pause, ended)
+
+    def _send_revocation(self, lease: int) -> None:
         def handle_answer(answered: Reply[Any]) -> None:
             if not isinstance(answered.error, (NoQuorum, Indeterminate)):
                 self._to_revoke.pop(lease, None)
@@ -228,20 +302,21 @@ class LeaseRenewer:
                 self._to_revoke.pop(lease, None)  # it has expired
                 ended.set(None)
             else:
-                self._channel.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=lease.id)).then(handle_answer)
+                self._channel.ask("Lease/LeaseRevoke", message["LeaseRevokeRequest"](ID=lease)).then(handle_answer)
 
     def close(self) -> None:
         """End the thread and its connection. The leases expire."""
         self._is_closed = True
-        self._wake()
+        self.wake()
+
+    def wake(self) -> None:
+        """Make the thread check the connection and the leases."""
+        self._wake_ups.put(None)
 
     # In the thread of the renewer
 
-    def _wake(self) -> None:
-        self._wake_ups.put(None)
-
     def _wait(self, seconds: float) -> None:
-        """Wait for ``seconds``, or until :meth:`_wake` is called."""
+        """Wait for ``seconds``, or until :meth:`wake` is called."""
         try:
             get_within(self._wake_ups, seconds)
             while True:
@@ -278,7 +353,7 @@ class LeaseRenewer:
             old.close()
         ttl = min((lease.ttl for lease in list(self._leases)), default=math.inf)
         try:
-            connection = self.members.connect(min(CONNECT_SECONDS, max(ttl * SILENCE_SHARE, 0.5)), self._wake)
+            connection = self.members.connect(min(CONNECT_SECONDS, max(ttl * SILENCE_SHARE, 0.5)), self.wake)
         except QuorateError as error:
             rest_if_forked(self._process)
             self._channel.trouble = str(error)
@@ -298,8 +373,8 @@ class LeaseRenewer:
         for lease in list(self._leases):
             lease.renew_at_once()
         self._watches.resume()
-        for lease in list(self._to_revoke):
-            self._send_revocation(lease)
+        for lease_id in list(self._to_revoke):
+            self._send_revocation(lease_id)
         if self._is_suspended:
             self._is_suspended = False
             self._report("connected")

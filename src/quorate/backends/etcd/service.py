@@ -1,8 +1,9 @@
 """etcd as a service: connects the parts of this package.
 
 All sessions of a client (`session.py`) share one connection (`channel.py`) to one member (`members.py`), and one stream
-of watches (`watch.py`). `leases.py` keeps them alive. `wire.py` has the messages, and `http2.py` their transport.
-`ranges.py` reads in pages, and `space.py` keeps writes below the quota.
+of watches (`watch.py`). `leases.py` keeps them alive, and after an election `moves.py` moves their keys to new leases,
+which `lease_ids.py` names. `wire.py` has the messages, and `http2.py` their transport. `ranges.py` reads in pages, and
+`space.py` keeps writes below the quota.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class Etcd:
             "allow more with session_keys= in the URL",
         )
         self._watches = WatchSet()
-        self._renewer = LeaseRenewer(self._channel, Members(url, self._layout.absent), self._watches)
+        self._renewer = LeaseRenewer(self._channel, Members(url, self._layout.absent), self._watches, self._layout)
 
     @property
     def min_ttl(self) -> float:

@@ -29,7 +29,7 @@ ROW_BYTES: Final = 100
 
 @final
 class EtcdSession:
-    """See :class:`~quorate.backends.service.Session`. The session has the id of its lease."""
+    """See :class:`~quorate.backends.service.Session`. The session has the id of its first lease."""
 
     def __init__(
         self,
@@ -44,7 +44,9 @@ class EtcdSession:
         self.ttl: Final = lease.ttl
         self.soon: Final = channel.soon
         self.close: Final = lease.close
+        self.allow_moves: Final = lease.allow_moves
         self._lease = lease
+        self._mover = lease.mover
         self._channel = channel
         self._watches = watches
         self._layout = layout
@@ -69,7 +71,8 @@ class EtcdSession:
     def _get(self, keys: Sequence[bytes], fresh: bool) -> Flow[Found]:
         requests = [message["RangeRequest"](key=key) for key in keys or [self._layout.absent]]
         answers, revision = yield from self._read(requests, fresh)
-        return Found(_in_order(keys, [kv for answer in answers for kv in answer.kvs]), revision)
+        rows = _in_order(keys, [kv for answer in answers for kv in answer.kvs])
+        return Found([row if row.stamp is None else self._mover.as_committed(row) for row in rows], revision)
 
     def range(self, start: bytes, end: bytes, *, limit: int, fresh: bool, keys_only: bool = False) -> Reply[Found]:
         if end and start >= end:
@@ -107,10 +110,13 @@ class EtcdSession:
         size = sum(ROW_BYTES + len(write.key) + len(write.value or b"") for write in writes)
         # Sessions, locks and deletions keep working in a database that is almost full.
         has_space = self._space.count_write(size) or all(write.unique or write.value is None for write in writes)
-        if has_space and self._owned.try_add(owned):
+        if has_space and self._mover.idle.done and self._owned.try_add(owned):
             return self._commit(expected, writes, look)
 
         def check_and_commit() -> Flow[Committed]:
+            # A busy session would keep its sentinel from moving. Also, watches would take a put for a move if it
+            # repeats the value of a key that has not moved yet.
+            yield self._mover.idle
             if not has_space:
                 yield from self._space.check()
             if not self._owned.try_add(owned):
@@ -122,19 +128,28 @@ class EtcdSession:
         return carry(check_and_commit(), no_pause)
 
     def _list_owned(self) -> Flow[list[bytes]]:
-        answer = yield self._ask("Lease/LeaseTimeToLive", message["LeaseTimeToLiveRequest"](ID=self.id, keys=True))
-        return list(answer.keys)
+        keys: list[bytes] = []
+        for lease in self._lease.leases:  # the oldest first, because keys may move meanwhile
+            request = message["LeaseTimeToLiveRequest"](ID=lease, keys=True)
+            keys += (yield self._ask("Lease/LeaseTimeToLive", request)).keys
+        return keys
 
     def _commit(
         self, expected: Sequence[KeyRow], writes: Sequence[Write], look: tuple[bytes, bytes] | None
     ) -> Reply[Committed]:
         guards = {row.key: row for row in expected}
+        # Keys go to the lease of the expected sentinel. If the sentinel has left that lease, etcd refuses the
+        # transaction, and returns the sentinel for another attempt.
+        sentinel = guards.get(self._mover.sentinel)
+        lease = self.id if sentinel is None or sentinel.stamp is None else sentinel.stamp
         request = message["TxnRequest"]()
+        if sentinel is not None:
+            request.failure.add().request_range.key = sentinel.key
         for row in expected:
-            if row.exists:
+            if row.exists and not row.key.startswith(self._layout.permits):
                 request.compare.add(key=row.key, target=MOD, mod_revision=row.mod_revision)
-            else:
-                request.compare.add(key=row.key, target=CREATE, create_revision=0)
+            else:  # of a permit's entry, only the existence matters, and a move does not change that
+                request.compare.add(key=row.key, target=CREATE, create_revision=row.create_revision)
         is_large = len(writes) > WRITES_MAX
         singles = [write for write in writes if write.span is None] if is_large else writes
         for write in singles:
@@ -144,7 +159,7 @@ class EtcdSession:
             else:
                 put = operation.request_put
                 put.key, put.value = write.key, write.value
-                put.lease = self.id if write.owned else 0
+                put.lease = lease if write.owned else 0
                 put.prev_kv = write.key not in guards and not write.unique
         if is_large:
             for span in {write.span for write in writes if write.span is not None}:
@@ -160,7 +175,12 @@ class EtcdSession:
                 return
             answer = answered.wait()
             if not answer.succeeded:
-                reply.set(Committed(0))
+                moved = None if sentinel is None else _after_move(sentinel, answer.responses[0].response_range.kvs)
+                if moved is None:
+                    reply.set(Committed(0))
+                else:
+                    again = self.commit([moved if row is sentinel else row for row in expected], writes, look)
+                    again.then(lambda _: reply.set(again.wait()) if again.error is None else reply.fail(again.error))
                 return
             revision = answer.header.revision
             self._channel.revision = max(self._channel.revision, revision)
@@ -169,7 +189,7 @@ class EtcdSession:
             for write in writes:
                 previous = None if is_large and write.span else next(responses).response_put.prev_kv
                 before = guards.get(write.key) or (write.before if write.unique else None)
-                rows.append(self._written(write, before, previous, revision))
+                rows.append(self._written(write, before, previous, revision, lease))
             self._owned.remove(row.key for row in rows if not row.session)
             seen = None if look is None else tuple(map(row_of, answer.responses[-1].response_range.kvs))
             reply.set(Committed(revision, tuple(rows), seen))
@@ -177,14 +197,15 @@ class EtcdSession:
         self._ask("KV/Txn", request).then(handle_answer)
         return reply
 
-    def _written(self, write: Write, before: KeyRow | None, previous: Any, revision: int) -> KeyRow:
+    def _written(self, write: Write, before: KeyRow | None, previous: Any, revision: int, lease: int) -> KeyRow:
         """Return the row after a write. ``previous`` is etcd's previous row, if it was requested."""
         if write.value is None:
             return KeyRow(write.key)
         created, version = (
             (previous.create_revision, previous.version) if before is None else (before.create_revision, before.version)
         )
-        return KeyRow(write.key, write.value, created or revision, revision, version + 1, self.id if write.owned else 0)
+        session, stamp = (self.id, None if lease == self.id else lease) if write.owned else (0, None)
+        return KeyRow(write.key, write.value, created or revision, revision, version + 1, session, stamp)
 
     # Watching
 
@@ -196,6 +217,13 @@ class EtcdSession:
         else:
             watch.begin()
         return watch.stop
+
+
+def _after_move(sentinel: KeyRow, kvs: Iterable[Any]) -> KeyRow | None:
+    """Return the sentinel in ``kvs`` if only a move has changed it. Each transaction gives it another value."""
+    (row,) = _in_order([sentinel.key], kvs)
+    has_moved = row.stamp is not None and row.value == sentinel.value and row.mod_revision != sentinel.mod_revision
+    return row if has_moved else None
 
 
 def _without_prefix(start: bytes, end: bytes, prefix: bytes) -> list[tuple[bytes, bytes]]:

@@ -8,6 +8,8 @@ from collections.abc import Callable
 from typing import Any, Final, final
 
 from quorate.backends.etcd.channel import MemberChannel
+from quorate.backends.etcd.lease_ids import session_of
+from quorate.backends.etcd.moves import is_move
 from quorate.backends.etcd.ranges import read_pages
 from quorate.backends.etcd.wire import DELETED, PROXY_ADVICE, MemberConnection, message, range_request, row_of
 from quorate.backends.reply import Reply, carry, no_pause
@@ -80,7 +82,7 @@ class EtcdWatch:
             self.begin()
 
     def handle_events(self, response: Any) -> None:
-        """Pass changes or a progress report to the feed."""
+        """Pass changes or a progress report to the feed. The move of a key to another lease is not a change."""
         if not self.alive:
             return
         if not response.events and response.header.revision > self._after:
@@ -89,9 +91,10 @@ class EtcdWatch:
         for revision, events in itertools.groupby(response.events, lambda event: event.kv.mod_revision):
             rows = []
             for event in events:
+                before = event.prev_kv
                 if event.type == DELETED:
-                    rows.append(KeyRow(event.kv.key, event.prev_kv.value, 0, revision, 0, event.prev_kv.lease))
-                else:
+                    rows.append(KeyRow(event.kv.key, before.value, 0, revision, 0, session_of(before.lease)))
+                elif not is_move(before, event.kv):
                     rows.append(row_of(event.kv))
             self._after = revision
             self._feed.changed(rows, revision)

@@ -12,6 +12,7 @@ from typing import Any, Final, final
 
 from quorate.backends.etcd import http2
 from quorate.backends.etcd.http2 import Status
+from quorate.backends.etcd.lease_ids import is_successor, session_of
 from quorate.backends.reply import Reply
 from quorate.backends.service import KeyRow, NoSpace
 from quorate.errors import (
@@ -31,22 +32,24 @@ try:
 except ImportError as error:
     raise ConfigError("etcd needs the packages hpack and protobuf: pip install hpack protobuf") from error
 
-__all__ = ["CREATE", "DELETED", "MOD", "PROXY_ADVICE", "MemberConnection", "message", "range_request", "row_of"]
+__all__ = [
+    "CREATE", "DELETED", "LEASE", "MOD", "PROXY_ADVICE", "MemberConnection", "message", "range_request", "row_of",
+]  # fmt: skip
 
 # The messages and fields of etcd's rpc.proto and kv.proto that this package uses.
 
 MESSAGES: Final = """
-ResponseHeader member_id=2:uint64 revision=3:int64
+ResponseHeader member_id=2:uint64 revision=3:int64 raft_term=4:uint64
 KeyValue key=1:bytes create_revision=2:int64 mod_revision=3:int64 version=4:int64 value=5:bytes lease=6:int64
 RangeRequest key=1:bytes range_end=2:bytes limit=3:int64 revision=4:int64 serializable=7:bool keys_only=8:bool count_only=9:bool
 RangeResponse header=1:ResponseHeader kvs=2:KeyValue* more=3:bool
-PutRequest key=1:bytes value=2:bytes lease=3:int64 prev_kv=4:bool
+PutRequest key=1:bytes value=2:bytes lease=3:int64 prev_kv=4:bool ignore_value=5:bool
 PutResponse prev_kv=2:KeyValue
 DeleteRangeRequest key=1:bytes range_end=2:bytes
-RequestOp request_range=1:RangeRequest request_put=2:PutRequest request_delete_range=3:DeleteRangeRequest
+RequestOp request_range=1:RangeRequest request_put=2:PutRequest request_delete_range=3:DeleteRangeRequest request_txn=4:TxnRequest
 ResponseOp response_range=1:RangeResponse response_put=2:PutResponse
-Compare target=2:int32 key=3:bytes create_revision=5:int64 mod_revision=6:int64
-TxnRequest compare=1:Compare* success=2:RequestOp*
+Compare target=2:int32 key=3:bytes create_revision=5:int64 mod_revision=6:int64 lease=8:int64
+TxnRequest compare=1:Compare* success=2:RequestOp* failure=3:RequestOp*
 TxnResponse header=1:ResponseHeader succeeded=2:bool responses=3:ResponseOp*
 WatchCreateRequest key=1:bytes range_end=2:bytes start_revision=3:int64 progress_notify=4:bool prev_kv=6:bool
 WatchCancelRequest watch_id=1:int64
@@ -60,7 +63,7 @@ LeaseRevokeResponse header=1:ResponseHeader
 LeaseKeepAliveRequest ID=1:int64
 LeaseKeepAliveResponse ID=2:int64 TTL=3:int64
 LeaseTimeToLiveRequest ID=1:int64 keys=2:bool
-LeaseTimeToLiveResponse keys=5:bytes*
+LeaseTimeToLiveResponse grantedTTL=4:int64 keys=5:bytes*
 StatusRequest
 StatusResponse header=1:ResponseHeader version=2:string leader=4:uint64 dbSizeInUse=9:int64 isLearner=10:bool
 AuthenticateRequest name=1:string password=2:string
@@ -69,6 +72,7 @@ AuthenticateResponse token=2:string
 PACKAGE: Final = "etcdserverpb"
 CREATE: Final = 1
 MOD: Final = 2
+LEASE: Final = 4
 """Targets of a Compare."""
 DELETED: Final = 1
 """The type of an Event."""
@@ -94,7 +98,7 @@ def _make_messages() -> dict[str, Any]:
     compare = next(described for described in file.message_type if described.name == "Compare")
     compare.oneof_decl.add(name="target_union")
     for target in compare.field:
-        if target.name.endswith("_revision"):
+        if target.name not in ("target", "key"):
             target.oneof_index = 0
     pool = descriptor_pool.DescriptorPool()
     pool.Add(file)
@@ -121,8 +125,11 @@ CLOSE_SECONDS: Final = 1.0
 
 
 def row_of(kv: Any) -> KeyRow:
-    """Convert a KeyValue."""
-    return KeyRow(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+    """Convert a KeyValue. The stamp is its lease, if that differs from its session."""
+    lease = kv.lease
+    if is_successor(lease):
+        return KeyRow(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, session_of(lease), lease)
+    return KeyRow(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, lease)
 
 
 def range_request(start: bytes, end: bytes, **options: Any) -> Any:
