@@ -30,8 +30,13 @@ def core_of(
     timeout: float | None,
     cluster: str | None = None,
     secret: str | os.PathLike[str] | None = None,
+    *,
+    inherited: Core | None = None,
 ) -> Core:
-    """What a client of an address stands on. Raises ConfigError that says what to do."""
+    """What a client of an address stands on. Raises ConfigError that says what to do.
+
+    In a forked child, it begins with what ``inherited`` had learned about the cluster at the same addresses.
+    """
     if is_service_url(url):
         if secret is not None:
             raise ConfigError("secret= is the secret of a cluster of Quorate, and this URL names another service")
@@ -49,13 +54,14 @@ def core_of(
         from quorate.client._client import NativeClient
         from quorate.client.remote import RemoteBackend
 
-    def open() -> NativeClient:
+    def open(parent: NativeClient | None) -> NativeClient:
         return NativeClient(
             addresses, cluster=target.cluster, label=target.label, near=target.near, follow=target.follow,
-            secret=secret_of(secret),
+            secret=secret_of(secret), parent=parent,
         )  # fmt: skip
 
-    return Core(RemoteBackend(open), prefix, limit)
+    backend = inherited.backend if inherited is not None and isinstance(inherited.backend, RemoteBackend) else None
+    return Core(RemoteBackend(open, backend), prefix, limit)
 
 
 def _core_of_service(url: ServiceUrl, timeout: float | None, cluster: str | None) -> Core:

@@ -15,6 +15,7 @@ from quorate._inherited import occupy_standard_descriptors, suppress_sigpipe
 from quorate.api import node as threaded
 from quorate.api import op
 from quorate.api.aio_node import client_of
+from quorate.api.connect import Connecting, core_of
 from quorate.app.calling.caller import Caller
 from quorate.app.core._core import THREADS, Deadlines
 from quorate.app.core.django_tests import inherited_url
@@ -91,6 +92,8 @@ class Running:
         """Lets a test set up the engine of workflows before the worker gets its first run."""
         self.reconnect: Callable[[], Running] | None = None
         """Returns a new ``Running`` for a forked child process, which cannot use this one."""
+        self.inherited_client: aio.Client | None = None
+        """In a forked child, the client of the ``Running`` that this one replaces. It knows the present members."""
         self._is_entered = False
         self._target = target
         self.inherited_url: Final = inherited_url(target)
@@ -196,7 +199,8 @@ class Running:
                 # Share the rig's connection through a new client, because the rig may run in another event loop.
                 return aio.Client(client._core, stack.enter_context(closing(TaskRunner())))
         if self._target is None or isinstance(self._target, str):
-            return await stack.enter_async_context(aio.connect(self._target))
+            url, inherited = self._target, None if self.inherited_client is None else self.inherited_client._core
+            return await stack.enter_async_context(Connecting(lambda: core_of(url, None, inherited=inherited)))
         raise ConfigError(  # show only the type, because the value may contain a password
             f"invalid target of type {type(self._target).__name__}: expected a URL as text, a quorate.Node or a "
             "quorate.aio.Client"

@@ -50,6 +50,8 @@ class SyncRunning:
         with self._lock():
             if self._connection is None or self._connection.running.process != os.getpid():
                 running = self._connect()
+                if self._connection is not None:
+                    running.inherited_client = self._connection.running.client
                 connection = _Connection(running)
                 calls = _AcrossForks(running, self._reconnect)
                 running.runtime = dataclasses.replace(running.runtime, reference=calls.reference)

@@ -28,12 +28,17 @@ _backends: Final[weakref.WeakSet[RemoteBackend]] = weakref.WeakSet()
 class RemoteBackend(NativeBackend):
     """A :class:`~quorate.client.backend.Backend` over the network.
 
-    ``connect`` creates the native client, now and again in each forked child that uses this object.
+    ``connect`` creates the native client, now and again in each forked child that uses this object. Its argument is the
+    native client of the parent process, if there is one. ``inherited`` is a backend of that process, which this one
+    replaces.
     """
 
-    def __init__(self, connect: Callable[[], NativeClient]) -> None:
+    def __init__(
+        self, connect: Callable[[NativeClient | None], NativeClient], inherited: RemoteBackend | None = None
+    ) -> None:
         self._connect: Final = connect
-        self._native: NativeClient | None = connect()
+        self._parent: NativeClient | None = None if inherited is None else inherited._parent
+        self._native: NativeClient | None = connect(self._parent)
         self._anonymous: NativeClient | None = None  # for sessions with a full lease
         super().__init__(self._native.label)
         _backends.add(self)
@@ -60,7 +65,7 @@ class RemoteBackend(NativeBackend):
     def _reconnect(self) -> NativeClient:
         with self._turn.taken(self._check_open):
             if self._native is None:
-                self._native = self._connect()
+                self._native = self._connect(self._parent)
         self._listen(self._native)
         return self._native
 
@@ -88,6 +93,7 @@ class RemoteBackend(NativeBackend):
     def begin_in_child(self) -> None:
         """Forget the connections and sessions of the parent process. The next call connects again."""
         if not self._closed:
+            self._parent = self._native or self._parent  # a daemon forks twice, without a call in between
             self._native = self._anonymous = None
             self._begin()
 
