@@ -25,6 +25,9 @@ WRITES = {
     "compare_and_set": lambda client, session: client.compare_and_set("a/new", b"2", 0),
     "put_many": lambda client, session: client.put_many({"other": b"2", "a/k": b"2"}),
     "transaction": lambda client, session: client.transaction().then(op.put("a/k", b"2")).commit(),
+    "otherwise": lambda client, session: (
+        client.transaction().when(op.missing("a/k")).then(op.put("other", b"2")).otherwise(op.put("a/k", b"2")).commit()
+    ),
     "namespace": lambda client, session: client.namespace("a/").put("k", b"2"),
 }
 

@@ -97,6 +97,17 @@ def test_smallest_member_limits_the_store_until_it_has_grown(first, client, tmp_
         until(lambda: client.limits()["store_bytes"] == 100 * MIB)
 
 
+def test_small_member_that_has_left_limits_the_store_no_more(first, client, tmp_path_factory):
+    wanted = client.limits()["store_bytes"]
+    with guarding_memory(first._native):
+        with newcomer(first, tmp_path_factory.mktemp("b"), SMALL) as node, guarding_memory(node):
+            client.add_member("b", node.address, promote=False)
+            until(lambda: client.limits()["store_bytes"] < SMALL.capacity)
+        client.remove_member("b")
+        until(lambda: client.limits()["store_bytes"] == wanted)
+    fill(client, 9)
+
+
 def test_small_newcomer_is_refused(first, client, tmp_path_factory):
     with newcomer(first, tmp_path_factory.mktemp("b"), SMALL) as node:
         fill(client, 9)
