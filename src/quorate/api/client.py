@@ -702,9 +702,12 @@ class Client:
         """Replace a member, dead or alive, in one step. The cluster never has one voter less in between."""
         self._runner.call(self._core.change, "replace", old, address, timeout, new=new)
 
-    def change_address(self, name: str, address: str, *, timeout: float = 10.0) -> None:
-        """Tell all members that one of them has a new address. Start it there before or after this call."""
-        self._runner.call(self._core.change, "address", name, address, timeout)
+    def change_address(self, name: str, address: str, *, force: bool = False, timeout: float = 10.0) -> None:
+        """Tell all members that one of them has a new address. Start it there before or after this call.
+
+        Raises Rejected if the majority needs the member and it does not answer there yet, unless ``force`` is true.
+        """
+        self._runner.call(self._core.change, "address", name, address, timeout, force=force)
 
     def transfer_leadership(self, name: str | None = None, *, timeout: float = 10.0) -> str:
         """Make the named member the leader, or the one with the most complete log. Return the leader's name."""

@@ -460,16 +460,18 @@ class Core:
         return self.backend.members(self.seconds(timeout))
 
     def change(
-        self, what: str, name: str, address: str = "", timeout: float = 10.0, *, promote: bool = False, new: str = ""
-    ) -> None:
+        self, what: str, name: str, address: str = "", timeout: float = 10.0, *,
+        promote: bool = False, new: str = "", force: bool = False,
+    ) -> None:  # fmt: skip
         """Change the membership."""
         check_switch("promote", promote)
+        check_switch("force", force)
         _name_of_member(name)
         if what in ("add", "address", "replace"):
             parse_address(address)
         if what == "replace":
             _name_of_member(new)
-        self.backend.change(what, name, address, seconds(timeout), promote=promote, new=new)
+        self.backend.change(what, name, address, seconds(timeout), promote=promote, new=new, force=force)
 
     def transfer(self, name: str | None, timeout: float) -> str:
         """Transfer the leadership to another member."""

@@ -235,13 +235,14 @@ class Backend(Protocol):
         """Return the members of the cluster. Like the next two methods, this blocks."""
 
     def change(
-        self, action: str, name: str, address: str = "", timeout: float = 10.0, *, promote: bool = False, new: str = ""
-    ) -> None:
+        self, action: str, name: str, address: str = "", timeout: float = 10.0, *,
+        promote: bool = False, new: str = "", force: bool = False,
+    ) -> None:  # fmt: skip
         """Change a member, and return when the change is committed and applied. Changes that are already made are
         skipped.
 
         ``action``: ``"add"`` (as a learner; ``promote`` makes it a voter), ``"promote"``, ``"remove"``, ``"address"``,
-        or ``"replace"`` by the member ``new`` at an address.
+        or ``"replace"`` by the member ``new`` at an address. ``force`` skips the check of a new address.
         """
 
     def transfer(self, name: str | None, timeout: float) -> str:

@@ -624,8 +624,9 @@ class NativeBackend(BaseBackend):
         ]
 
     def change(
-        self, action: str, name: str, address: str = "", timeout: float = 10.0, *, promote: bool = False, new: str = ""
-    ) -> None:
+        self, action: str, name: str, address: str = "", timeout: float = 10.0, *,
+        promote: bool = False, new: str = "", force: bool = False,
+    ) -> None:  # fmt: skip
         """See :class:`~quorate.client.backend.Backend`."""
         manager = self._manager()
         if action == "add":
@@ -635,7 +636,7 @@ class NativeBackend(BaseBackend):
         elif action == "remove":
             manager.remove(name, timeout=timeout)
         elif action == "address":
-            manager.change_address(name, address, timeout=timeout)
+            manager.change_address(name, address, force=force, timeout=timeout)
         else:
             manager.replace(name, new, address, timeout=timeout)
 

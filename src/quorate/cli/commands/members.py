@@ -119,11 +119,16 @@ def remove(name: str, url: str | None, timeout: float, as_json: bool) -> None:
 @members.command()
 @click.argument("name")
 @click.argument("address")
+@click.option("--force", is_flag=True, help="Do not check the address. A wrong one can cost the majority.")
 @client_options
-def address(name: str, address: str, url: str | None, timeout: float, as_json: bool) -> None:
-    """Announce that the member NAME has moved to ADDRESS."""
+def address(name: str, address: str, force: bool, url: str | None, timeout: float, as_json: bool) -> None:
+    """Announce that the member NAME has moved to ADDRESS.
+
+    Start it there before or after this command. But if the other voters are no majority without it, it must already
+    answer there.
+    """
     with connect(url) as client:
-        client.change_address(name, address, timeout=timeout)
+        client.change_address(name, address, force=force, timeout=timeout)
     report_done(as_json, f"the address of {name} is {address} now")
 
 

@@ -8,9 +8,11 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import ipaddress
+import logging
 import struct
 import time
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -65,6 +67,8 @@ NO_MAJORITY: Final = (
 Ask = Callable[[int, bytes, float], tuple[int, bytes | None]]
 """(kind, body, timeout in seconds) → (index, result). Raises an error if the request fails."""
 
+_log: Final = logging.getLogger("quorate")
+
 
 def member_id(name: str) -> int:
     """Return the id of a member that is added by name. It is derived from the name, so the node and the cluster agree.
@@ -97,6 +101,15 @@ def _id_at(address: str, name: str, secret: Secret | None) -> int:
         if (welcome.node, name) in ((id, known) for id, known, _, _ in welcome.members):
             return welcome.node
     return member_id(name)
+
+
+def _answers_at(member: MemberStatus, address: str, secret: Secret | None, seconds: float) -> bool:
+    """Return whether a member runs at an address. A node of another cluster may have its id, but not its data."""
+    with contextlib.suppress(QuorateError, OSError):
+        welcome, answer = exchange(parse_address(address), secret, REQUEST_MEMBERS, OWN_VIEW, seconds, BULLETIN_LABEL)
+        own = Membership.decode(answer or b"").find(welcome.node)
+        return own is not None and (own.id, own.incarnation) == (member.id, member.incarnation)
+    return False
 
 
 def _is_for_one_host(address: str) -> bool:
@@ -385,8 +398,13 @@ class Manager:
         )
         return self._member(added.id, deadline)
 
-    def change_address(self, member: int | str, address: str, *, timeout: float = 10.0) -> MemberStatus:
-        """Change the address of a member. The member itself may be started there before or after."""
+    def change_address(
+        self, member: int | str, address: str, *, force: bool = False, timeout: float = 10.0
+    ) -> MemberStatus:
+        """Change the address of a member. The member itself may be started there before or after.
+
+        A voter that the majority needs must already answer there, unless ``force`` is true.
+        """
         deadline = time.monotonic() + timeout
         current = self._member(member, deadline)
 
@@ -395,6 +413,8 @@ class Manager:
             return moved_member is not None and moved_member.address == address
 
         if current.address != address:
+            if not force:
+                self._check_move(current, address, deadline)
             self._change(encode_change((MOVE, current.id, current.name, address)), moved, deadline)
         return self._member(current.id, deadline)
 
@@ -428,6 +448,38 @@ class Manager:
             used = decode_status(self._ask(Kind.STATUS, b"", ASK_SECONDS)[1] or b"")["store"]["bytes"]
             if used > room:
                 raise Rejected(f"cannot add {name!r}: {describe_shortage(room, used)}")
+
+    def _check_move(self, member: MemberStatus, address: str, deadline: float) -> None:
+        """Refuse an address that would cost the running majority.
+
+        A wrong address does no harm until a connection ends. By then, no majority may be left that could correct it.
+        """
+        voters = [voter for voter in self._members(deadline).members if voter.role != "learner"]
+        others = [voter for voter in voters if voter.id != member.id]
+        if member.role == "learner" or not member.connected or not others:
+            return
+        seconds = min(max(deadline - time.monotonic(), 0.1) / 2, ASK_SECONDS)
+        places = [(member, address), *((voter, voter.address) for voter in voters)]
+        with ThreadPoolExecutor(len(places), "quorate-members") as pool:
+            is_there, *answers = pool.map(lambda place: _answers_at(*place, self._secret, seconds), places)
+        # An address such as 127.0.0.1 may lead this process to the member, and the other voters elsewhere.
+        if is_there and (not _is_for_one_host(address) or all(_is_for_one_host(voter.address) for voter in others)):
+            return
+        # Another voter may have a wrong address already. But if none answers, this process is outside their network.
+        missing = [
+            voter.name
+            for voter, has_answered in zip(voters, answers, strict=True)
+            if voter in others and not (voter.connected and (has_answered or not any(answers)))
+        ]
+        problem = f"other hosts cannot use {address}" if is_there else f"it does not answer at {address}"
+        if 2 * (len(others) - len(missing)) > len(voters):
+            _log.warning(f"{member.name} is running, but {problem}; move it, or give it back {member.address}")
+            return
+        repair = f"bring back {', '.join(missing)} first" if missing else "add a voter first"
+        raise Rejected(
+            f"cannot change the address of {member.name!r}: the majority needs this member, and {problem}; correct the "
+            f"address, or {repair}. If you are sure that the address is right, pass --force, or force=True"
+        )
 
     def _members(self, deadline: float) -> Membership:
         return self.members(timeout=min(max(deadline - time.monotonic(), 0.1), ASK_SECONDS))
