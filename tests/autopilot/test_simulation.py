@@ -186,7 +186,7 @@ BUGS = {
     "shrinks below size": (policy, "_take_vote", shrink_below_size, "rollout", "size"),
     "hands no vote on": (policy, "_take_vote", never, "scale in", "scaling in"),
     "reads no cards first": (governor.Governor, "_has_tried", lambda *_: True, "scale in", "scaling in"),
-    "stays even": (policy, "_make_odd", never, "whole stories", "settling"),
+    "stays even": (policy, "_drop_vote", never, "whole stories", "settling"),
     "is ready before its vote": (policy, "is_vote_due", never, "rollout", "readiness"),
     "forgets a removal": (policy, "_was_removed", never, "removal", "removal"),
     "recovers an older log": (recovery, "find_objection", ignore_newer_logs, "lost majority", "writes"),

@@ -59,10 +59,11 @@ def test_status_shows_every_member(cluster: ProcessCluster) -> None:
     assert all(member["uptime"] > 0 and member["memory"]["resident"] > 1 << 20 for member in members)
     # One address is enough to show all members.
     shown = run(f"quorate://{members[0]['address']}", "status").stdout
-    _, *rows, identity, verdict = shown.splitlines()
+    _, *rows, identity, verdict, hosts = shown.splitlines()
     assert identity == f"the id of the cluster is {leader['cluster']}"
     assert sorted(row.split()[0] for row in rows) == ["a", "b", "c"]
     assert verdict == "the cluster survives 1 further failure"
+    assert hosts == "it does not survive the loss of the host localhost"
 
 
 def test_status_shows_a_member_at_a_mapped_port_once() -> None:

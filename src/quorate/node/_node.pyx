@@ -169,6 +169,7 @@ from quorate.store._csrc cimport (
     forest_bytes,
     forest_count,
     forest_free_holds,
+    forest_get,
     forest_pin,
     forest_reclaim,
     forest_unpin,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 
 from autopilot.simulator.clock import Script
 from autopilot.simulator.machines import Machine
@@ -128,6 +129,68 @@ def lag(world: World) -> Script:
         world.network.laggards.remove(machine)
 
 
+def set_disk_full(world: World, machine: Machine, is_full: bool) -> None:
+    world.disturb(f"the disk of {machine} is {'full' if is_full else 'no longer full'}")
+    machine.is_disk_full = is_full
+    if machine.process and machine.process.replica:
+        machine.process.replica.report_disk()
+
+
+def fill_disk(world: World) -> Script:
+    for machine in _some(world)[:1]:
+        set_disk_full(world, machine, True)
+        yield _duration(world)
+        set_disk_full(world, machine, False)
+
+
+def set_blocked(world: World, one: Machine, other: Machine, is_blocked: bool) -> None:
+    world.disturb(f"{one} {'cannot' if is_blocked else 'can again'} connect to {other}")
+    if not is_blocked:
+        world.network.blocks.remove((one, other))
+        return
+    world.network.blocks.append((one, other))
+    caller, called = (machine.process and machine.process.replica for machine in (one, other))
+    if caller and called:
+        caller.disconnect(called)
+
+
+def block_one_way(world: World) -> Script:
+    """A firewall stops the connections of one machine to some others, or those of some others to it."""
+    for machine in _some(world)[:1]:
+        order = world.random.choice((1, -1))
+        pairs = [(machine, other)[::order] for other in _some(world) if other is not machine]
+        for pair in pairs:
+            set_blocked(world, *pair, True)
+        yield _duration(world)
+        for pair in pairs:
+            set_blocked(world, *pair, False)
+
+
+def change_process(world: World, machine: Machine) -> Script:
+    """A shared node passes to another process of its machine."""
+    if machine.process:
+        world.kill(machine, "changes its process")
+        yield world.random.uniform(0.01, 0.9)
+        world.start(machine, is_continued=True)
+
+
+def recycle(world: World) -> Script:
+    for machine in _some(world)[:1]:
+        for _ in range(world.random.randint(1, 6)):
+            yield from change_process(world, machine)
+            yield world.random.uniform(0, 2)
+
+
+def change_setting(world: World) -> Script:
+    """A node restarts with another value of `voter`."""
+    for machine in _some(world)[:1]:
+        if world.random.random() < 0.5:
+            yield from world.stop(machine)
+        world.kill(machine)
+        machine.settings = replace(machine.settings, voter=not machine.settings.voter)
+        world.start(machine)
+
+
 def disturb_dns(world: World) -> Script:
     """DNS is late, fails, or shows each machine another part of the addresses."""
     old, kind = world.network.listed(), world.random.choice(("late", "late", "partial", "partial", "down"))
@@ -169,3 +232,4 @@ def remove_member(world: World) -> Script:
 HARMLESS = (crash, partition, flap, disturb_dns)
 AT_FOUNDING = (crash, restart, lose_disks, grow, partition, disturb_dns, disturb_dns, fail_at_writes, fail_at_writes)
 ALL = (*HARMLESS, lag, restart, lose_disks, lose_disks, displace, move_all, grow, shrink, remove_member)
+ALL += (fill_disk, block_one_way, recycle, change_setting)

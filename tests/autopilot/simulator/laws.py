@@ -65,6 +65,8 @@ class Laws:
         self.removals: set[int] = set()
         """The members whose removal a person has asked for."""
         self.removed: set[int] = set()
+        self.leavers: set[int] = set()
+        """The nodes that were told to stop since the cluster was last settled."""
         self._foundings: dict[str, set[int]] = {}  # the ids in the founder's view
         self._proposals: list[tuple[str, set[int]]] = []
         self._acceptors: defaultdict[str, set[int]] = defaultdict(set)
@@ -73,6 +75,7 @@ class Laws:
         """Forget the orders that have come to nothing, so that they excuse no later removal or recovery."""
         self.removals -= set(leader.configuration.members)
         self.lost_clusters.discard(leader.cluster)
+        self.leavers.clear()
 
     # At most one cluster is founded
 
@@ -105,7 +108,10 @@ class Laws:
     def _founded(self, process: Process, cluster: str) -> None:
         view, machine = self._view_of(process), process.machine
         require(view <= self._acceptors[cluster], "founding", f"{machine} founds without the consent of every peer")
-        require(len(view) >= process.settings.size, "founding", f"{machine} founds with fewer nodes than `size`")
+        unwilling = {machine.id for machine in self.network.machines.values() if not machine.settings.voter}
+        require(
+            len(view - unwilling) >= process.settings.size, "founding", f"{machine} founds with fewer nodes than `size`"
+        )
         self._foundings[cluster], self.histories[cluster] = view, History()
         for other in self._foundings.keys() - {cluster}:
             is_excused = self._was_unseen(other, by=cluster) or self._was_unseen(cluster, by=other)
@@ -170,11 +176,18 @@ class Laws:
         running &= {leader.id, *leader.links}
         require(2 * len(running) > len(after), "running majority", text)
         sizes = dict(leader.roster.sizes) if leader.roster else {}
-        size = max(leader.machine.settings.size, *(sizes.get(id, 0) for id in leader.configuration.members))
+        present = [
+            id
+            for id in leader.configuration.members
+            if id not in self.leavers | self.removals and leader.silence(id) < leader.machine.settings.replace_after
+        ]
+        size = max([leader.machine.settings.size, *(sizes.get(id, 0) for id in present)])
         require(len(after) >= min(len(before), size), "size", text)
         for machine in members:
             if machine.id in promoted and machine.process:
                 require(self.clock.now - machine.process.leaving_since < NOTICE_SECONDS, "no vote for a leaver", text)
+                is_unnoticed = self.clock.now - machine.process.started_at < NOTICE_SECONDS
+                require(machine.process.settings.voter or is_unnoticed, "voter=false", text)
                 due = bisect(self.histories[leader.cluster].times, self.clock.now - LAG_SECONDS)
                 require(len(machine.disk.entries) >= due, "no vote for a laggard", text)
 

@@ -36,10 +36,15 @@ class Machine:
     has_peers: bool = True
     """Whether it starts with the setting. Otherwise it runs Raft without a pilot."""
     process: Process | None = None
+    is_disk_full: bool = False
 
     @property
     def id(self) -> int:
         return self.disk.record.id
+
+    @property
+    def host(self) -> str:
+        return self.address.partition(":")[0]
 
     def __repr__(self) -> str:
         return f"{self.name}#{self.id % 1000}@{self.address}"
@@ -50,6 +55,10 @@ class Network:
         self.machines: dict[str, Machine] = {}
         """By address."""
         self.cuts: list[tuple[set[Machine], set[Machine]]] = []
+        self.blocks: list[tuple[Machine, Machine]] = []
+        """The first cannot connect to the second, while the other direction works."""
+        self.hosts = 0
+        """How many hosts the machines share, or 0 if each has its own."""
         self.laggards: list[Machine] = []
         """They get heartbeats but no entries, as during a large snapshot."""
         self.dns_faults: list[Callable[[Machine, list[str]], list[str]]] = []
@@ -65,15 +74,21 @@ class Network:
 
     def free_address(self) -> str:
         """Return one of a few addresses, so that they are often used again."""
-        addresses = (f"h{number}:7400" for number in range(len(self.machines) + 3))
+        count = len(self.machines) + 3
+        addresses = (f"h{host}:{7400 + port}" for port, host in (divmod(n, self.hosts or count) for n in range(count)))
         return self._random.choice([address for address in addresses if address not in self.machines])
 
     def is_cut(self, one: Machine, other: Machine) -> bool:
+        """Return whether ``one`` cannot send to ``other``."""
+        if not (self.cuts or self.blocks):
+            return False
+        if (one, other) in self.blocks:
+            return True
         return any((one in left and other in right) or (one in right and other in left) for left, right in self.cuts)
 
     def reach(self, caller: Machine, address: str) -> Process | None:
         machine = self.machines.get(address)
-        return None if machine is None or (self.cuts and self.is_cut(caller, machine)) else machine.process
+        return None if machine is None or self.is_cut(caller, machine) else machine.process
 
     def listed(self) -> list[str]:
         return [address for address, machine in self.machines.items() if machine.process or self.lists_stopped]

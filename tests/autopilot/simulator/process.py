@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from autopilot.simulator.clock import Script
@@ -30,9 +31,9 @@ class PowerFailure(Exception):
 
 
 class Process:
-    def __init__(self, world: World, machine: Machine) -> None:
+    def __init__(self, world: World, machine: Machine, *, is_continued: bool = False) -> None:
         self.world, self.clock, self.network, self.machine = world, world.clock, world.network, machine
-        self.settings, self.has_peers = machine.settings, machine.has_peers
+        self.settings, self.has_peers = replace(machine.settings, is_continued=is_continued), machine.has_peers
         self.pilot = Pilot(self.settings, machine.disk.record, self, world.random, self.clock.now)
         self.replica = Replica(world, machine) if machine.disk.record.cluster else None
         self.started_at, self.leaving_since = self.clock.now, math.inf
@@ -56,6 +57,7 @@ class Process:
 
     def leave(self) -> None:
         self.leaving_since = min(self.leaving_since, self.clock.now)
+        self.world.laws.leavers.add(self.machine.id)
         self.pilot.leave(self.clock.now)
         self.notify()
 

@@ -51,6 +51,7 @@ class Replica:
             log=raft.RaftLog(entries=self.disk.entries),
         )
         self.roster: Roster | None = None
+        self.former_roster: Roster | None = None
         self.roster_revision = 0
         self.results: dict[bytes, bool] = {}
         """Whether each applied command has succeeded."""
@@ -70,7 +71,13 @@ class Replica:
 
     def start(self) -> None:
         self.step(raft.Tick(self._now_us()))
+        if self.machine.is_disk_full:
+            self.report_disk()
         self.connect()
+
+    def report_disk(self) -> None:
+        self.clock.stir()
+        self.step(raft.DiskStalled(False, full=self.machine.is_disk_full, now=self._now_us()))
 
     # Raft
 
@@ -131,17 +138,21 @@ class Replica:
         if entry.kind == raft.COMMAND:
             write = self.world.commands[entry.data]
             self.results[entry.data] = write is None or write.revision == self.roster_revision
-            if write and self.results[entry.data] and write.roster.cluster == self.cluster:
-                self.roster, self.roster_revision = write.roster, entry.index
+            if write and write.roster.cluster != self.cluster:  # it was inherited, and its revision means nothing
+                self.former_roster = write.roster
+            elif write and self.results[entry.data]:
+                self.roster = self.former_roster = write.roster
+                self.roster_revision = entry.index
 
     def _send(self, messages: list[raft.Message]) -> None:
         for message in messages:
             other = self.links.get(message.receiver)
-            if other and not (self.network.cuts and self.network.is_cut(self.machine, other.machine)):
+            if other and not self.network.is_cut(self.machine, other.machine):
                 self.clock.after_raft(self._latency, other._receive, message)
 
     def _receive(self, message: raft.Message) -> None:
-        if self.is_running and not (self.machine in self.network.laggards and message.type == "AppendEntries"):
+        is_lagging = self.machine in self.network.laggards or self.machine.is_disk_full
+        if self.is_running and not (is_lagging and message.type == "AppendEntries"):
             if message.type != "RequestVote":
                 self._heard[message.sender] = self.clock.now
             self.step(raft.Receive(message, self._now_us()))
@@ -275,7 +286,13 @@ class Replica:
         else:
             membership = self._membership = self._membership or self._describe({})
         last_entry = self.disk.last_entry
-        return View(self.core.term, self.leader, last_entry, self.standing, membership, self.is_settled, self.roster)
+        view = View(self.core.term, self.leader, last_entry, self.standing, membership, self.is_settled, self.roster)
+        connected = {id for id, other in self.links.items() if not self.network.is_cut(self.machine, other.machine)}
+        return view._replace(
+            is_disk_full=self.machine.is_disk_full,
+            unconnected=frozenset(self.configuration.members) - connected - {self.id},
+            former_roster=self.former_roster,
+        )
 
     def _describe(self, matches: dict[int, int]) -> Membership:
         configuration, leader = self.configuration, self.core.leader

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from autopilot.simulator import faults
 from autopilot.simulator.clock import Script
 from autopilot.simulator.laws import History, has_majority, require
 from autopilot.simulator.machines import Machine
 from autopilot.simulator.world import World
+from quorate import raft
 from quorate.node.autopilot.documents import Message
 
 STEADY_SECONDS = 80.0
@@ -45,6 +48,7 @@ def scale_out(world: World) -> Script:
 def scale_in(world: World) -> Script:
     """Any nodes stop at once. A majority runs all the time, and they take no vote with them."""
     history, members = world.history, _members(world)
+    members.sort(key=lambda machine: not machine.settings.voter)
     leaving = members[max(world.sizes) + world.random.choice((0, 0, 1, 2)) :]
     term = max(replica.core.term for replica in world.replicas)
     for seconds in world.stop(*leaving):
@@ -64,7 +68,7 @@ def roll_out(world: World) -> Script:
     kind = world.random.choice(("restart", "move", "replace", "surge") if voters > 2 else ("restart", "move"))
     for machine in members[:4]:
         if kind == "surge" and len(members) < 10:
-            world.start(successor := world.add())
+            world.start(successor := world.add_voter())
             yield from await_ready(world, [successor], STEADY_SECONDS)
             yield from world.stop(machine)
             world.discard(machine)
@@ -76,12 +80,12 @@ def roll_out(world: World) -> Script:
         successor = machine
         if kind != "restart":
             world.discard(machine)
-            successor = world.add(world.random.choice((machine.name, ""))) if kind == "replace" else machine
+            successor = world.add_voter(world.random.choice((machine.name, ""))) if kind == "replace" else machine
             world.bring_back(successor)
         yield world.random.uniform(0, 1)
         world.start(successor)
         yield from await_ready(world, [successor], STEADY_SECONDS)
-        if len(members) == voters and len(world.sizes) == 1:
+        if len(members) == voters and len(world.sizes) == 1 and not (world.zones or world.memory_rate):
             has_vote = any(replica.id == successor.id and replica.standing == "voter" for replica in world.replicas)
             require(has_vote, "readiness", f"{successor} is ready while a vote is due to it")
 
@@ -91,17 +95,18 @@ def lose_volume(world: World) -> Script:
     history, (machine, *_) = world.history, _members(world)
     if len(history.configuration.incoming) > 2:
         world.discard(machine)
-        world.start(successor := world.add(machine.name, machine.address))
+        world.start(successor := world.add_voter(machine.name, machine.address))
         yield from await_ready(world, [successor], 10.0)
 
 
 def flap_briefly(world: World) -> Script:
-    """Absences that are shorter than ``replace_after`` move no vote."""
+    """Absences that are shorter than ``replace_after`` move no vote, if the node is there for most of the time."""
     history, (machine, *_) = world.history, _members(world)
     before = history.vote_changes
     for _ in range(3):
-        yield from faults.cut_off(world, [machine], world.random.uniform(0.5, min(world.replace_after - 1.5, 20)))
-        yield world.random.uniform(1.5, 3)
+        absence = world.random.uniform(0.5, min(world.replace_after - 1.5, 20))
+        yield from faults.cut_off(world, [machine], absence)
+        yield absence + world.random.uniform(1.5, 3)
     require(history.vote_changes == before, "flapping", f"the votes have followed {machine}")
 
 
@@ -116,6 +121,59 @@ def flap_slowly(world: World) -> Script:
         yield 3.0
         got_vote = not had_vote and machine.id in history.configuration.incoming
         require(absence < 2 or not got_vote, "flapping", f"{machine} gets a vote after {absence + 1} absences")
+
+
+def recycle_often(world: World) -> Script:
+    """A shared node changes its process again and again. It is soon ready each time, and the members stay."""
+    history, (machine, *_) = world.history, _members(world)
+    before = history.configuration.index
+    for _ in range(8):
+        yield from faults.change_process(world, machine)
+        yield from await_ready(world, [machine], 3.0)
+        yield world.random.uniform(0, 1)
+    require(history.configuration.index == before, "recycling", f"the members have followed {machine}")
+
+
+def restart_often(world: World) -> Script:
+    """A node is stopped in order again and again. That is no flapping, so its vote is back when it is ready."""
+    history, (machine, *_) = world.history, _members(world)
+    must_vote = len(history.configuration.incoming) == len(world.machines) > 2 and len(world.sizes) == 1
+    for _ in range(5):
+        yield from world.stop(machine)
+        world.start(machine)
+        yield from await_ready(world, [machine], 5.0)
+    if must_vote:
+        yield from world.expect(
+            "flapping", 2.0, lambda: "" if machine.id in history.configuration.incoming else "no vote"
+        )
+
+
+def replace_all(world: World) -> Script:
+    """An autoscaling group ends each machine without a word, as soon as the successor of the one before is ready."""
+    history, members = world.history, _members(world)
+    if min(world.sizes) < 3:
+        return
+    for machine in members[:6]:
+        world.discard(machine)
+        _require_majority(world, history, "replacement")
+        yield world.random.uniform(0, 2)
+        world.start(successor := world.add_voter())
+        yield from await_ready(world, [successor], 15.0)
+
+
+def visit_with_larger_size(world: World) -> Script:
+    """A node with a larger ``size`` comes, may lead, and is stopped. It takes no vote with it."""
+    history, _ = world.history, _members(world)
+    visitor = world.add_voter()
+    visitor.settings = replace(visitor.settings, size=len(history.configuration.incoming) + 1)
+    world.start(visitor)
+    yield from await_ready(world, [visitor], STEADY_SECONDS)
+    if world.leader and world.random.random() < 0.5:
+        world.leader.submit(raft.TransferLeadership, visitor.id)
+    yield 2.0
+    yield from world.stop(visitor)
+    world.discard(visitor)
+    require(visitor.id not in history.configuration.incoming, "size", f"{visitor} has stopped as a voter")
 
 
 def start_namesake(world: World) -> Script:
@@ -146,6 +204,10 @@ ALL = (
     lose_volume,
     flap_briefly,
     flap_slowly,
+    recycle_often,
+    restart_often,
+    replace_all,
+    visit_with_larger_size,
     start_namesake,
     recover_by_mistake,
 )

@@ -7,8 +7,9 @@ manual asks for one: if machines are too few, if a majority has lost its disks, 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
-from autopilot.simulator import faults, routines
+from autopilot.simulator import faults, losses, routines
 from autopilot.simulator.clock import Script
 from autopilot.simulator.laws import has_majority, require
 from autopilot.simulator.machines import Disk, Machine
@@ -30,21 +31,36 @@ def story(world: World, seed: int) -> Script:
     random = world.random
     world.sizes, world.replace_after = random.choice(SIZES), random.choice((5.0, 10.0, 60.0))
     count = max(world.sizes) + random.choice((0, 0, 0, 1, 2, 3))
+    if random.random() < 0.5:
+        lay_out(world)
     yield from random.choice((found, found_in_storm, found_in_storm, found_in_contest, move_to_peers))(world, count)
     yield from settle(world)
+    world.non_voter_rate = random.choice((0.0, 0.0, 0.3))
     if world.leader and random.random() < 0.25:
         world.cluster_setting = world.leader.cluster
     if seed % CROWD_EVERY == 0:
+        world.network.hosts, world.zones, world.memory_rate = 0, 0, 0.0
         yield from crowd(world)
     for _ in range(EPISODES):
         yield random.uniform(0, random.choice((1, 100)))
         world.write()
         if random.random() < 0.4:
-            yield from _counted(world, random.choice(routines.ALL))
+            yield from _counted(world, random.choice((*routines.ALL, *losses.ALL)))
         else:
             yield from storm(world, faults.ALL)
         yield from settle(world)
+        if random.random() < 0.3:
+            yield from _counted(world, losses.try_loss)
+            yield from settle(world)
     yield from stay_quiet(world, max(SECONDS - world.clock.now, QUIET_SECONDS))
+
+
+def lay_out(world: World) -> None:
+    """Let the machines share hosts and zones, and let some have no disk."""
+    random = world.random
+    world.network.hosts = random.choice((0, 1, 2, 3, 3, 4, 6))
+    world.zones = random.choice((0, 0, 2, 3, 3, 4))
+    world.memory_rate = random.choice((0.0, 0.0, 0.3, 0.6))
 
 
 def _counted(world: World, episode: Episode) -> Script:
@@ -75,6 +91,8 @@ def storm(world: World, choices: Sequence[Episode]) -> Script:
 
 def found(world: World, count: int) -> Script:
     machines = [world.add() for _ in range(count)]
+    if count > max(world.sizes) and world.random.random() < 0.3:
+        machines[0].settings = replace(machines[0].settings, voter=False)
     yield from faults.start_all(world, machines)
     if count == 3 and world.sizes == (3,):
         yield from routines.await_ready(world, machines, 3.0)
@@ -166,9 +184,10 @@ def stay_quiet(world: World, seconds: float) -> Script:
 
 
 def _add_machines(world: World) -> None:
-    names = {machine.name for machine in world.machines if machine.id not in world.laws.removals}
+    unwilling = {machine.name for machine in world.machines if not machine.settings.voter}
+    names = {machine.name for machine in world.machines if machine.id not in world.laws.removals} - unwilling
     for _ in range(max(world.sizes) - len(names)):
-        world.start(world.add())
+        world.start(world.add_voter())
 
 
 def _choose_cluster(world: World) -> None:
@@ -185,7 +204,7 @@ def _choose_cluster(world: World) -> None:
         if is_foreign or (not chosen and names.count(machine.name) > 1):
             world.note(f"a person replaces {machine}")
             world.discard(machine)
-            world.start(world.add())
+            world.start(world.add_voter())
 
 
 def _recover(world: World) -> None:

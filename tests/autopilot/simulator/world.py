@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable
+from dataclasses import replace
 from random import Random
 
 from autopilot.simulator.clock import Clock, Script
 from autopilot.simulator.laws import History, Laws, require
 from autopilot.simulator.machines import Disk, Machine, Network
+from autopilot.simulator.oracle import misplaced
 from autopilot.simulator.process import Process
 from autopilot.simulator.replica import Replica, RosterWrite
 from quorate import raft
@@ -34,6 +36,9 @@ class World:
         self.sizes: tuple[int, ...] = (3,)
         self.replace_after = 60.0
         self.cluster_setting = ""
+        self.zones = 0
+        self.memory_rate = self.non_voter_rate = 0.0
+        """The model keeps the log of a node without a disk too. A script that needs its loss discards the machine."""
         self._names = (f"n{number}" for number in itertools.count(1))
         self.clock.on_wake = self._wake
         self._watch()
@@ -75,16 +80,31 @@ class World:
         name = name or next(self._names)
         settings = Settings(("nodes:7400",), self.random.choice(self.sizes), self.cluster_setting, self.replace_after)
         machine = Machine(name, address or self.network.free_address(), settings, Disk(new_record(name, self.random)))
+        machine.settings = replace(
+            settings,
+            zone=self._zone_of(machine),
+            is_durable=not (self.memory_rate and self.random.random() < self.memory_rate),
+            voter=not (self.non_voter_rate and self.random.random() < self.non_voter_rate),
+        )
         self.network.machines[machine.address] = machine
         return machine
+
+    def add_voter(self, name: str = "", address: str = "") -> Machine:
+        """Like `add`, for a machine that accepts a vote."""
+        machine = self.add(name, address)
+        machine.settings = replace(machine.settings, voter=True)
+        return machine
+
+    def _zone_of(self, machine: Machine) -> str:
+        return f"z{int(machine.host[1:]) % self.zones}" if self.zones else ""
 
     def exists(self, machine: Machine) -> bool:
         return self.network.machines.get(machine.address) is machine
 
-    def start(self, machine: Machine) -> None:
+    def start(self, machine: Machine, *, is_continued: bool = False) -> None:
         if self.exists(machine) and not machine.process:
             self.disturb(f"{machine} starts with size {machine.settings.size if machine.has_peers else None}")
-            machine.process = process = Process(self, machine)
+            machine.process = process = Process(self, machine, is_continued=is_continued)
             if process.replica:
                 process.replica.start()
             process.notify()
@@ -124,6 +144,7 @@ class World:
         """Give a discarded machine an address again."""
         if not self.exists(machine):
             machine.address = self.network.free_address()
+            machine.settings = replace(machine.settings, zone=self._zone_of(machine))
             self.network.machines[machine.address] = machine
 
     # The cluster
@@ -185,8 +206,10 @@ class World:
             return "the roster is out of date"
         if leader.roster.stopped:
             return "the roster has a stopped member"
-        size = max(sizes.values())
-        wanted = max([size, *(odd for odd in (1, 3, 5) if odd <= len(inside))])
-        voters = leader.configuration.incoming
-        running = sum(machine.id in voters for machine in inside)
-        return "" if running == len(voters) == wanted else f"{running} of {len(voters)} voters run, not {wanted}"
+        size = max(machine.settings.size for machine in inside)
+        if max(sizes.values()) > size:
+            return "a member that is gone still raises the size"
+        voters = [machine for machine in inside if machine.id in leader.configuration.incoming]
+        if len(voters) < len(leader.configuration.incoming):
+            return "a voter does not run"
+        return misplaced(voters, inside, size)

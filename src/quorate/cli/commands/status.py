@@ -14,6 +14,7 @@ from quorate.backends.urls import is_service_url
 from quorate.cli import visible
 from quorate.cli.data import digests
 from quorate.cli.data.survey import query_members
+from quorate.cli.data.survival import assess, cut_off, describe_settings, find_leader, is_healthy, troubles
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console, fitted
@@ -28,7 +29,6 @@ from quorate.node.reports.standing import PAUSED, describe_role, describe_waits,
 
 __all__ = ["query_members", "status"]
 
-SILENT_SECONDS: Final = 5.0
 DIFFERENT_EXIT_CODE: Final = 3
 RESULT_WORDS: Final = {
     "same": "{digest}",
@@ -58,8 +58,8 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
     """Show the role, term, progress and disk latency of every member.
 
     Exit codes: 0 all members are healthy and one leads; 1 there is no leader, there are two clusters, or a node waits,
-    does not answer, has lost its data, has another history, has a full disk or is cut off from the leader. With
-    --verify: also 1 if a member could not be compared, and 3 if members differ.
+    does not answer, has lost its data, has another history, has a full disk, is cut off from the leader, or
+    votes but is not healthy. With --verify: also 1 if a member could not be compared, and 3 if members differ.
     """
     if verify and prometheus:
         raise click.UsageError("--verify has no metrics; omit --prometheus")
@@ -78,7 +78,8 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
     if prometheus:
         click.echo(metrics_text([member for member in members if "term" in member]), nl=False)
     elif as_json:
-        summary = {"members": members, "survives": _survives(members)}
+        survives, fatal_hosts, fatal_zones = assess(members) or (None, None, None)
+        summary = {"members": members, "survives": survives, "fatal_hosts": fatal_hosts, "fatal_zones": fatal_zones}
         print_json(summary | ({"verify": comparison} if comparison else {}))
     else:
         _show(members)
@@ -89,47 +90,8 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
     if is_split:
         raise SystemExit(DIFFERENT_EXIT_CODE if verify else 1)
     needed = needed_members(members)
-    is_healthy = all(map(_is_healthy, needed)) and not _cut_off(needed) and not any(history_alarms(members))
-    raise SystemExit(0 if _leader(members) and is_healthy else 1)
-
-
-def _leader(members: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the status of the leader of the newest term, or an empty one."""
-    leaders = [member for member in members if member.get("role") == "leader"]
-    return max(leaders, key=lambda member: member["term"], default={})
-
-
-def _survives(members: list[dict[str, Any]]) -> int | None:
-    """Return how many more voters may fail, or None unless there is one cluster with a leader."""
-    leader, cut_off = _leader(members), _cut_off(members)
-    if not leader or second_cluster_reports(members):
-        return None
-    working = sum(member["voter"] and member["name"] not in cut_off for member in filter(_is_healthy, members))
-    return int(max(working - (leader["voters"] // 2 + 1), 0))
-
-
-def _is_healthy(member: dict[str, Any]) -> bool:
-    """Return whether a member answers, has its data and can write."""
-    if "term" not in member or member.get("trouble") or WAITING in member:
-        return False
-    return not any(map(member["disk"].get, ("full", "lost")))
-
-
-def _cut_off(members: list[dict[str, Any]]) -> list[str]:
-    """Return the names of members that seem healthy, but that the leader has not heard from for a while."""
-    if second_cluster_reports(members):
-        return []  # the network is not the cause
-    silent = {
-        name
-        for member in members
-        for name, follower in member.get("followers", {}).items()
-        if follower["silent"] is None or follower["silent"] > SILENT_SECONDS
-    }
-    return [
-        member["name"]
-        for member in filter(_is_healthy, members)
-        if member["name"] in silent and not member["leader"] and member["uptime"] > SILENT_SECONDS
-    ]
+    has_alarm = cut_off(needed) or troubles(needed) or any(history_alarms(members))
+    raise SystemExit(0 if find_leader(members) and all(map(is_healthy, needed)) and not has_alarm else 1)
 
 
 def _summarize_errors(members: list[dict[str, Any]]) -> str:
@@ -210,12 +172,16 @@ def _show(members: list[dict[str, Any]]) -> None:
         click.echo(visible(f"the id of the cluster{f' of {names}' if len(clusters) > 1 else ''} is {cluster}"))
     if is_policy_paused(members):
         click.echo(PAUSED)
-    if not _leader(members):
+    for line in describe_settings(members):
+        click.echo(visible(line))
+    if not find_leader(members):
         out.print("no leader; a majority of the members must run and reach each other")
-    for name in _cut_off(members):
+    for name in cut_off(members):
         out.print(f"{visible(name)}: cut off from the leader; check the network and the addresses of the members")
-    if (survives := _survives(members)) is not None:
-        out.print(f"the cluster survives {survives or 'no'} further {'failures' if survives > 1 else 'failure'}")
+    for name, trouble in troubles(members).items():
+        click.echo(visible(f"{name}: {trouble}, so its vote does not count as healthy"))
+    if survival := assess(members):
+        click.echo("\n".join(map(visible, survival.describe())))
 
 
 def _show_comparison(comparison: dict[str, Any]) -> None:

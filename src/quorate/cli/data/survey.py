@@ -174,8 +174,10 @@ def _describe_members(cluster: list[Sighting], statuses: dict[str, dict[str, Any
             by_id[member.id].setdefault("trouble", member.trouble)
     names = {member.id: member.name for member in members} | {id: status["name"] for id, status in by_id.items()}
     roles = {member.id: member.role for member in views[0].members}
+    recorded = {member.id: member.address for member in views[0].members}
     for id, status in by_id.items():
         status.update(voter=roles.get(id) == "voter", learner=roles.get(id) == "learner")
+        status["recorded_address"] = recorded.get(id) or status["address"]  # the URL may name its host otherwise
         if "term" in status:
             status["voters"] = list(roles.values()).count("voter")
             _normalize(status, names)

@@ -15,7 +15,7 @@ from typing import Final, final
 
 from quorate.node.autopilot.discovery import Discovery
 from quorate.node.autopilot.documents import Ballot, Card, Founder, Proposal, Record
-from quorate.node.autopilot.policy import voter_count
+from quorate.node.autopilot.spread import Candidate, Place, choose_voters, host_of
 
 __all__ = ["Proposer", "accept", "find_obstacle", "find_quorum", "first_voters"]
 
@@ -64,6 +64,9 @@ def find_obstacle(quorum: Sequence[Card], discovery: Discovery) -> str:
     size = max(card.size for card in quorum)
     if len(quorum) < size:
         return f"{size} nodes to found a cluster (the setting `size`), but `peers` yields only {', '.join(names)}"
+    if sum(card.may_vote for card in quorum) < size:
+        unwilling = ", ".join(card.name for card in quorum if not card.may_vote)
+        return f"{size} nodes to found a cluster (the setting `size`), besides those with voter=false: {unwilling}"
     return ""
 
 
@@ -113,6 +116,7 @@ class Proposer:
         accepted = [node.accepted for node in quorum if node.accepted is not None]
         if accepted:  # its proposer may have seen all acceptances, and may run that cluster already
             return max(accepted)._replace(ballot=record.promised)
-        voters = quorum[: voter_count(len(quorum), max(card.size for card in quorum))]
-        founders = tuple(Founder(card.id, card.name, card.address) for card in voters)
+        places = {card.id: Place(host_of(card.address), card.zone, card.is_durable) for card in quorum if card.may_vote}
+        voters = choose_voters(tuple(Candidate(*item) for item in places.items()), max(card.size for card in quorum))
+        founders = tuple(Founder(card.id, card.name, card.address) for card in quorum if card.id in voters)
         return Proposal(record.promised, self._generator.randbytes(16).hex(), founders)

@@ -25,6 +25,7 @@ __all__ = [
     "Proposal",
     "Record",
     "Roster",
+    "Traits",
     "from_json",
     "to_json",
 ]
@@ -80,6 +81,8 @@ class Record(NamedTuple):
     recovers: bool = False
     """Whether the files have yet to become those of a new cluster."""
     format: int = FORMAT
+    former_id: int = 0
+    """The id that the node had before its cluster was recovered."""
 
 
 class Card(NamedTuple):
@@ -124,6 +127,19 @@ class Card(NamedTuple):
     """The setting ``voter``."""
     is_durable: bool = True
     """Whether the node stores its log on a disk."""
+    is_disk_full: bool = False
+    unreached: tuple[int, ...] = ()
+    """The members to which the node has no connection. A learner names only voters."""
+    is_new: bool = False
+    """Whether the node has joined in this run, and is not ready yet."""
+    is_continued: bool = False
+    """Whether this run has only taken a shared node over from another process."""
+    former_id: int = 0
+    """See `Record`."""
+    ready_voters: tuple[int, ...] | None = None
+    """Of the leader: the voters that may report ready. Release 0.9.0 says nothing about that."""
+    troubles: tuple[tuple[int, str], ...] = ()
+    """Of the leader: the voters that answer but are not healthy, each with the reason for people."""
 
 
 class Message(NamedTuple):
@@ -137,12 +153,20 @@ class Message(NamedTuple):
     """The ticket of the order, a random number."""
 
 
+class Traits(NamedTuple):
+    """What a new leader must know about a member that is silent. See `Card`."""
+
+    id: int
+    zone: str = ""
+    is_durable: bool = True
+
+
 class Roster(NamedTuple):
     """What one leader must know from the one before. Its existence in the store means that the policy has begun."""
 
     cluster: str
     sizes: tuple[tuple[int, int], ...] = ()
-    """The id and the ``size`` of each member.
+    """The id and the ``size`` of each member, but at most the size that counts.
 
     The policy deletes a member here before it removes the member. So any other member that is missing from the
     configuration was removed by a person.
@@ -152,6 +176,13 @@ class Roster(NamedTuple):
     stopped: tuple[tuple[int, int], ...] = ()
     """The id and the run of each voter that may stop without a successor."""
     format: int = FORMAT
+    traits: tuple[Traits, ...] = ()
+    """Of the members that have a zone, or no disk."""
+    fixed_ids: tuple[int, ...] | None = None
+    """The nodes that began without ``peers``, and have been members since the policy began.
+
+    Any other such node was removed before, and so by a person. Release 0.9.0 does not keep this list.
+    """
 
 
 def to_json(value: Any) -> Any:

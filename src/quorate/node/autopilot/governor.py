@@ -7,38 +7,27 @@ from __future__ import annotations
 
 import logging
 import math
-from dataclasses import dataclass
+from collections.abc import Iterator
 from typing import Final, final
 
 from quorate.limits import MEMBERS_MAX
 from quorate.node.autopilot import policy
 from quorate.node.autopilot.discovery import CALM_SECONDS, EAGER_SECONDS, Discovery
 from quorate.node.autopilot.documents import Card
+from quorate.node.autopilot.health import History, find_cuts
 from quorate.node.autopilot.host import Host, View
 from quorate.node.autopilot.settings import Settings
-from quorate.node.cluster.membership import MemberStatus
+from quorate.node.autopilot.situation import Member, Situation
+from quorate.node.cluster.membership import REMOVE, MemberStatus
 
 __all__ = ["FRESH_SECONDS", "Governor"]
 
 FRESH_SECONDS: Final = 1.0
 """A card of this age is as good as a new one."""
-STEADY_SECONDS: Final = (0.3, 1.0, 5.0, 20.0, 60.0)
-"""How long a learner must have answered before it gets a vote, by the number of its recent absences."""
-FORGIVE_SECONDS: Final = 300.0
-"""The absences of a node are forgotten when it has neither gone nor come for this long."""
 CHECK_SECONDS: Final = 1.0
 """The time between two steps while nothing is due."""
-
-
-@dataclass
-class _Attendance:
-    """How reliably a node has answered."""
-
-    answers: bool
-    since: float
-    first_index: int
-    """The end of the leader's log when the node began to answer."""
-    absences: int = 0
+TROUBLE_SECONDS: Final = 3.0
+"""`quorate status` is told of trouble that has lasted this long."""
 
 
 @final
@@ -49,11 +38,15 @@ class Governor:
         self.term: Final = term
         self.is_paused = False
         self.spares: tuple[int, ...] = ()
+        self.ready_voters: tuple[int, ...] = ()
         self.refused: tuple[tuple[int, str], ...] = ()
+        self.troubles: tuple[tuple[int, str], ...] = ()
         self._settings, self._host, self._discovery = settings, host, discovery
         self._elected_at = now
         self._cards: dict[int, Card] = {}
-        self._attendance: dict[int, _Attendance] = {}
+        self._histories: dict[int, History] = {}
+        self._forgotten: set[int] = set()  # the members that this leader has tried to remove
+        self._dismissed: tuple[int, ...] = ()
         self._log_ends, self._log_end_at = (0, 0), now  # the last two samples
         self._roles: dict[int, str] = {}
         self._changed_at = now
@@ -66,23 +59,26 @@ class Governor:
         self._note_holdouts(policy.holdouts(situation), now)
         refusals = [(card.id, policy.refusal(situation, card)) for card in situation.applicants]
         self.refused = tuple(sorted((id, why) for id, why in refusals if why))[: 4 * MEMBERS_MAX]
+        self.troubles = tuple(self._find_troubles(situation, now))
         # Without their cards, two leaders that both stop would pass the leadership back and forth.
         unread = [member.address for member in situation.members if member.answers and member.card is None]
         if not view.is_settled or not self._has_tried(unread):
             return EAGER_SECONDS
         learners = [learner for learner in situation.learners if learner.answers]
-        is_vote_due = not self.is_paused and policy.is_vote_due(situation)
-        self.spares = () if is_vote_due else tuple(learner.id for learner in learners if learner.is_caught_up)
-        if is_vote_due:
+        ready = policy.may_be_ready(situation)
+        self.spares = tuple(member.id for member in ready if not member.is_voter)
+        self.ready_voters = tuple(member.id for member in ready if member.is_voter)
+        if policy.is_vote_due(situation):
             self._discovery.ask((learner.address for learner in learners), now, FRESH_SECONDS / 2)
         decision = policy.decide(situation)
         if decision is None:
-            is_waiting = is_vote_due or self.refused or len(self.spares) < len(learners)
+            is_waiting = self.refused or len(ready) < len(situation.voters) + len(learners)
             return self._discovery.pace(now) if is_waiting or now - self._elected_at < FRESH_SECONDS else CHECK_SECONDS
         last, last_at = self._last_decision
         if decision == last and now - last_at < self._discovery.pace(now):  # it has failed
             return self._discovery.pace(now)
         self._last_decision = decision, now
+        self._forgotten.update(id for operation, id, _, _ in decision.changes if operation == REMOVE)
         self._host.carry_out(decision, view)
         return 0.0
 
@@ -98,19 +94,23 @@ class Governor:
             paused = f"members change only by command until these run with the setting `peers`: {', '.join(names)}"
             self._host.log(logging.INFO, paused if names else "all members have the setting `peers`")
 
-    def _observe(self, own: Card, view: View, now: float) -> policy.Situation:
+    def _observe(self, own: Card, view: View, now: float) -> Situation:
         members = {member.id: member for member in view.membership.members}
         cards = self._read_cards(own, members, now)
         self._cards = {id: card for id, card in (self._cards | cards | {own.id: own}).items() if id in members}
+        self._note_members(members, now)
         self._take_attendance(members, view.membership.last_index, now)
-        roles: dict[int, str] = {id: member.role for id, member in members.items()}
-        if roles != self._roles:
-            self._roles, self._changed_at = roles, now
+        # The leader exchanges messages with all that it hears, whatever a card has said a moment ago.
+        heard = {id for id in members if self._histories[id].answers and id != own.id}
+        cuts = find_cuts(self._cards, heard, {id for id, member in members.items() if member.role != "learner"})
         stopped = dict(view.roster.stopped) if view.roster else {}
-        return policy.Situation(
+        return Situation(
             cluster=own.cluster,
             leader=own.id,
-            members=[self._describe(member, stopped.get(member.id), now) for member in members.values()],
+            members=[
+                self._describe(member, cuts.get(id, frozenset()), stopped.get(id), now)
+                for id, member in members.items()
+            ],
             applicants=[
                 card
                 for id, card in cards.items()
@@ -121,6 +121,8 @@ class Governor:
             replace_after=self._settings.replace_after,
             unchanged_seconds=now - self._changed_at,
             store_bytes=view.store_bytes,
+            former_roster=view.former_roster,
+            dismissed=self._dismissed,
         )
 
     def _read_cards(self, own: Card, members: dict[int, MemberStatus], now: float) -> dict[int, Card]:
@@ -147,35 +149,71 @@ class Governor:
                 cards[card.id] = card if there and there.id == card.id else card._replace(address=member.address)
         return cards
 
+    def _note_members(self, members: dict[int, MemberStatus], now: float) -> None:
+        """Note who has come, who has gone without a decision of this leader, and who has another role."""
+        roles: dict[int, str] = {id: member.role for id, member in members.items()}
+        for id in members:
+            history = self._histories.setdefault(id, History(self._settings.replace_after, now))
+            if self._roles and id not in self._roles:
+                history.arrived_at = now
+            elif id in self._cards and self._cards[id].is_new:  # the leader before has admitted it
+                history.arrived_at = max(history.arrived_at, self._elected_at)
+        gone = [id for id in self._roles if id not in members and id not in self._forgotten]
+        self._dismissed = tuple(id for id in (*self._dismissed, *gone) if id not in members)[-policy.REMOVED_MAX :]
+        if roles != self._roles:
+            self._roles, self._changed_at = roles, now
+            self._forgotten.intersection_update(members)
+
     def _take_attendance(self, members: dict[int, MemberStatus], last_index: int, now: float) -> None:
         if now - self._log_end_at >= self._settings.quiet_seconds:
             self._log_ends, self._log_end_at = (self._log_ends[1], last_index), now
-        for id in [*members, *(id for id in self._attendance if id not in members)]:
+        for id, history in list(self._histories.items()):
             member = members.get(id)
             answers = member is not None and member.connected and (member.silent or 0) < self._settings.quiet_seconds
-            attendance = self._attendance.get(id)
-            if attendance is None or attendance.answers != answers:
-                absences = 0 if attendance is None else attendance.absences + attendance.answers
-                self._attendance[id] = _Attendance(answers, now, last_index, absences)
+            if answers != history.answers:
                 self._discovery.note_news(now)
-            elif now - attendance.since >= FORGIVE_SECONDS:
-                attendance.absences = 0
-                if member is None:
-                    del self._attendance[id]
+            history.note_answers(answers, last_index, now)
+            if id in self._cards:
+                history.note_card(self._cards[id])
+            elif member is None and history.is_obsolete(now):
+                del self._histories[id]
 
-    def _describe(self, member: MemberStatus, stopped_run: int | None, now: float) -> policy.Member:
-        attendance, card = self._attendance[member.id], self._cards.get(member.id)
-        return policy.Member(
+    def _describe(self, member: MemberStatus, cut_from: frozenset[int], stopped_run: int | None, now: float) -> Member:
+        history, card, is_voter = self._histories[member.id], self._cards.get(member.id), member.role != "learner"
+        # Under load nobody has the very end of the log, so it is compared with the end of a moment ago.
+        has_entries = (member.match or 0) >= max(history.first_index, self._log_ends[0])
+        is_caught_up = has_entries and not (card and card.is_disk_full)
+        history.note_trouble(not history.answers or not is_caught_up or bool(cut_from), now, is_voter=is_voter)
+        is_fresh = self._discovery.age(member.address, now) <= min(FRESH_SECONDS, now - self._elected_at)
+        return Member(
             id=member.id,
             name=member.name,
             address=member.address,
-            is_voter=member.role != "learner",
+            is_voter=is_voter,
             card=card,
             silence=member.silent or 0.0,
-            answers=attendance.answers,
-            # Under load nobody has the very end of the log, so it is compared with the end of a moment ago.
-            is_caught_up=(member.match or 0) >= max(attendance.first_index, self._log_ends[0]),
-            is_steady=now - attendance.since >= STEADY_SECONDS[min(attendance.absences, len(STEADY_SECONDS) - 1)],
-            is_checked=self._discovery.age(member.address, now) <= min(FRESH_SECONDS, now - self._elected_at),
+            answers=history.answers,
+            is_caught_up=is_caught_up,
+            is_steady=history.is_steady(now),
+            # Until a node knows that it is a member, its card cannot say whom it does not reach.
+            is_checked=is_fresh and card is not None and card.leader != 0,
             is_stopped=stopped_run is not None and (card is None or card.run == stopped_run),
+            has_flapped=history.absences > 0,
+            cut_from=cut_from,
+            trouble_seconds=history.trouble_seconds(now),
+            is_failing=history.is_failing(now),
+            arrival_seconds=now - history.arrived_at,
         )
+
+    def _find_troubles(self, situation: Situation, now: float) -> Iterator[tuple[int, str]]:
+        """Yield the voters that answer but cannot be counted on, each with the reason."""
+        for voter in situation.voters:
+            unreached = voter.cut_from.intersection(voter.card.unreached if voter.card else ())
+            is_lasting = voter.answers and voter.trouble_seconds >= TROUBLE_SECONDS
+            if is_lasting and not voter.is_caught_up:
+                yield voter.id, "does not store the new entries"
+            elif is_lasting and unreached:
+                names = sorted(member.name for member in situation.members if member.id in unreached)
+                yield voter.id, f"cannot reach {', '.join(names)}"
+            elif voter.answers and self._histories[voter.id].is_flapping(now):
+                yield voter.id, "keeps going away"

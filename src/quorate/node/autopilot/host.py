@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from quorate.node.autopilot.documents import Card, Message, Record, Roster
-from quorate.node.autopilot.policy import Decision
+from quorate.node.autopilot.situation import Decision
 from quorate.node.cluster.membership import Membership
 
 __all__ = ["Host", "View"]
@@ -29,6 +29,11 @@ class View(NamedTuple):
     roster: Roster | None
     """The roster in this node's store, unless it belongs to another cluster."""
     store_bytes: int = 0
+    is_disk_full: bool = False
+    unconnected: frozenset[int] = frozenset()
+    """The members to which this node cannot send."""
+    former_roster: Roster | None = None
+    """The last roster that this run has seen in the store, of any cluster."""
 
 
 class Host(Protocol):

@@ -24,6 +24,7 @@ from quorate.node.autopilot import bootstrap, recovery
 from quorate.node.autopilot.discovery import CALM_SECONDS, EAGER_SECONDS, Discovery
 from quorate.node.autopilot.documents import RANDOM_IDS, Card, Message, Record
 from quorate.node.autopilot.governor import FRESH_SECONDS, Governor
+from quorate.node.autopilot.health import Links
 from quorate.node.autopilot.host import Host, View
 from quorate.node.autopilot.settings import Settings
 
@@ -68,6 +69,8 @@ class Pilot:
         self._settings, self._host, self._generator = settings, host, generator
         self._proposer = bootstrap.Proposer(generator)
         self._governor: Governor | None = None
+        self._links = Links()
+        self._standings: set[str] = set()  # what this node has been in its cluster since it was last ready
         self._knocks: dict[str, Message] = {}
         self._hints: dict[int, tuple[str, str]] = {}
         self._rivals: list[str] = []
@@ -98,6 +101,7 @@ class Pilot:
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = now
+        self._standings = self._standings | {view.standing} if self.phase is Phase.JOINING else set()
         self._show(view, self.card.waits_for, now)
         self._answer_knocks(now)
         self._consider_recovery(view, now)
@@ -118,7 +122,7 @@ class Pilot:
             self._pass_on_findings(view)
         self._show(view, waits_for, now)
         self._warn(waits_for, now)
-        if waits_for:
+        if waits_for or self._links.is_broken:
             pause = min(pause, EAGER_SECONDS if self.phase is Phase.LEAVING else self.discovery.pace(now))
         return pause if self.record is before else 0.0
 
@@ -222,7 +226,8 @@ class Pilot:
             successors = self._clusters_of_peers() if self.discovery.has_asked(self.discovery.peers) else []
         if len(successors) == 1 and successors[0].cluster != old and successors[0].has_data:
             record = _joined(new_record(self.record.name, self._generator), successors[0])
-            self._restart(record._replace(abandons=old), f"leaving the cluster {old} for {record.cluster}")
+            record = record._replace(abandons=old, former_id=self.record.former_id or self.record.id)
+            self._restart(record, f"leaving the cluster {old} for {record.cluster}")
 
     def _consider_recovery(self, view: View, now: float) -> None:
         """Carry out an order to recover, if cards that were read well after it show no reason against it."""
@@ -269,15 +274,24 @@ class Pilot:
         if self.phase is not Phase.READY or (answer is not None and answer.serial != self.card.serial):
             discovery.ask([self.card.leader_address], now, discovery.pace(now))
         if self.phase is Phase.JOINING and view.is_settled:
-            leader = self._leader_card(view)
-            is_spare = leader is not None and (self.record.id in leader.spares or not leader.size)
             # While the roster has its last stop, the leader may still give its vote away.
             is_marked = view.roster is not None and self.record.id in dict(view.roster.stopped)
-            if (view.standing == "voter" or is_spare) and (not is_marked or self._is_policy_paused(view)):
+            if self._may_be_ready(view) and (not is_marked or self._is_policy_paused(view)):
                 self.phase = Phase.READY
         if self.phase is Phase.LEAVING:
             return "the leader to let it stop"
         return "" if self.phase is Phase.READY else "its vote, or the end of the log"
+
+    def _may_be_ready(self, view: View) -> bool:
+        """Return whether the leader lets this node report ready. A voter that has only restarted need not ask."""
+        if self._standings == {"voter"}:
+            return True
+        leader = self._leader_card(view)
+        if leader is None:
+            return False
+        if view.standing == "voter":
+            return leader.ready_voters is None or self.record.id in leader.ready_voters
+        return self.record.id in leader.spares or not leader.size
 
     def _govern(self, view: View, now: float) -> float:
         if view.leader != self.record.id:
@@ -343,6 +357,11 @@ class Pilot:
             zone=self._settings.zone,
             may_vote=self._settings.voter,
             is_durable=self._settings.is_durable,
+            is_continued=self._settings.is_continued,
+            is_disk_full=view.is_disk_full,
+            unreached=self._links.unreached(view, now, is_ready=self.phase is not Phase.JOINING),
+            is_new=not self._standings <= {"voter", "learner"},
+            former_id=record.former_id,
             may_found=not record.cluster and not self._settings.cluster,
             promised=record.promised,
             # Founders that did not see the proposal need it until the log has a configuration.
@@ -359,6 +378,8 @@ class Pilot:
             objection=self._objection,
             is_paused=governor is not None and governor.is_paused,
             spares=governor.spares if governor else (),
+            ready_voters=governor.ready_voters if governor else (),
+            troubles=governor.troubles if governor else (),
             refused=governor.refused if governor else (),
         )
         if card != self.card or not card.serial:

@@ -1,105 +1,33 @@
 """The next change of the members, as a pure function of the members and their health.
 
-`decide` lists the rules in the order of their urgency. Each returns one change or None.
+`decide` lists the rules in the order of their urgency. Each returns one change or None. The rules about votes share one
+idea: `_outgoing` says which voters must go, `_spares` says which learners could vote, and `_plan` asks `spread.py` for
+the best voters among the others and those spares. Each rule then takes one step toward that plan.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from quorate.limits import MEMBERS_MAX
-from quorate.node.autopilot.documents import RANDOM_IDS, Card, Roster
+from quorate.node.autopilot.documents import RANDOM_IDS, Card, Roster, Traits
+from quorate.node.autopilot.situation import Decision, Member, Situation
+from quorate.node.autopilot.spread import Candidate, Flaws, choose_voters, flaws_of
 from quorate.node.cluster.membership import ADD, DEMOTE, MOVE, PROMOTE, REMOVE
 
-__all__ = ["Decision", "Member", "Situation", "decide", "holdouts", "is_vote_due", "refusal", "voter_count"]
+__all__ = ["Decision", "Member", "Situation", "decide", "holdouts", "is_vote_due", "may_be_ready", "refusal"]
 
-VOTERS_MAX: Final = 5
-"""More voters make each write wait for more disks, and are seldom needed. ``size`` can ask for more."""
 NAMESAKE_SECONDS: Final = 3.0
-"""The silence after which a member yields its name or its place to a running node."""
+"""The silence after which a member yields its name, its place or its vote to a node that has just come."""
 EVEN_SECONDS: Final = 5.0
 """How long an even number of voters may last. In a rollout, the missing one often returns sooner."""
+CONNECT_SECONDS: Final = 5.0
+"""How long a learner that does not reach every voter is still expected to do so soon."""
 FORGET_SECONDS: Final = 3600.0
 REMOVED_MAX: Final = 256
 """How many removed members the roster keeps. A node that has learned of its removal also stores that itself."""
-
-
-class Member(NamedTuple):
-    """A member, as the leader sees it."""
-
-    id: int
-    name: str
-    address: str
-    is_voter: bool
-    card: Card | None = None
-    """The last one that this leader has read."""
-    silence: float = 0.0
-    """Seconds since its last message, or since the election."""
-    answers: bool = True
-    is_caught_up: bool = True
-    is_steady: bool = True
-    """Whether it has answered for long enough to be trusted with a vote. That takes longer after each absence."""
-    is_checked: bool = True
-    """Whether the leader has just tried to read its card, and so would know if it were leaving."""
-    is_stopped: bool = False
-    """Whether the roster lets it stop without a successor, and it has not started again."""
-
-    @property
-    def is_leaving(self) -> bool:
-        """Whether it has announced that it stops."""
-        return self.is_stopped or (self.card is not None and self.card.is_leaving)
-
-    @property
-    def is_healthy(self) -> bool:
-        """Whether a majority can count on it. A member that leaves still votes until it is told to go."""
-        return self.answers and self.is_caught_up and not self.is_stopped
-
-
-class Situation(NamedTuple):
-    """Everything on which a decision depends."""
-
-    cluster: str
-    leader: int
-    members: Sequence[Member]
-    applicants: Sequence[Card]
-    """Running nodes of this cluster that are not members."""
-    roster: Roster | None
-    replace_after: float
-    unchanged_seconds: float
-    """The time since the last change of the members. A learner that has just joined may soon get a vote."""
-    store_bytes: int = 0
-
-    @property
-    def voters(self) -> list[Member]:
-        """The members with a vote."""
-        return [member for member in self.members if member.is_voter]
-
-    @property
-    def learners(self) -> list[Member]:
-        """The members without a vote."""
-        return [member for member in self.members if not member.is_voter]
-
-    @property
-    def sizes(self) -> dict[int, int]:
-        """The ``size`` of each member by id, or 0 where it is not known."""
-        stored = dict(self.roster.sizes) if self.roster else {}
-        return {member.id: member.card.size if member.card else stored.get(member.id, 0) for member in self.members}
-
-    @property
-    def size(self) -> int:
-        """The fewest voters to keep."""
-        return max(self.sizes.values())
-
-
-class Decision(NamedTuple):
-    """A roster to write, and then one change of the configuration or a transfer of leadership."""
-
-    reason: str
-    changes: tuple[tuple[int, int, str, str], ...] = ()
-    """As `encode_change` takes them."""
-    transfer_to: int = 0
-    roster: Roster | None = None
 
 
 def decide(situation: Situation) -> Decision | None:
@@ -107,7 +35,7 @@ def decide(situation: Situation) -> Decision | None:
     if holdouts(situation):
         return None
     roster = _updated_roster(situation)
-    for rule in (_move, _take_vote, _admit, _forget, _give_vote, _make_odd):
+    for rule in (_move, _step_aside, _take_vote, _admit, _forget, _give_vote, _spread_votes, _drop_vote):
         if decision := rule(situation):
             return decision if decision.roster or roster == situation.roster else decision._replace(roster=roster)
     return _let_stop(situation, roster) or (None if roster == situation.roster else Decision("", roster=roster))
@@ -121,25 +49,30 @@ def holdouts(situation: Situation) -> list[str]:
     return [member.name for member in situation.members if not sizes[member.id] and member.id not in RANDOM_IDS]
 
 
-def voter_count(nodes: int, size: int) -> int:
-    """Return how many of so many healthy nodes should vote.
-
-    >>> [voter_count(nodes, 3) for nodes in range(1, 8)], voter_count(4, 4), voter_count(9, 7)
-    ([1, 1, 3, 3, 5, 5, 5], 4, 7)
-    """
-    count = min(nodes, max(VOTERS_MAX, size))
-    return count if count % 2 or count == size else count - 1
-
-
 def is_vote_due(situation: Situation) -> bool:
-    """Return whether a learner will get a vote once it is steady."""
-    spares = [learner for learner in _successors(situation) if learner.is_caught_up]
-    return bool(spares) and _needs_voter(situation, len(spares))
+    """Return whether a learner will get a vote in a moment. One that has to wait because it has flapped will not."""
+    if holdouts(situation):
+        return False
+    successors = [learner for learner in _successors(situation) if learner.is_caught_up]
+    is_urgent = _is_urgent(situation)
+    plan = _plan(situation, [spare for spare in successors if spare.is_steady or not spare.has_flapped or is_urgent])
+    return bool(plan.incoming) and (plan.grows or bool(_outgoing(situation)) or _is_calm(situation))
+
+
+def may_be_ready(situation: Situation) -> list[Member]:
+    """Return the members that may report ready. A rollout takes that as the sign that the next machine may go."""
+    spares = [] if is_vote_due(situation) else [spare for spare in situation.learners if spare.answers]
+    members = [*situation.voters, *(spare for spare in spares if spare.is_caught_up)]
+    if holdouts(situation) or not _successors(situation):
+        return members
+    # A voter that has not answered since a newcomer came may be the very machine that the newcomer replaces.
+    longest_silence = max(voter.silence for voter in situation.voters)
+    return [member for member in members if member.arrival_seconds > longest_silence]
 
 
 def refusal(situation: Situation, applicant: Card) -> str:
     """Return why a node is not admitted now, in a word of `Card.refused`, or nothing."""
-    if _was_removed(situation, applicant.id):
+    if _was_removed(situation, applicant):
         return "removed"
     if 0 < applicant.store_bytes_max < situation.store_bytes:
         return "small"
@@ -165,28 +98,33 @@ def _move(situation: Situation) -> Decision | None:
     return Decision(reason, tuple((MOVE, card.id, card.name, card.address) for card in moved))
 
 
+def _step_aside(situation: Situation) -> Decision | None:
+    """Pass the leadership on if this leader stops, and only its own ``size`` keeps the number of voters up."""
+    heir = _heir(situation, _staying(situation))
+    if heir is None or situation._replace(leader=heir.id).size == situation.size:
+        return None
+    return Decision(f"{heir.name} takes the leadership from a node that was stopped", transfer_to=heir.id)
+
+
 def _take_vote(situation: Situation) -> Decision | None:
-    """Pass on the vote of a member that is gone or leaving, or end that vote if enough others remain."""
+    """Pass on the vote of a member that is gone, leaving or failing, or end that vote if enough others remain."""
     outgoing = _outgoing(situation)
     if not outgoing:
         return None
     # A silent voter comes first, because without it the majority gets smaller. The leader has to make the changes.
-    old, why = min(outgoing, key=lambda item: (item[0].is_healthy, item[0].id == situation.leader))
-    is_urgent = any(voter.is_leaving and voter.is_healthy for voter, _ in outgoing)
-    spares = _spares(situation, is_urgent=is_urgent)
-    new = spares[0] if spares and _needs_voter(situation, len(spares)) else None
-    if new is None and len(situation.voters) <= situation.size:
+    old, why = min(outgoing, key=lambda item: (item[0].is_working, item[0].id == situation.leader))
+    plan = _plan(situation, _spares(situation, is_urgent=_is_urgent(situation)))
+    if plan.incoming:
+        new = min(plan.incoming, key=lambda spare: _flaws_after(situation, old=old, new=spare))
+        return _pass_vote(situation, plan, old, new, why)
+    if len(situation.voters) <= situation.size:
         return None
-    heirs = [voter for voter in _staying(situation) if voter.is_healthy]
-    if old.id == situation.leader and heirs:
-        return Decision(f"{heirs[0].name} takes the leadership, because {old.name} {why}", transfer_to=heirs[0].id)
-    if new is None:
-        return _change_votes(situation, f"{old.name} loses its vote, because it {why}", old=old)
-    reason = f"{new.name} takes the vote of {old.name}, which {why}"
-    if len(situation.members) + len(situation.voters) - 1 > MEMBERS_MAX:
-        # A joint configuration lists the voters twice, and that would not fit. So the old voter goes later.
-        return _make_room(situation) or _change_votes(situation, reason, new=new)
-    return _change_votes(situation, reason, old=old, new=new)
+    # If the voters without disks have to become fewer too, they go first. So the disks never lack their majority.
+    for voter in plan.surplus:
+        is_safer = _flaws_after(situation, old=voter).missing_disks < _flaws_after(situation, old=old).missing_disks
+        if is_safer and (decision := _pass_vote(situation, plan, voter, None, "has no disk")):
+            return decision
+    return _pass_vote(situation, plan, old, None, why)
 
 
 def _admit(situation: Situation) -> Decision | None:
@@ -209,23 +147,35 @@ def _forget(situation: Situation) -> Decision | None:
 
 
 def _give_vote(situation: Situation) -> Decision | None:
-    """Promote a learner if there can be more voters."""
-    spares = _spares(situation, is_urgent=False)
-    staying = len(_staying(situation))
-    wanted = voter_count(staying + len(spares), situation.size)
-    if not spares or staying >= wanted:
+    """Promote a learner if there can be more voters. If it may have come to replace a voter, find that out first."""
+    plan = _plan(situation, _spares(situation, is_urgent=False))
+    if not plan.grows or any(_has_missed_arrival(situation, voter) for voter in _staying(situation)):
         return None
-    return _change_votes(situation, f"{spares[0].name} gets a vote, because {wanted} nodes can vote", new=spares[0])
+    new = min(plan.incoming, key=lambda spare: _flaws_after(situation, new=spare))
+    return _change_votes(situation, f"{new.name} gets a vote, because {len(plan.voters)} nodes can vote", new=new)
 
 
-def _make_odd(situation: Situation) -> Decision | None:
+def _spread_votes(situation: Situation) -> Decision | None:
+    """Move a vote to a learner at a better place."""
+    plan = _plan(situation, _spares(situation, is_urgent=False))
+    swaps = [(old, new) for old in plan.surplus for new in plan.incoming]
+    if not swaps or not _is_calm(situation):
+        return None
+    old, new = min(swaps, key=lambda swap: _flaws_after(situation, old=swap[0], new=swap[1]))
+    gains_disk = situation.place_of(new).is_durable > situation.place_of(old).is_durable
+    return _pass_vote(situation, plan, old, new, "has no disk" if gains_disk else "is too close to other voters")
+
+
+def _drop_vote(situation: Situation) -> Decision | None:
     """Demote a voter that makes the majority larger without letting the cluster survive more failures."""
-    voters = situation.voters
-    wanted = max(voter_count(len(voters), situation.size), situation.size)
-    if len(voters) <= wanted or situation.unchanged_seconds < EVEN_SECONDS or is_vote_due(situation):
+    plan = _plan(situation, [])
+    if not plan.surplus or len(situation.voters) <= situation.size or is_vote_due(situation):
         return None
-    old = min(voters, key=lambda voter: (voter.id == situation.leader, voter.is_healthy, voter.is_steady))
-    return _change_votes(situation, f"{old.name} becomes a spare, because {wanted} voters are enough", old=old)
+    is_safer = _flaws(situation, plan.voters).risks < _flaws(situation, situation.voters).risks
+    if situation.unchanged_seconds < EVEN_SECONDS and not is_safer:
+        return None
+    old = min(plan.surplus, key=lambda voter: (voter.is_working, _flaws_after(situation, old=voter)))
+    return _pass_vote(situation, plan, old, None, f"is not needed: {len(plan.voters)} voters are enough")
 
 
 def _let_stop(situation: Situation, roster: Roster) -> Decision | None:
@@ -237,7 +187,7 @@ def _let_stop(situation: Situation, roster: Roster) -> Decision | None:
     return Decision(reason, roster=roster._replace(stopped=(*roster.stopped, *((card.id, card.run) for card in cards))))
 
 
-# Who goes, and who may follow
+# Who goes
 
 
 def _why_gone(situation: Situation, member: Member, silence_max: float) -> str:
@@ -250,19 +200,38 @@ def _why_gone(situation: Situation, member: Member, silence_max: float) -> str:
     if member.answers:  # it may have returned before its successor took over
         is_displaced = any((other.is_voter, other.id) > (member.is_voter, member.id) for other in namesakes)
     else:
-        applying = [card.name for card in situation.applicants if not _was_removed(situation, card.id)]
+        applying = [card.name for card in situation.applicants if not _was_removed(situation, card)]
         is_displaced = member.silence >= NAMESAKE_SECONDS and (bool(namesakes) or member.name in applying)
     return "is replaced by another node of its name" if is_displaced else ""
 
 
+def _why_outgoing(situation: Situation, voter: Member) -> str:
+    """Return why a voter should lose its vote even without a spare, or nothing."""
+    if why := _why_gone(situation, voter, situation.replace_after):
+        return why
+    if _is_overdue(situation, voter):
+        return "has been silent since before a new node came"
+    return "has the setting voter=false" if voter.card and not voter.card.may_vote else ""
+
+
 def _outgoing(situation: Situation) -> list[tuple[Member, str]]:
     """Return the voters that should lose their votes, each with the reason."""
-    reasons = [(voter, _why_gone(situation, voter, situation.replace_after)) for voter in situation.voters]
+    reasons = [(voter, _why_outgoing(situation, voter)) for voter in situation.voters]
     rest = [voter for voter, why in reasons if not why]
     outgoing = [(voter, why) for voter, why in reasons if why]
     if any(voter.is_leaving for voter, _ in outgoing) and 2 * sum(voter.answers for voter in rest) <= len(rest):
         outgoing += [(voter, "is silent while others stop") for voter in rest if not voter.answers]
-    return outgoing
+    return outgoing or _yielding(situation)
+
+
+def _yielding(situation: Situation) -> list[tuple[Member, str]]:
+    """Return a failing voter for which there is a spare. One is enough, because a broken link has two ends."""
+    failing = [voter for voter in situation.voters if voter.is_failing]
+    for voter in sorted(failing, key=lambda voter: (-len(voter.cut_from), not (voter.card and voter.card.unreached))):
+        if any(spare.is_steady and _can_vote_now(spare, {voter.id}) for spare in _eligible(situation)):
+            trouble = "to stay up" if not voter.answers else "to store entries" if not voter.is_caught_up else ""
+            return [(voter, f"has long failed {trouble or 'to connect with every voter'}")]
+    return []
 
 
 def _staying(situation: Situation) -> list[Member]:
@@ -270,34 +239,130 @@ def _staying(situation: Situation) -> list[Member]:
     return [voter for voter in situation.voters if voter.id not in outgoing]
 
 
+def _has_missed_arrival(situation: Situation, voter: Member) -> bool:
+    """Return whether a newcomer has come since the last message of a voter."""
+    return any(member.arrival_seconds <= voter.silence for member in situation.members)
+
+
+def _is_overdue(situation: Situation, voter: Member) -> bool:
+    """Return whether a newcomer has ended the wait for a silent voter."""
+    return not voter.answers and voter.silence >= NAMESAKE_SECONDS and _has_missed_arrival(situation, voter)
+
+
+def _is_urgent(situation: Situation) -> bool:
+    """Return whether a node waits until a vote has moved, in order to stop or to be ready."""
+    return any((voter.is_leaving and voter.is_working) or _is_overdue(situation, voter) for voter in situation.voters)
+
+
+def _is_calm(situation: Situation) -> bool:
+    """Return whether all voters work. Only then may a vote move that does not have to."""
+    return all(voter.is_working for voter in situation.voters)
+
+
+# Who may follow
+
+
+def _eligible(situation: Situation) -> list[Member]:
+    """Return the learners that run, stay, and accept a vote."""
+    willing = [learner for learner in situation.learners if learner.answers and learner.card and learner.card.may_vote]
+    return [learner for learner in willing if not _why_gone(situation, learner, math.inf)]
+
+
 def _successors(situation: Situation) -> list[Member]:
-    """Return the learners that run and stay."""
-    answering = [learner for learner in situation.learners if learner.answers]
-    return [learner for learner in answering if not _why_gone(situation, learner, FORGET_SECONDS)]
+    """Return the learners that can take a vote now, or are expected to soon."""
+    outgoing = {voter.id for voter, _ in _outgoing(situation)}
+    return [
+        learner
+        for learner in _eligible(situation)
+        if learner.is_caught_up or not (learner.is_failing or (learner.card and learner.card.is_disk_full))
+        if learner.cut_from <= outgoing or learner.trouble_seconds < CONNECT_SECONDS
+    ]
 
 
 def _spares(situation: Situation, *, is_urgent: bool) -> list[Member]:
-    """Return the learners that can take a vote now, the best first. An unsteady one is better than one that stops."""
-    ready = [learner for learner in _successors(situation) if learner.is_caught_up and learner.is_checked]
+    """Return the learners that can take a vote now. An unsteady one is better than a voter that is about to go."""
+    outgoing = {voter.id for voter, _ in _outgoing(situation)}
+    ready = [learner for learner in _eligible(situation) if learner.is_checked and _can_vote_now(learner, outgoing)]
     steady = [learner for learner in ready if learner.is_steady]
     return steady or (ready if is_urgent else [])
 
 
-def _needs_voter(situation: Situation, spares: int) -> bool:
-    staying = len(_staying(situation))
-    fewest = min(situation.size, len(situation.voters))
-    return staying < max(voter_count(staying + spares, situation.size), fewest)
+def _can_vote_now(learner: Member, outgoing: set[int]) -> bool:
+    return learner.is_caught_up and learner.cut_from <= outgoing
+
+
+def _heir(situation: Situation, voters: Sequence[Member]) -> Member | None:
+    """Return the one of these voters that should lead instead of this leader, or None."""
+    heirs = [voter for voter in voters if voter.is_voter and voter.is_working and voter.id != situation.leader]
+    return min(heirs, key=lambda voter: len(voter.cut_from), default=None)
+
+
+# The plan
+
+
+class _Plan(NamedTuple):
+    """The voters toward which the policy moves."""
+
+    voters: list[Member]
+    incoming: list[Member]
+    """Those of them that have no vote yet."""
+    surplus: list[Member]
+    """The present voters that are not among them, although they could stay."""
+
+    @property
+    def grows(self) -> bool:
+        """Whether it has more voters than stay."""
+        return len(self.incoming) > len(self.surplus)
+
+
+def _plan(situation: Situation, spares: Sequence[Member]) -> _Plan:
+    """Return the best voters among those that stay and these spares. A voter that is briefly silent still counts."""
+    staying = _staying(situation)
+    staying.sort(key=lambda voter: (voter.id != situation.leader, not voter.is_working, not voter.is_steady))
+    members = [*staying, *spares]
+    candidates = tuple(Candidate(member.id, situation.place_of(member), member.is_voter) for member in members)
+    chosen = choose_voters(candidates, situation.size, min(situation.size, len(situation.voters)))
+    return _Plan(
+        voters=[member for member in members if member.id in chosen],
+        incoming=[spare for spare in spares if spare.id in chosen],
+        surplus=[voter for voter in reversed(staying) if voter.id not in chosen],
+    )
+
+
+def _flaws(situation: Situation, voters: Sequence[Member]) -> Flaws:
+    return flaws_of([situation.place_of(voter) for voter in voters])
+
+
+def _flaws_after(situation: Situation, *, old: Member | None = None, new: Member | None = None) -> Flaws:
+    return _flaws(situation, _voters_after(situation, old, new))
+
+
+def _voters_after(situation: Situation, old: Member | None, new: Member | None) -> list[Member]:
+    return [voter for voter in (*situation.voters, new) if voter is not None and voter != old]
 
 
 # Changes
 
 
+def _pass_vote(situation: Situation, plan: _Plan, old: Member, new: Member | None, why: str) -> Decision | None:
+    """Return the next step in taking the vote of ``old``, and giving it to ``new`` if there is one."""
+    if old.id == situation.leader and (heir := _heir(situation, plan.voters)):
+        return Decision(f"{heir.name} takes the leadership, because {old.name} {why}", transfer_to=heir.id)
+    if new is None:
+        return _change_votes(situation, f"{old.name} loses its vote, because it {why}", old=old)
+    reason = f"{new.name} takes the vote of {old.name}, which {why}"
+    if len(situation.members) + len(situation.voters) - 1 > MEMBERS_MAX:
+        # A joint configuration lists the voters twice, and that would not fit. So the old voter goes later.
+        return _make_room(situation) or _change_votes(situation, reason, new=new)
+    return _change_votes(situation, reason, old=old, new=new)
+
+
 def _change_votes(
     situation: Situation, reason: str, *, old: Member | None = None, new: Member | None = None
 ) -> Decision | None:
-    """Return the change, unless the voters after it would lack a healthy majority."""
-    voters = [voter for voter in (*situation.voters, new) if voter is not None and voter != old]
-    if 2 * sum(voter.is_healthy for voter in voters) <= len(voters):
+    """Return the change, unless the voters after it would lack a working majority."""
+    voters = _voters_after(situation, old, new)
+    if 2 * sum(voter.is_working for voter in voters) <= len(voters):
         return None
     changes = ((PROMOTE, new), (DEMOTE, old))
     return Decision(reason, tuple((operation, member.id, "", "") for operation, member in changes if member))
@@ -313,22 +378,49 @@ def _make_room(situation: Situation) -> Decision | None:
 def _remove(situation: Situation, learner: Member, why: str) -> Decision:
     # The roster only shrinks here, so a full store accepts it. It is written even if it stays the same, which makes a
     # late write of an earlier leader fail.
-    roster = situation.roster or Roster(situation.cluster)
+    roster = situation.roster or _updated_roster(situation)
     roster = roster._replace(sizes=tuple(entry for entry in roster.sizes if entry[0] != learner.id))
     return Decision(f"{learner.name} is forgotten, because it {why}", ((REMOVE, learner.id, "", ""),), roster=roster)
 
 
-def _was_removed(situation: Situation, id: int) -> bool:
-    """Return whether a person has removed a node that is not a member."""
-    return situation.roster is not None and (id in situation.roster.removed or id in dict(situation.roster.sizes))
+# The roster
+
+
+def _was_removed(situation: Situation, applicant: Card) -> bool:
+    """Return whether a person has removed a node that is not a member, perhaps before the cluster was recovered."""
+    if not {applicant.id, applicant.former_id}.isdisjoint(_removed(situation)):
+        return True
+    # Until the policy begins, only a person removes members.
+    fixed_ids = _fixed_ids(situation)
+    return fixed_ids is not None and applicant.id not in RANDOM_IDS and applicant.id not in fixed_ids
+
+
+def _removed(situation: Situation) -> tuple[int, ...]:
+    """Return the ids of the last members that a person has removed."""
+    last = situation.roster or situation.former_roster
+    listed = dict(situation.roster.sizes) if situation.roster else {}
+    members = {member.id for member in situation.members}
+    ids = dict.fromkeys((*(last.removed if last else ()), *listed, *situation.dismissed))
+    return tuple(id for id in ids if id not in members)[-REMOVED_MAX:]
+
+
+def _fixed_ids(situation: Situation) -> tuple[int, ...] | None:
+    """Return the present value of `Roster.fixed_ids`."""
+    last = situation.roster or situation.former_roster or Roster(situation.cluster, fixed_ids=())
+    if last.fixed_ids is None:
+        return None
+    ids = dict.fromkeys((*last.fixed_ids, *(member.id for member in situation.members if member.id not in RANDOM_IDS)))
+    return tuple(ids)[-REMOVED_MAX:]
 
 
 def _updated_roster(situation: Situation) -> Roster:
-    roster, sizes = situation.roster or Roster(situation.cluster), situation.sizes
-    removed = tuple(id for id in (*roster.removed, *dict(roster.sizes)) if id not in sizes)
+    roster, size = situation.roster or Roster(situation.cluster), situation.size
     stopped = {member.id for member in situation.members if member.is_stopped}
     return roster._replace(
-        sizes=tuple(sorted(sizes.items())),
-        removed=removed[-REMOVED_MAX:],
+        # A new leader counts silence anew, and must not let a member that is gone raise the size again.
+        sizes=tuple(sorted((id, min(own, size)) for id, own in situation.sizes.items())),
+        removed=_removed(situation),
         stopped=tuple(entry for entry in roster.stopped if entry[0] in stopped),
+        traits=tuple(sorted(item for item in map(situation.traits_of, situation.members) if item != Traits(item.id))),
+        fixed_ids=_fixed_ids(situation),
     )

@@ -88,6 +88,7 @@ class Runner:
         self._events: queue.SimpleQueue[Callable[[float], None]] = queue.SimpleQueue()  # each takes the time
         self._thread = DaemonThread(self._work, f"quorate-peers-{record.name}")
         self._roster: Roster | None = None
+        self._former_roster: Roster | None = None
         self._roster_revision = 0
         self._confirmed_term = 0  # in which this node, as the leader, has applied all earlier entries
         self._complain_at = 0.0
@@ -167,15 +168,23 @@ class Runner:
                 self._confirmed_term = term
         # The roster is read first. A newer one could name a member that the configuration lacks, as if it were removed.
         roster = self._read_roster()
-        described = run.ask(REQUEST_MEMBERS, OWN_VIEW, REQUEST_SECONDS).wait()[1] if leads else run.member_list()
-        membership = Membership.decode(described or b"")
+        status, membership = run.status(), Membership.decode(run.member_list())
+        # Only the loop knows the progress of the members, and which connections are missing.
+        lacks_connection = status["connections"]["members"] < len(membership.members) - 1
+        if leads or lacks_connection:
+            membership = Membership.decode(run.ask(REQUEST_MEMBERS, OWN_VIEW, REQUEST_SECONDS).wait()[1] or b"")
         last_term, last_index, applied, standing, silence = run.progress()
         is_current = not leads or (self._confirmed_term, leader) == run.leadership()[1:]
         is_settled = is_current and 0 < membership.index <= applied and not membership.joint
         if silence >= self._settings.quiet_seconds:
             leader = 0
-        store_bytes = run.status()["store"]["bytes"]
-        return View(term, leader, (last_term, last_index), standing, membership, is_settled, roster, store_bytes)
+        unconnected = [member.id for member in membership.members if lacks_connection and not member.connected]
+        return View(term, leader, (last_term, last_index), standing, membership, is_settled, roster)._replace(
+            store_bytes=status["store"]["bytes"],
+            is_disk_full=status["disk"]["full"],
+            unconnected=frozenset(unconnected),
+            former_roster=self._former_roster,
+        )
 
     def _read_roster(self) -> Roster | None:
         """Return the roster. If a client has deleted or overwritten its key, the leader writes a new one."""
@@ -185,7 +194,7 @@ class Runner:
         elif row.mod_revision != self._roster_revision:
             self._roster, self._roster_revision = None, row.mod_revision
             with contextlib.suppress(ValueError, RecursionError):
-                self._roster = from_json(Roster, json.loads(row.value))
+                self._roster = self._former_roster = from_json(Roster, json.loads(row.value))
         return self._roster if self._roster and self._roster.cluster == self.pilot.record.cluster else None
 
     def _complain(self, text: str, error: Exception) -> None:

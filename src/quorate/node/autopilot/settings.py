@@ -38,6 +38,8 @@ class Settings:
     voter: bool = True
     is_durable: bool = True
     """Whether the node stores its log on a disk."""
+    is_continued: bool = False
+    """See `Card`."""
 
 
 def parse_settings(

@@ -18,9 +18,34 @@ ctypedef void (*answer_function)(Request *request) noexcept nogil
 cdef enum:
     VERSION_ANSWER_BYTES = 5   # the mark below, u8 store version; later versions of this answer may be longer
     VERSION_TIMEOUT_MS = 5000
+    PEERS_STORE_VERSION = 6    # that of the first release with the setting `peers`
 
 cdef const char *VERSION_MARK = b"QVER"  # distinguishes the answer from a list of members, which an old member would send
 cdef uint64_t VERSION_CHECK_US = 250000  # while members are asked or a proposal is in progress
+cdef uint64_t SILENCE_MAX_US = 2000000   # how long the leader waits for the version of a member that may be starting
+cdef const char *ROSTER_KEY = b".quorate/peers"  # as in autopilot/documents.py
+
+
+cdef bint is_long_silent(Loop *loop, uint64_t id) noexcept nogil:
+    """Return whether this leader has stopped waiting for a member to say its version."""
+    cdef ordered_map[uint64_t, Progress].iterator at = loop.core.progress.find(id)
+    return at != loop.core.progress.end() and dereference(at).second.last_response_us + SILENCE_MAX_US < loop.core.now_us
+
+
+cdef uint8_t supported_version(Loop *loop, const Peer *peer) noexcept nogil:
+    """Return the newest version that a member is known to support, or 0.
+
+    A silent member may return with an earlier release. But the roster shows that all members run with `peers`, and such a cluster
+    keeps dead spares for an hour, so they must not hold up a version that every release with that setting supports.
+    """
+    if peer == NULL:
+        return 0
+    if (
+        peer.store_version == 0 and loop.members.has_hints and is_long_silent(loop, peer.id)
+        and forest_get(loop.store.trees, KEYS, ROSTER_KEY, <uint32_t>strlen(ROSTER_KEY)) != NULL
+    ):
+        return PEERS_STORE_VERSION
+    return peer.store_version
 
 
 cdef int answer_version(Loop *loop, Request *request) except -1 nogil:
@@ -121,9 +146,9 @@ cdef int raise_version(Loop *loop, uint8_t wanted, uint64_t now) except -1 nogil
         if ids[i] == loop.core.id:
             continue
         peer = find_peer(&loop.peers, ids[i])
-        if peer != NULL and peer.store_version >= wanted:
+        if supported_version(loop, peer) >= wanted:
             continue
-        common = min(common, <uint8_t>(0 if peer == NULL else peer.store_version))
+        common = min(common, supported_version(loop, peer))
         if peer != NULL and not peer.version_asked:
             peer.version_asked = ask_member(loop, peer.id, MEMBERS_VERSIONS, version_answered, now)
     if common < 2 or common < loop.store.cluster_version or (

@@ -9,7 +9,6 @@ prevents the upgrade, the refusal is final. Its outcome is then that of earlier 
 """
 
 cdef uint64_t OBSTACLE_VALID_US = 500000  # how long a follower repeats what the leader said; sessions retry much sooner
-cdef uint64_t SILENCE_MAX_US = 2000000    # how long a write waits for a member that may be starting
 
 
 cdef inline uint8_t needed_version(const Request *request) noexcept nogil:
@@ -38,11 +37,11 @@ cdef int find_obstacle(Loop *loop, uint8_t version, string *why) except -1 nogil
     """On the leader, return in `why` which member prevents the upgrade, or nothing if none is known to."""
     cdef ordered_map[uint64_t, Progress].iterator at = loop.core.progress.begin()
     cdef const Peer *peer
-    cdef bint is_silent
+    cdef uint8_t supported
     while at != loop.core.progress.end():
         peer = find_peer(&loop.peers, dereference(at).first)
-        is_silent = dereference(at).second.last_response_us + SILENCE_MAX_US < loop.core.now_us
-        if peer != NULL and peer.store_version < version and (peer.store_version or is_silent):
+        supported = supported_version(loop, peer)
+        if peer != NULL and supported < version and (supported or is_long_silent(loop, peer.id)):
             return describe_obstacle(peer, version, peer.store_version == 0, why)
         postincrement(at)
     return 0
