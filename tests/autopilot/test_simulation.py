@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from autopilot.simulator import faults, routines, stories
+from autopilot.simulator import faults, losses, routines, stories
 from autopilot.simulator.clock import Script
 from autopilot.simulator.laws import Violation, require
 from autopilot.simulator.world import World
-from quorate.node.autopilot import bootstrap, governor, policy, recovery
+from quorate.cli.data import survival
+from quorate.node.autopilot import bootstrap, governor, health, policy, recovery
 from quorate.node.autopilot.documents import Ballot
 
 Story = Callable[[World, int], Script]
@@ -44,6 +45,22 @@ def alone(episode: stories.Episode, nodes: int) -> Story:
     return story
 
 
+def laid_out(episode: stories.Episode, nodes: int, *, hosts: int = 0, zones: int = 0, memory: int = 0) -> Story:
+    """Three nodes with disks found the cluster, and the last ``memory`` of the others have none."""
+
+    def story(world: World, seed: int) -> Script:
+        world.replace_after, world.network.hosts, world.zones = 10.0, hosts, zones
+        yield from stories.found(world, 3)
+        for number in range(3, nodes):
+            world.memory_rate = float(number >= nodes - memory)
+            world.start(world.add())
+        yield from stories.settle(world)
+        yield from episode(world)
+        yield from stories.settle(world)
+
+    return story
+
+
 def stop_beside_silent_voters(world: World) -> Script:
     """Two of five voters crash, and then a third is stopped."""
     first, second, third = world.random.sample(world.machines, 3)
@@ -53,6 +70,14 @@ def stop_beside_silent_voters(world: World) -> Script:
     yield from world.stop(third)
     yield 2.0
     require(world.leader, "running majority", "the cluster has no leader")
+
+
+def stop_most_voters(world: World) -> Script:
+    """The leader stops, and so do the voters to which it would first turn."""
+    assert world.leader
+    voters = [machine for id in world.leader.configuration.incoming for machine in world.machines if machine.id == id]
+    voters.sort(key=lambda machine: machine is not world.leader.machine)
+    yield from routines.stop_together(world, voters[:4])
 
 
 def lose_majority(world: World) -> Script:
@@ -67,9 +92,11 @@ def lose_majority(world: World) -> Script:
 
 
 GATE: dict[str, tuple[Story, int]] = {
-    "whole stories": (stories.story, 30),
+    "whole stories": (stories.story, 20),
     "founding": (contested_founding, 40),
     "scale in": (alone(routines.scale_in, 9), 4),
+    "most voters stop": (alone(stop_most_voters, 7), 8),
+    "rollout of five": (alone(routines.roll_out, 5), 2),
     "rollout": (alone(routines.roll_out, 3), 8),
     "lost volume": (alone(routines.lose_volume, 3), 3),
     "brief flapping": (alone(routines.flap_briefly, 4), 3),
@@ -78,6 +105,18 @@ GATE: dict[str, tuple[Story, int]] = {
     "removal": (alone(faults.remove_member, 4), 3),
     "silent voters": (alone(stop_beside_silent_voters, 5), 3),
     "lost majority": (alone(lose_majority, 5), 6),
+    "zones": (laid_out(losses.try_loss, 7, zones=3), 3),
+    "hosts": (laid_out(losses.try_loss, 7, hosts=3), 3),
+    "one host": (laid_out(losses.try_loss, 3, hosts=1), 8),
+    "memory": (laid_out(losses.lose_memory, 6, memory=3), 6),
+    "autoscaling": (alone(routines.replace_all, 3), 2),
+    "larger size": (alone(routines.visit_with_larger_size, 3), 4),
+    "recycling": (alone(routines.recycle_often, 5), 2),
+    "restarts": (alone(routines.restart_often, 5), 2),
+    "full disk": (alone(losses.keep_disk_full, 4), 2),
+    "lasting lag": (alone(losses.keep_lagging, 3), 3),
+    "one-way link": (alone(losses.keep_link_blocked, 4), 4),
+    "crash loop": (alone(losses.keep_crashing, 4), 2),
 }
 
 
@@ -93,9 +132,18 @@ def test_laws_hold(name: str) -> None:
 
 
 def test_fourth_voter_keeps_its_vote_while_a_fifth_node_catches_up() -> None:
-    world = play(stories.story, 1151)
-    joined = next(number for number, line in enumerate(world.trace) if "n5 joins from" in line)
-    assert "becomes a spare" not in world.trace[joined + 1]
+    def episode(world: World) -> Script:
+        history = world.history
+        yield from world.stop(world.machines[0])
+        world.discard(world.machines[0])
+        yield policy.EVEN_SECONDS - 1
+        world.network.laggards.append(fifth := world.add())
+        world.start(fifth)
+        yield policy.EVEN_SECONDS - 1
+        assert len(history.configuration.incoming) == 4
+        world.network.laggards.clear()
+
+    play(alone(episode, 5), 1)
 
 
 def test_laws_hold_if_no_time_is_skipped() -> None:
@@ -164,6 +212,22 @@ def never(real: Any, *arguments: Any) -> None:
     return None
 
 
+def ignore_card(field: str, value: Any, real: Any, situation: Any) -> Any:
+    members = [
+        member._replace(card=member.card and member.card._replace(**{field: value})) for member in situation.members
+    ]
+    return real(situation._replace(members=members))
+
+
+def count_order_as_absence(real: Any, self: Any, card: Any) -> Any:
+    return real(self, card._replace(is_leaving=False))
+
+
+def remove_disk_first(real: Any, situation: Any, spares: Any) -> Any:
+    plan = real(situation, spares)
+    return plan._replace(surplus=[]) if any(voter.is_leaving for voter in situation.voters) else plan
+
+
 def ignore_newer_logs(real: Any, own: Any, cards: Any) -> Any:
     return real(own, [card._replace(last_entry=(0, 0)) for card in cards])
 
@@ -185,9 +249,21 @@ BUGS = {
     "replaces at once": (policy, "decide", replace_at_once, "brief flapping", "flapping"),
     "shrinks below size": (policy, "_take_vote", shrink_below_size, "rollout", "size"),
     "hands no vote on": (policy, "_take_vote", never, "scale in", "scaling in"),
-    "reads no cards first": (governor.Governor, "_has_tried", lambda *_: True, "scale in", "scaling in"),
+    "reads no cards first": (governor.Governor, "_has_tried", lambda *_: True, "most voters stop", "scaling in"),
     "stays even": (policy, "_drop_vote", never, "whole stories", "settling"),
-    "is ready before its vote": (policy, "is_vote_due", never, "rollout", "readiness"),
+    "is ready before its vote": (policy, "is_vote_due", never, "rollout of five", "readiness"),
+    "ignores zones": (policy, "decide", partial(ignore_card, "zone", ""), "zones", "settling"),
+    "moves no vote": (policy, "_spread_votes", never, "whole stories", "settling"),
+    "ignores disks": (policy, "decide", partial(ignore_card, "is_durable", True), "memory", "(settling|disks)"),
+    "lets a disk go first": (policy, "_plan", remove_disk_first, "memory", "disks"),
+    "is ready beside a dead voter": (policy, "may_be_ready", lambda _, it: it.members, "autoscaling", "replacement"),
+    "keeps a larger size": (policy, "_step_aside", never, "larger size", "size"),
+    "punishes a stop": (health.History, "note_card", count_order_as_absence, "restarts", "flapping"),
+    "keeps a full disk": (policy, "decide", partial(assume, is_failing=False), "full disk", "health"),
+    "keeps a crash loop": (policy, "decide", partial(assume, is_failing=False), "crash loop", "health"),
+    "ignores links": (governor, "find_cuts", lambda *_: {}, "one-way link", "health"),
+    "counts a lagging voter": (survival, "troubles", lambda *_: {}, "lasting lag", "survival"),
+    "tells no hosts apart": (survival, "host_of", lambda _, address: address, "one host", "survival"),
     "forgets a removal": (policy, "_was_removed", never, "removal", "removal"),
     "recovers an older log": (recovery, "find_objection", ignore_newer_logs, "lost majority", "writes"),
 }

@@ -47,9 +47,12 @@ def scale_out(world: World) -> Script:
 
 def scale_in(world: World) -> Script:
     """Any nodes stop at once. A majority runs all the time, and they take no vote with them."""
-    history, members = world.history, _members(world)
-    members.sort(key=lambda machine: not machine.settings.voter)
-    leaving = members[max(world.sizes) + world.random.choice((0, 0, 1, 2)) :]
+    members = sorted(_members(world), key=lambda machine: not machine.settings.voter)
+    yield from stop_together(world, members[max(world.sizes) + world.random.choice((0, 0, 1, 2)) :])
+
+
+def stop_together(world: World, leaving: list[Machine]) -> Script:
+    history = world.history
     term = max(replica.core.term for replica in world.replicas)
     for seconds in world.stop(*leaving):
         yield seconds
