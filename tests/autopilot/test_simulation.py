@@ -104,7 +104,7 @@ GATE: dict[str, tuple[Story, int]] = {
     "namesake": (alone(routines.start_namesake, 3), 1),
     "removal": (alone(faults.remove_member, 4), 3),
     "silent voters": (alone(stop_beside_silent_voters, 5), 3),
-    "lost majority": (alone(lose_majority, 5), 6),
+    "lost majority": (alone(lose_majority, 5), 10),
     "zones": (laid_out(losses.try_loss, 7, zones=3), 3),
     "hosts": (laid_out(losses.try_loss, 7, hosts=3), 3),
     "one host": (laid_out(losses.try_loss, 3, hosts=1), 8),

@@ -123,6 +123,8 @@ def keep_lagging(world: World) -> Script:
 
 def keep_link_blocked(world: World) -> Script:
     voters = _voters(world)
+    if world.leader and world.random.random() < 0.7:  # the leader notices a link of its own anyway
+        voters.sort(key=lambda machine: machine.id == world.leader.id)
     if len(voters) > 2:
         faults.set_blocked(world, voters[0], voters[1], True)
         yield from _last(world, voters[:2])

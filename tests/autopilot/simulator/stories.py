@@ -33,7 +33,8 @@ def story(world: World, seed: int) -> Script:
     count = max(world.sizes) + random.choice((0, 0, 0, 1, 2, 3))
     if random.random() < 0.5:
         lay_out(world)
-    yield from random.choice((found, found_in_storm, found_in_storm, found_in_contest, move_to_peers))(world, count)
+    beginnings = found, found_in_storm, found_in_storm, found_in_contest, move_to_peers, found_beside_non_voters
+    yield from random.choice(beginnings)(world, count)
     yield from settle(world)
     world.non_voter_rate = random.choice((0.0, 0.0, 0.3))
     if world.leader and random.random() < 0.25:
@@ -91,11 +92,19 @@ def storm(world: World, choices: Sequence[Episode]) -> Script:
 
 def found(world: World, count: int) -> Script:
     machines = [world.add() for _ in range(count)]
-    if count > max(world.sizes) and world.random.random() < 0.3:
-        machines[0].settings = replace(machines[0].settings, voter=False)
     yield from faults.start_all(world, machines)
     if count == 3 and world.sizes == (3,):
         yield from routines.await_ready(world, machines, 3.0)
+
+
+def found_beside_non_voters(world: World, count: int) -> Script:
+    """The first two machines that exist have `voter=false`."""
+    for machine in (world.add(), world.add()):
+        machine.settings = replace(machine.settings, voter=False)
+        world.start(machine)
+    for _ in range(count):
+        yield world.random.uniform(0, 2)
+        world.start(world.add())
 
 
 def found_in_storm(world: World, count: int) -> Script:
