@@ -12,7 +12,7 @@ from autopilot.simulator.clock import Clock
 from autopilot.simulator.machines import Disk, Network
 from quorate import raft
 from quorate.node.autopilot.documents import Card, Record
-from quorate.node.autopilot.policy import Decision
+from quorate.node.autopilot.situation import Decision
 from quorate.node.cluster.membership import DEMOTE, PROMOTE, REMOVE
 
 if TYPE_CHECKING:

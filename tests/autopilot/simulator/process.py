@@ -15,7 +15,7 @@ from quorate.node.autopilot import bootstrap
 from quorate.node.autopilot.documents import Card, Founder, Message, Record
 from quorate.node.autopilot.host import View
 from quorate.node.autopilot.pilot import Phase, Pilot
-from quorate.node.autopilot.policy import Decision
+from quorate.node.autopilot.situation import Decision
 from quorate.node.cluster.membership import Membership
 
 if TYPE_CHECKING:

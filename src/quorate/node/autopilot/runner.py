@@ -25,8 +25,8 @@ from quorate.node.autopilot import network
 from quorate.node.autopilot.documents import ROSTER_KEY, TOPIC, Card, Message, Record, Roster, from_json, to_json
 from quorate.node.autopilot.host import View
 from quorate.node.autopilot.pilot import LEAVE_SECONDS, Phase, Pilot
-from quorate.node.autopilot.policy import Decision
 from quorate.node.autopilot.settings import WILDCARDS, Settings
+from quorate.node.autopilot.situation import Decision
 from quorate.node.cluster.bulletin import Bulletin
 from quorate.node.cluster.membership import (
     OWN_VIEW,

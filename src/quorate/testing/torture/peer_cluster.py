@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final, final
 
 from quorate.errors import NoQuorum, QuorateError
-from quorate.node.autopilot.policy import voter_count
+from quorate.node.autopilot.spread import voter_count
 from quorate.testing.processes import reserve_port
 from quorate.testing.torture import host
 from quorate.testing.torture.cluster import START_SECONDS, Cluster, ClusterNode
