@@ -11,6 +11,10 @@ arrivals were counted. So no party is counted that was told that it had left.
     state of a barrier          b"4 5f… 9a…"     round 4 gathers; these were in round 3
     state of a double barrier   b"4 in 5f… 9a…"  these are inside in round 4
                                 b"5"             all have left, and round 5 gathers
+
+If more parties use a name than a round needs, further rounds may replace a state before a slow party has read it. On
+Quorate's nodes, that party finds the state in the history of the key. Other services may not report it. There, a party
+first copies the state that it wants to replace to one of the keys ``p/<number>``, which are reused in turn.
 """
 
 from __future__ import annotations
@@ -35,6 +39,9 @@ __all__ = ["Party", "Rendezvous"]
 
 POLL_SECONDS: Final = 1.0
 """How often a waiting party checks by itself, in case the one that should have decided the round has died."""
+KEPT_ROUNDS: Final = 1000
+KEPT_PARTIES: Final = 20_000
+"""The most past rounds whose states are copied, and the most parties that those name together."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +52,7 @@ class _State:
     is_inside: bool
     parties: list[bytes]
     revision: int  # of the key, or 0 if it does not exist
+    value: bytes = b""
 
 
 @dataclass(frozen=True)
@@ -159,8 +167,16 @@ class Rendezvous:
     def _is_current(self, state: _State) -> bytes:
         return commands.compare(self._state_key, "mod_revision", "==", state.revision)
 
-    def _is_next_state(self, later: _State, state: _State) -> bool:
-        return later.round == state.round + (0 if self._stay else 1)
+    def _is_decision(self, later: _State, state: _State) -> bool:
+        """Return whether a state names the parties of the round that gathered in ``state``."""
+        return later.revision > state.revision and later.round == state.round + (0 if self._stay else 1)
+
+    @property
+    def _copies_states(self) -> bool:
+        return self._context.backend.capabilities.service != "quorate"
+
+    def _copy_key(self, number: int) -> bytes:
+        return self._name.key(b"p/%x" % (number % min(KEPT_ROUNDS, KEPT_PARTIES // self.parties)))
 
     def _read(self, deadline: float) -> Flow[_State]:
         row = yield from self._context.backend.get(self._state_key, False, query_seconds(self._context, deadline))
@@ -171,7 +187,7 @@ class Rendezvous:
         words = rest.split()
         is_inside = words[:1] == [b"in"]
         try:
-            return _State(int(number), is_inside, words[1:] if is_inside else words, revision)
+            return _State(int(number), is_inside, words[1:] if is_inside else words, revision, value)
         except ValueError:
             raise self._name.foreign_value(self._state_key, value) from None
 
@@ -218,14 +234,16 @@ class Rendezvous:
                 if latest.revision == state.revision and page.first_available > after:
                     after = page.first_available
                     continue
-                if latest.revision <= state.revision or not self._is_next_state(latest, state):
-                    raise Indeterminate(f"{self._name}: the history of this round is not kept any more")
-                parties = latest.parties
+                parties = yield from self._parties_of(state, latest, deadline)
             elif put := next((event for event in page.events if event.kind is EventKind.PUT), None):
-                parties = self._parse(put.value, 0).parties  # the first new state says how this round ended
+                parties = yield from self._parties_of(state, self._parse(put.value, put.revision), deadline)
             else:
                 after = page.complete
                 continue
+            if parties is None and self._stay and client_session.held():
+                parties = []  # the round would have lasted until this party had left
+            if parties is None:
+                raise Indeterminate(f"{self._name}: the history of this round is not kept any more")
             if token in parties:
                 return parties.index(token)
             if self._stay:
@@ -255,12 +273,31 @@ class Rendezvous:
         _, depart = self._departure(state, token)
         if (yield from transact(context, [self._is_current(state)], depart, context.timeout)).succeeded:
             return []
-        latest = yield from self._read(time.monotonic() + context.timeout)
-        if self._is_next_state(latest, state):
-            return latest.parties
-        # More rounds have passed. If the history is gone too, the party joins the next round.
-        page = yield from context.backend.events(key, key + b"\0", state.revision, False, context.timeout)
-        return self._parse(page.events[0].value, 0).parties if page.events else []
+        deadline = time.monotonic() + context.timeout
+        parties = yield from self._parties_of(state, (yield from self._read(deadline)), deadline)
+        if parties is None:
+            page = yield from context.backend.events(key, key + b"\0", state.revision, False, context.timeout)
+            if page.events:
+                first = self._parse(page.events[0].value, page.events[0].revision)
+                parties = yield from self._parties_of(state, first, deadline)
+        return parties or []  # if the history is gone too, the party joins the next round
+
+    def _parties_of(self, state: _State, later: _State, deadline: float) -> Flow[list[bytes] | None]:
+        """Return the parties of the round that gathered in ``state``, or None if no later state names them."""
+        if self._is_decision(later, state):
+            return later.parties
+        if self._copies_states:
+            key = self._copy_key(state.round)
+            row = yield from self._context.backend.get(key, False, query_seconds(self._context, deadline))
+            if row is not None and self._is_decision(copy := self._parse(row.value, row.mod_revision), state):
+                return copy.parties
+        return None
+
+    def _keep_copy(self, state: _State, timeout: float) -> Flow[None]:
+        """Copy a state that is about to be replaced. This is a write of its own, because Consul's are small."""
+        if self._copies_states and state.parties:
+            key = self._copy_key(state.round if self._stay else state.round - 1)
+            yield from transact(self._context, [self._is_current(state)], [commands.do_put(key, state.value)], timeout)
 
     def _decide(self, state: _State) -> Flow[None]:
         """End the round, if all parties have arrived."""
@@ -287,20 +324,27 @@ class Rendezvous:
                 self._left_key, "mod_revision", "==", left.mod_revision if left is not None else 0
             )
             when = [self._is_current(state), nobody_left]
-            yield from transact(self._context, when, self._next_state(state, tokens), limit)
+            yield from self._keep_copy(state, limit)
+            yield from self._write_decision(state, when, tokens)
         except (NotHappened, Indeterminate):
             pass  # no node can answer now; the next look tries again
 
-    def _next_state(self, state: _State, tokens: list[bytes]) -> list[bytes]:
-        """Return what is written when all parties have arrived."""
-        parties = b" ".join(tokens)
+    def _write_decision(self, state: _State, when: list[bytes], tokens: list[bytes]) -> Flow[None]:
+        """Write the state that names the parties of a round. Unless they stay, delete all arrivals of the round."""
+        context, parties = self._context, b" ".join(tokens)
         if self._stay:
-            return [commands.do_put(self._state_key, b"%d in %s" % (state.round, parties))]
-        start, end = self._arrivals(state.round)
-        return [
-            commands.do_put(self._state_key, b"%d %s" % (state.round + 1, parties)),
-            commands.do_delete_range(start, end),
-        ]
+            put = commands.do_put(self._state_key, b"%d in %s" % (state.round, parties))
+            yield from transact(context, when, [put], context.timeout)
+            return
+        put = commands.do_put(self._state_key, b"%d %s" % (state.round + 1, parties))
+        arrivals = self._arrivals(state.round)
+        try:
+            yield from transact(context, when, [put, commands.do_delete_range(*arrivals)], context.timeout)
+        except LimitExceeded:
+            # Consul deletes few keys in one transaction. An arrival that stays counts in no later round, and ends with
+            # its session.
+            if (yield from transact(context, when, [put], context.timeout)).succeeded:
+                yield from context.backend.write(commands.delete_range(*arrivals), context.timeout)
 
     def _wait_until_all_left(self, state: _State, deadline: float) -> Flow[None]:
         """Wait until all parties have left or the deadline is over. Open the next round if no party has done so."""
@@ -312,6 +356,7 @@ class Rendezvous:
             if not (yield from backend.count(start, end, True, query_seconds(context, deadline))) and not (
                 yield from backend.count(start, end, False, query_seconds(context, deadline))
             ):
+                yield from self._keep_copy(state, query_seconds(context, deadline))
                 open_next = [commands.do_put(self._state_key, b"%d" % (state.round + 1))]
                 yield from transact(context, [self._is_current(state)], open_next, query_seconds(context, deadline))
                 return
