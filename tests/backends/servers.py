@@ -207,7 +207,8 @@ class ZooKeeper(Service):
         }
         if len(cluster.members) > 1:
             for peer in cluster.members:
-                settings[f"server.{peer.index + 1}"] = f"127.0.0.1:{peer.ports[1]}:{peer.ports[2]}"
+                port = peer.ports[1] if peer is member or peer.peer_port is None else peer.peer_port
+                settings[f"server.{peer.index + 1}"] = f"127.0.0.1:{port}:{peer.ports[2]}"
         (member.folder / "zoo.cfg").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
         jars = f"{home}/usr/share/java/*" if self.version == "3.8" else f"{home}/lib/*"
         return [
@@ -459,6 +460,7 @@ class Member:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.bind(("127.0.0.1", 0))
         self.ports = [listener.getsockname()[1] for listener in self._kept]
+        self.peer_port: int | None = None  # of a relay through which ZooKeeper's followers reach this member
         self.process: subprocess.Popen[bytes] | None = None
 
     @property

@@ -3,6 +3,13 @@
 A follower acknowledges pings without the leader, and reports them to it every half tick. Only an answer
 of the leader proves that it keeps the session. So a session sends `sync` every twelfth of its timeout, and its deadline
 is a third of the timeout early. Half a tick is at most a quarter of the timeout, because the minimum is two ticks.
+
+But the leader answers `sync` without asking a quorum. If its followers have left it, it may not notice for `syncLimit`
+ticks, while its successor ends the session. Only a transaction needs a quorum, and a successor starts the timeout again
+after the last one. So a session that has written, and may thus own keys, also needs a recent transaction. If it has
+none, it sends an empty one before its `sync`.
+
+A former leader cannot end a session: that is a transaction too, and the followers accept none of an earlier epoch.
 """
 
 from __future__ import annotations
@@ -28,7 +35,7 @@ from kazoo.exceptions import (
     SessionExpiredError,
     SessionMovedError,
 )
-from kazoo.protocol.serialization import Connect
+from kazoo.protocol.serialization import Connect, Transaction
 from kazoo.protocol.states import EventType, KazooState, WatchedEvent
 
 from quorate._inherited import DaemonThread
@@ -51,6 +58,9 @@ __all__ = ["RENEWAL_SHARE", "SessionConnection", "too_short"]
 
 RENEWAL_SHARE: Final = 1 / 12
 MARGIN_SHARE: Final = 1 / 3
+COMMIT_SHARE: Final = 1 / 5
+COMMIT_MARGIN_SHARE: Final = 1 / 10
+"""The age of the last transaction from which a renewal adds one, and the margin for different clock speeds."""
 SILENCE_SHARE: Final = 1 / 6
 SILENCE_SECONDS: Final = 0.2
 """The time that a server may be silent, as a share of the timeout and as a minimum."""
@@ -144,6 +154,7 @@ class SessionConnection:
         self._shown = shown
         self._report = report
         self._confirmed_at = 0.0  # the send time, by `lease_clock`, of the last request that the leader answered
+        self._committed_at = math.inf  # the same for the last transaction, if there was one
         self._renewing_since: float | None = None  # when the unanswered renewal was sent
         self._closed: Reply[None] | None = None
         self.client: Final = client
@@ -178,7 +189,10 @@ class SessionConnection:
     @property
     def deadline(self) -> float:
         """See :attr:`quorate.backends.service.Session.deadline`."""
-        return self._confirmed_at + self.ttl * (1 - MARGIN_SHARE)
+        return min(
+            self._confirmed_at + self.ttl * (1 - MARGIN_SHARE),
+            self._committed_at + self.ttl * (1 - COMMIT_MARGIN_SHARE),
+        )
 
     def _try_server(self, host: str, ip: str, port: int, retry: Any) -> Any:
         """Connect to a server and use it until the connection ends. An open session skips a silent server."""
@@ -308,6 +322,8 @@ class SessionConnection:
             # Remove unused watches only after the renewal. By then, the last reads of a stopped watch have been
             # answered, so kazoo knows all nodes that they have set watches on.
             may_have_unused, self._may_have_unused_watches = self._may_have_unused_watches, False
+            if lease_clock() - self._committed_at > self.ttl * COMMIT_SHARE:
+                self.send(Transaction([]), is_write=False)  # the leader does not check its session, unlike for `sync`
             renewal = self.call("sync_async", "/")
             renewal.then(self._renewed)
             if may_have_unused:
@@ -365,7 +381,7 @@ class SessionConnection:
         """
         result = self._handler.async_result()
         self.client._call(request, result)
-        return self._sent(result, is_write)
+        return self._sent(result, is_write, is_transaction=isinstance(request, Transaction))
 
     def describe_server(self) -> str:
         """Return the status of the current server."""
@@ -381,13 +397,15 @@ class SessionConnection:
             command.sendall(b"srvr")
             return str(command.recv(4096), errors="replace")
 
-    def _sent(self, result: Any, proves: bool) -> Reply[Any]:
+    def _sent(self, result: Any, proves: bool, *, is_transaction: bool = False) -> Reply[Any]:
         sent = lease_clock()
         reply: Reply[Any] = Reply()
 
         def settle(answered: Any) -> None:
             if proves and answered.exception is None:
                 self._confirmed_at = max(self._confirmed_at, sent)
+            if is_transaction and answered.exception is None:
+                self._committed_at = sent  # answers arrive in order
             _settle(reply, answered, self.is_over)
 
         result.rawlink(settle)
