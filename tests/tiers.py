@@ -43,6 +43,7 @@ CENTRAL = {
     "backups": ["node/test_backup.py::test_node_runs_from_a_restored_backup_*"],
     "peers": [
         "autopilot/test_policy.py",
+        "autopilot/test_*_rules.py",
         "autopilot/test_real_founding.py",
         "autopilot/test_real_changes.py::test_node_with_a_lost_disk_*",
         "autopilot/test_simulation.py::test_laws_hold",

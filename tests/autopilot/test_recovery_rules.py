@@ -1,0 +1,109 @@
+"""The rules of a recovery, case by case. The node m decides. Others have lower and higher ids, and so have clusters."""
+
+import pytest
+
+from quorate.node.autopilot.documents import Card
+from quorate.node.autopilot.recovery import find_objection, living_clusters, missing_majority
+from quorate.node.cluster.membership import Membership, MemberStatus
+
+
+def card(name, cluster="M", **fields):
+    """Return the card of a node whose log ends with the entry 10 of the term 5."""
+    usual = Card(ord(name), name, f"{name}:7400", size=3, cluster=cluster, has_data=True, last_entry=(5, 10))
+    return usual._replace(**fields)
+
+
+def membership(voters, learners="", leaving=""):
+    roles = dict.fromkeys(voters, "voter") | dict.fromkeys(learners, "learner") | dict.fromkeys(leaving, "leaving")
+    members = [MemberStatus(ord(name), name, "", role, False, False, *[None] * 4) for name, role in roles.items()]
+    return Membership(index=1, leader=None, last_index=10, joint=bool(leaving), members=tuple(members))
+
+
+@pytest.mark.parametrize(
+    ("members", "cards", "missing"),
+    [
+        pytest.param(membership("m"), [], "", id="sole voter"),
+        pytest.param(membership("mab"), [card("a"), card("b")], "", id="all of three"),
+        pytest.param(membership("mab"), [card("a")], "", id="two of three"),
+        pytest.param(membership("mba"), [], "ab", id="one of three"),
+        pytest.param(membership("ma"), [], "a", id="one of two"),
+        pytest.param(membership("mabc"), [card("a")], "bc", id="exactly half"),
+        pytest.param(membership("mabc"), [card("a"), card("b")], "", id="three of four"),
+        pytest.param(membership("mabcd"), [card("a"), card("b")], "", id="three of five"),
+        pytest.param(membership("mabcd"), [card("a")], "bcd", id="two of five"),
+        pytest.param(membership("mab", "xy"), [card("x"), card("y")], "ab", id="learners do not help"),
+        pytest.param(membership("mab", "xy"), [card("a")], "", id="learners are not missed"),
+        pytest.param(membership("abc", "m"), [card("a")], "bc", id="this node is a learner"),
+        pytest.param(membership("mab"), [card("a", "")], "", id="founder that has not opened its log"),
+        pytest.param(membership("mab"), [card("a", "X")], "ab", id="voter of another cluster"),
+        pytest.param(membership("mab"), [card("a", id=7)], "ab", id="namesake with a new disk"),
+        pytest.param(membership("mab", leaving="c"), [card("a"), card("b")], "c", id="joint needs two majorities"),
+        pytest.param(membership("mab", leaving="c"), list(map(card, "abc")), "", id="joint and complete"),
+    ],
+)
+def test_silent_voters_are_named_if_the_others_may_be_no_majority(members, cards, missing):
+    assert missing_majority(card("m"), cards, members) == list(missing)
+
+
+@pytest.mark.parametrize(
+    ("cards", "objection"),
+    [
+        pytest.param([], "", id="alone"),
+        pytest.param([card("a"), card("z")], "", id="equal logs"),
+        pytest.param([card("a", last_entry=(5, 9))], "", id="shorter log"),
+        pytest.param([card("a", last_entry=(4, 99))], "", id="longer log of an earlier term"),
+        pytest.param([card("a", last_entry=(5, 11))], "a has a newer log", id="longer log"),
+        pytest.param([card("z", last_entry=(6, 2))], "z has a newer log", id="shorter log of a later term"),
+        pytest.param(
+            [card("a", last_entry=(5, 99)), card("b", last_entry=(6, 2)), card("c", last_entry=(5, 11))],
+            "b has a newer log; recover that node, at b:7400",
+            id="newest of several logs",
+        ),
+        pytest.param([card("a", last_entry=(5, 11)), card("b", leader=7)], "b knows a leader", id="leader"),
+        pytest.param([card("a", size=0, last_entry=(0, 0))], "a runs without the setting", id="log is unknown"),
+        pytest.param([card("a", recovery=1)], "a is being recovered too", id="second order"),
+        pytest.param([card("a", recovery=1, objection="no")], "", id="second order was refused"),
+        pytest.param([card("m", recovery=1, last_entry=(6, 1))], "", id="own card at another address"),
+        pytest.param([card("a", "X", predecessors=("M",))], "a has recovered the cluster", id="successor"),
+        pytest.param([card("a", "X", predecessors=("M", "W"))], "a has recovered the cluster", id="later successor"),
+        pytest.param([card("a", "X", predecessors=("W",))], "", id="successor of another cluster"),
+        pytest.param([card("a", "A", leader=7), card("z", "Z", last_entry=(9, 9))], "", id="other clusters"),
+        pytest.param([card("a", "", has_data=False, last_entry=(0, 0))], "", id="empty node"),
+    ],
+)
+def test_objections_from_other_nodes(cards, objection):
+    found = find_objection(card("m", recovery=2), cards)
+    assert found.startswith(objection) if objection else not found
+
+
+@pytest.mark.parametrize(
+    ("own", "objection"), [(card("m", ""), "m belongs to no cluster"), (card("m", leader=7), "m knows a leader")]
+)
+def test_objections_of_the_node_itself(own, objection):
+    assert find_objection(own, []).startswith(objection)
+
+
+@pytest.mark.parametrize(
+    ("cards", "clusters"),
+    [
+        pytest.param([], "", id="no node"),
+        pytest.param([card("a", "", has_data=False)], "", id="empty node"),
+        pytest.param([card("a", "X"), card("b", "X")], "X", id="two members of one cluster"),
+        pytest.param([card("a", "X"), card("b", "Y")], "XY", id="two clusters"),
+        pytest.param([card("a", "X"), card("b", "Y", predecessors=("X",))], "Y", id="recovered"),
+        pytest.param([card("a", "X"), card("b", "Z", predecessors=("X", "Y"))], "Z", id="recovered twice"),
+        pytest.param([card(name, name, predecessors=("X",)) for name in "YZ"], "YZ", id="recovered at two nodes"),
+        pytest.param([card("a", "X", has_data=False)], "X", id="just founded"),
+        pytest.param([card("a", "X", has_data=False), card("b", "Y")], "Y", id="data counts first"),
+        pytest.param([card("a", "X", size=0)], "X", id="list of members with data"),
+        pytest.param([card("a", "X", size=0, has_data=False)], "", id="list of members before its founding"),
+    ],
+)
+def test_clusters_that_an_empty_node_could_join(cards, clusters):
+    assert sorted(card.cluster for card in living_clusters(cards)) == list(clusters)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_cluster_is_represented_by_the_card_that_knows_the_most_predecessors(order):
+    cards = [card("a", "Z", predecessors=("X", "Y")), card("b", "Z")]
+    assert living_clusters(cards[::order]) == cards[:1]
