@@ -100,7 +100,8 @@ class History:
             if self._is_leaving:
                 self._debt = 0.0
             elif card.is_continued:
-                self.absences, self._debt = map(min, (self.absences, self._debt), self._before_absence)
+                absences, debt = self._before_absence
+                self.absences, self._debt = min(self.absences, absences), min(self._debt, debt)
         self._run, self._is_leaving = card.run, card.is_leaving
 
     def note_trouble(self, has_trouble: bool, now: float, *, is_voter: bool) -> None:
