@@ -131,6 +131,15 @@ class AccessDenied(NotHappened):
 class Unsupported(NotHappened):
     """This backend, or a member with an older version, cannot do what was asked. Nothing was changed."""
 
+    _is_permanent = False  # true if no upgrade of a member or worker would help
+
+
+def never_supported(message: str) -> Unsupported:
+    """Return the error for a request that this kind of backend or store cannot serve, whatever its version is."""
+    error = Unsupported(message)
+    error._is_permanent = True
+    return error
+
 
 class Moved(NotHappened):
     """The worker that was asked does not own the component's slot."""
@@ -196,6 +205,8 @@ class LimitExceeded(QuorateError):
 
     _is_about_size = True
     """False if a cluster has named a limit that a full store does not explain."""
+    _is_temporary = False
+    """True if the cluster has no room at present, so that the same request may succeed later."""
 
 
 class ConfigError(QuorateError):

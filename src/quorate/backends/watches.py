@@ -15,7 +15,7 @@ from quorate.backends.sessions import Sessions
 from quorate.client.backend import Events
 from quorate.client.flow import Flow
 from quorate.engine.slot import Turn
-from quorate.errors import RequestTimeout, Unsupported
+from quorate.errors import RequestTimeout, never_supported
 
 __all__ = ["Watches"]
 
@@ -98,7 +98,7 @@ class Watches:
     def _follow(self, session: Session, target: _Target, after: int) -> Mirror:
         start, end, is_permit = target
         if is_permit and end != start + b"\0":
-            raise Unsupported("the permits of a range cannot be watched here; watch them one by one")
+            raise never_supported("the permits of a range cannot be watched here; watch them one by one")
         with self._turn.taken(self._link.check_open):
             if (mirror := self._live_mirror(target)) is not None:
                 return mirror

@@ -61,6 +61,11 @@ _ADVICE: Final = {
     Limit.CLIENT_PERMITS: "release locks that are no longer needed",
     Limit.CLIENT_BYTES: "delete data that is no longer needed",
 }
+_SHARED_LIMITS: Final = frozenset({
+    Limit.KEYS, Limit.STORE_BYTES, Limit.SESSIONS, Limit.PERMITS, Limit.PERMIT_WAITERS, Limit.CLIENT_SESSIONS,
+    Limit.CLIENT_PERMITS, Limit.CLIENT_BYTES,
+})  # fmt: skip
+"""The limits on what many requests use together. The others refuse a request however empty the cluster is."""
 
 HISTORY_ADVICE: Final = (
     "erase ended runs with `quorate app runs erase APP --status completed`, and set min_retention= on tasks and "
@@ -131,6 +136,7 @@ def error_of(result: Result) -> QuorateError | None:
 def _limit(result: Result) -> LimitExceeded:
     error = _describe_limit(result)
     error._is_about_size = result.number in (Limit.KEYS, Limit.STORE_BYTES, Limit.CLIENT_BYTES)
+    error._is_temporary = result.number in _SHARED_LIMITS
     if error._is_about_size:
         error.args = (f"{error}. If `quorate app status` shows that an app's history takes the room, {HISTORY_ADVICE}",)
     return error

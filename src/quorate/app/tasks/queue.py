@@ -26,7 +26,7 @@ from quorate.app.tasks.counting.offline import MeasureOutboxAt, count_without_wo
 from quorate.app.tasks.dispatch.messenger import ask_worker
 from quorate.app.tasks.dispatch.roster import counters_of, pause_name
 from quorate.app.tasks.programs import ProgramEntry, Programs
-from quorate.errors import ConfigError, InvalidArgument, Unsupported
+from quorate.errors import ConfigError, InvalidArgument, Unsupported, never_supported
 
 __all__ = [
     "DEFAULT_QUEUE", "TaskQueue", "check_finalized", "check_queue_name", "parse_behind", "select_queues", "store_pause",
@@ -132,7 +132,9 @@ class TaskQueue:
         check_finalized(table, self._app, self.name)
         names = set(self._task_names.values())
         if any(task in names and offer.task is None for task, offer in table.offers()):
-            raise Unsupported(f"the queue {self.name} needs a store with indexes: give it the methods of q.IndexStore")
+            raise never_supported(
+                f"the queue {self.name} needs a store with indexes: give it the methods of q.IndexStore"
+            )
         return connection
 
     def __repr__(self) -> str:

@@ -6,6 +6,7 @@ import contextlib
 import enum
 import functools
 import inspect
+import itertools
 import logging
 import math
 import signal
@@ -101,7 +102,7 @@ def is_outage_or_refusal(error: BaseException) -> bool:
     """Return whether an error comes from an outage or a refusal by Quorate, as opposed to a failure of user code.
 
     The answer depends on where the error was raised, because user code may also raise Quorate's error classes, or
-    define classes with the same names.
+    define classes with the same names. A request that can never succeed is a failure of the code that makes it.
     """
     if isinstance(error, CallFailed):  # raised by a nested call
         return error._is_prevented or not error._has_run
@@ -111,15 +112,22 @@ def is_outage_or_refusal(error: BaseException) -> bool:
         return all(map(is_outage_or_refusal, members))
     if not (is_transient(error) or isinstance(error, (AccessDenied, Unsupported, LimitExceeded))):
         return False
+    if isinstance(error, Unsupported) and error._is_permanent:
+        return False
     # An error from a store is an outage even if the store is a custom one, whose traceback ends in user code.
     if isinstance(error, QuorateError) and error._is_from_store:
         return True
     modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__)]
-    origin = next((name for name in reversed(modules) if not name.startswith(("asyncio.", "concurrent."))), "")
+    inside_out = [name for name in reversed(modules) if not name.startswith(("asyncio.", "concurrent."))]
+    own_modules = list(itertools.takewhile(lambda name: name.startswith("quorate."), inside_out))
+    if not own_modules or (origin := own_modules[0]).startswith("quorate.testing."):
+        return False
     # A nested call that is too slow or too large would fail again on a retry, so it counts as a failure of user code.
     if origin.startswith("quorate.app."):
         return isinstance(error, Overloaded) or not isinstance(error, (RequestTimeout, LimitExceeded))
-    return origin.startswith("quorate.") and not origin.startswith("quorate.testing.")
+    if isinstance(error, AccessDenied):  # the app's own requests wait for an operator, but not those of a client
+        return any(name.startswith("quorate.app.") for name in own_modules)
+    return error._is_temporary if isinstance(error, LimitExceeded) else True
 
 
 @final

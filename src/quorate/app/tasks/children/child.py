@@ -46,7 +46,7 @@ from quorate.app.tasks.children.settings import ChildState
 from quorate.app.tasks.intake.enqueuing import enqueue_through
 from quorate.app.values.exceptions import free_locals, is_outage_or_refusal
 from quorate.app.values.tracebacks import format_traceback
-from quorate.errors import CallFailed, ConfigError
+from quorate.errors import CallFailed, ConfigError, NotHappened
 
 __all__ = ["LOG_RECORD_BYTES_MAX", "AttemptOutcome", "AttemptRequest", "ChildSettings", "serve", "was_interrupted"]
 
@@ -300,12 +300,19 @@ def _call(function: Callable[[], Any]) -> Any:
             os._exit(exit_code)
 
 
+def _is_prevented(error: BaseException) -> bool:
+    """Return whether an error uses up no attempt. A lock that is not granted does, as programs rely on."""
+    if type(error) is NotHappened and not error._is_from_store:
+        return False
+    return is_outage_or_refusal(error)
+
+
 def _describe_error(error: BaseException, program: Any) -> AttemptOutcome:
     exceptions = program.extensions.exceptions
     return AttemptOutcome(
         "error", b"", type(error).__name__, exceptions.text_of(error), format_traceback(error, exceptions),
         is_retried=program.task_step.policy.retry.covers(error), sentry_scope=export_sentry_scope(),
-        class_path=(type(error).__module__, type(error).__qualname__), is_prevented=is_outage_or_refusal(error),
+        class_path=(type(error).__module__, type(error).__qualname__), is_prevented=_is_prevented(error),
     )  # fmt: skip
 
 

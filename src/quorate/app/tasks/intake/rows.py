@@ -34,7 +34,7 @@ from quorate.app.placement.table import COMPONENTS, HAS_INCOMING, SECRET, WORKER
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Flow
 from quorate.client.keys import prefix_end
-from quorate.errors import LimitExceeded, QuorateError, Unsupported
+from quorate.errors import LimitExceeded, QuorateError, Unsupported, never_supported
 from quorate.store import commands
 
 __all__ = [
@@ -192,7 +192,7 @@ def _allow_incoming_rows(core: Core, task: str, timeout: float | None) -> Flow[N
             f"`quorate app finalize {app}`"
         )
     if any(name == task and offer.task is None for name, offer in table.offers()):
-        raise Unsupported(f"{task}.enqueue() needs a store with indexes: give it the methods of q.IndexStore")
+        raise never_supported(f"{task}.enqueue() needs a store with indexes: give it the methods of q.IndexStore")
     # Commands recognize an app by its secret, which does not exist if no worker has ever run.
     secret = op.put(SECRET, os.urandom(32)).part(core.prefix)
     yield from core.transact([op.missing(SECRET).encoded(core.prefix)], [secret], [], timeout)
