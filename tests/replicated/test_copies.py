@@ -1,4 +1,4 @@
-"""A copy that old code makes lacks the fields of new code, so old code must not store it in a snapshot."""
+"""A copy that old code makes must keep the fields of new code, or old code must not store it in a snapshot."""
 
 import copy
 import dataclasses
@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from dataclasses import replace as changed
 from typing import Any, TypedDict
 
+import msgspec
 import pytest
 
 import quorate
@@ -33,20 +34,35 @@ def clone(order: Order) -> Order:
     return copy.copy(order)
 
 
-COPIES = {
+class Line(msgspec.Struct, frozen=True):
+    count: int
+
+
+def closing_over(function: Any) -> Any:
+    return lambda order: function(order)
+
+
+OBSERVED = {
     "replace": (Order, lambda order: dataclasses.replace(order, count=0)),
+    "twice": (Order, lambda order: dataclasses.replace(copy.copy(order), count=0)),
     "alias": (Order, lambda order: changed(order, count=0)),
-    "vars": (Order, lambda order: Order(**vars(order))),
-    "__dict__": (Order, lambda order: Order(**order.__dict__)),
     "property": (Order, lambda order: order.emptied),
     "module": (Order, lambda order: helpers.clone(order)),
+    "deepcopy": (Order, lambda order: copy.deepcopy({"nested": [order]})["nested"][0]),
+    "struct": (Line, lambda line: msgspec.structs.replace(line, count=0)),
+}
+HIDDEN = {
+    "vars": (Order, lambda order: Order(**vars(order))),
+    "__dict__": (Order, lambda order: Order(**order.__dict__)),
+    "asdict": (Order, lambda order: Order(**dataclasses.asdict(order))),
+    "closure": (Order, closing_over(copy.copy)),
     "unpacking": (Row, lambda row: {**row, "count": 0}),
     "union": (Row, lambda row: row | {"count": 0}),
     "comprehension": (Row, lambda row: {key: value or 0 for key, value in row.items()}),
 }
 
 
-def take_snapshot_after(item: Any, make_copy: Any, *command: str) -> None:
+def take_snapshot_after(item: Any, make_copy: Any, *command: str) -> Any:
     @dataclass
     class Book:
         orders: dict[str, item] = field(default_factory=dict)
@@ -63,12 +79,22 @@ def take_snapshot_after(item: Any, make_copy: Any, *command: str) -> None:
     machine = machine_of(Book)
     machine.restore(encode({"orders": {"a": {"count": 1, "note": "fragile"}}}), [])
     assert machine.apply(1, encode(command)) is None
-    machine.check_snapshot(machine.snapshot())
+    machine.check_snapshot(data := machine.snapshot())
+    return msgspec.msgpack.decode(data)["orders"]
 
 
 @pytest.mark.parametrize("name", ["a", "b"], ids=["replaces the original", "keeps the original"])
-@pytest.mark.parametrize("way", COPIES)
-def test_snapshot_is_refused_only_after_a_command_that_copies(way: str, name: str) -> None:
-    take_snapshot_after(*COPIES[way], "create", name)
+@pytest.mark.parametrize("way", OBSERVED)
+def test_copy_keeps_the_unknown_values_of_its_original(way: str, name: str) -> None:
+    functions = [dataclasses.replace, changed, copy.copy, copy.deepcopy, msgspec.structs.replace]
+    assert "note" not in take_snapshot_after(*OBSERVED[way], "create", name)[name]
+    assert take_snapshot_after(*OBSERVED[way], "repeat", name)[name]["note"] == "fragile"
+    assert functions == [dataclasses.replace, changed, copy.copy, copy.deepcopy, msgspec.structs.replace]
+
+
+@pytest.mark.parametrize("name", ["a", "b"], ids=["replaces the original", "keeps the original"])
+@pytest.mark.parametrize("way", HIDDEN)
+def test_snapshot_is_refused_only_after_a_command_that_copies_unobserved(way: str, name: str) -> None:
+    take_snapshot_after(*HIDDEN[way], "create", name)
     with pytest.raises(quorate.InvalidArgument, match="the command repeat may have copied"):
-        take_snapshot_after(*COPIES[way], "repeat", name)
+        take_snapshot_after(*HIDDEN[way], "repeat", name)

@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 import enum
+import logging
 import math
 import os
 import random
@@ -183,6 +184,7 @@ def test_value_is_kept_exactly_or_reported(
 ) -> None:
     item = Generator(seed, is_careless=True).any(seed % 4)
     value = item.make()
+    caplog.set_level(logging.INFO, "quorate.replicated")
     cls = class_of(item.new, [copy.deepcopy(value)])
     with threads.replicated("stock", cls, timeout=60) as replica, warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", RuntimeWarning)
@@ -191,7 +193,8 @@ def test_value_is_kept_exactly_or_reported(
         except quorate.InvalidArgument:
             assert replica.index == 0
         else:
-            assert bool(caught) == (describe(latest(replica).values) != describe([value]))
+            is_reported = bool(caught) or "arrives in another form" in caplog.text
+            assert is_reported == (describe(latest(replica).values) != describe([value]))
         replica.call(cls.rotate, True)
         replica.call(cls.create, 0)
         is_trimmed = try_to_trim(threads, cls)

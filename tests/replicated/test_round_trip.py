@@ -9,6 +9,7 @@ import random
 import threading
 import types
 import uuid
+import warnings
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -162,27 +163,136 @@ class Workshop(Slotted, Shop):
         return value * 2
 
 
+def with_command(base: type, change: Callable[[Any], None]) -> Any:
+    """Return a subclass whose command `run` makes a change."""
+
+    def run(self) -> None:
+        change(self)
+
+    return type(base.__name__, (base,), {"run": quorate.command(run)})
+
+
+OUTSIDE_FIELDS = {
+    "slot": lambda shop: setattr(shop, "slot", 1),
+    "choose": lambda shop: setattr(shop, "choose", max),
+    "helper": lambda shop: setattr(shop.helper, "total", 1),
+    "random": lambda shop: shop.random.random(),
+    "ids": lambda shop: next(shop.ids),
+    "cache": lambda shop: shop.cache.append(1),
+}
+
+
 @pytest.mark.parametrize(
     ("change", "message"),
     [
         (lambda shop: setattr(shop.quiet, "hidden", Decimal(1)), "the Decimal in Workshop.quiet.hidden into str"),
         (lambda shop: setattr(shop, "anything", deque()), "the deque in Workshop.anything"),
-        (lambda shop: setattr(shop, "slot", 1), "slot would be lost"),
-        (lambda shop: setattr(shop, "choose", max), "choose would be lost"),
-        (lambda shop: setattr(shop.helper, "total", 1), "helper would be lost"),
-        (lambda shop: shop.random.random(), "random would be lost"),
-        (lambda shop: next(shop.ids), "ids would be lost"),
-        (lambda shop: shop.cache.append(1), "cache would be lost"),
+        *((change, f"{name} would be lost") for name, change in OUTSIDE_FIELDS.items()),
     ],
 )
 def test_snapshot_is_refused_for_data_that_equality_does_not_see(change: Callable[[Any], None], message: str) -> None:
-    shop = Workshop(weights={math.nan: {math.nan, 1.0}}, days={"a": deque([NOON]), "b": None})
+    shop = with_command(Workshop, change)(weights={math.nan: {math.nan, 1.0}}, days={"a": deque([NOON]), "b": None})
     shop.changed.set()
     assert shop.cache == []
     check(shop)
-    change(shop)
+    shop.run()
     with pytest.raises(quorate.InvalidArgument, match=message):
         check(shop)
+
+
+@pytest.mark.parametrize("name", OUTSIDE_FIELDS)
+def test_attribute_that_no_command_uses_belongs_to_the_process(name: str) -> None:
+    shop = Workshop()
+    OUTSIDE_FIELDS[name](shop)
+    check(shop)
+
+
+def draw(shop: Any) -> float:
+    return shop.random.random()
+
+
+ACTIONS = {"draw": draw}
+
+
+@dataclass
+class Raffle(Workshop):
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.pick = self.random.random
+        self.clerk = Clerk()
+        self.clerk.shop = self
+
+
+class Clerk:
+    def work(self) -> None:
+        self.shop.random.random()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda shop: ACTIONS["draw"](shop),
+        lambda shop: getattr(shop, "RANDOM".lower()).random(),
+        lambda shop: vars(shop)["random"].seed(2),
+        lambda shop: shop.pick(),
+        lambda shop: shop.clerk.work(),
+    ],
+    ids=["table", "getattr", "vars", "stored function", "helper"],
+)
+def test_snapshot_is_refused_if_a_command_reaches_an_attribute_indirectly(change: Callable[[Any], None]) -> None:
+    shop = with_command(Raffle, change)()
+    check(shop)
+    shop.run()
+    with pytest.raises(quorate.InvalidArgument, match="would be lost"):
+        check(shop)
+
+
+def memoize(shop: Any) -> None:
+    if "a" not in shop.table:
+        shop.table["a"] = 1
+
+
+def memoize_by_get(shop: Any) -> None:
+    if shop.table.get("a") is None:
+        shop.table["a"] = 1
+
+
+def count_in_table(shop: Any) -> None:
+    shop.table["a"] = shop.table.get("a", 0) + 1
+
+
+def count_in_number(shop: Any) -> None:
+    type(shop).number += 1
+
+
+def class_with_variables(change: Callable[[Any], None]) -> Any:
+    @dataclass
+    class Variables(Shop):
+        table: ClassVar[dict[str, int]] = {}
+        number: ClassVar[int] = 0
+        names: ClassVar[list[str]] = []
+
+    cls = with_command(Variables, change)
+    check(cls())
+    return cls
+
+
+@pytest.mark.parametrize("change", [memoize, memoize_by_get, lambda shop: shop.table.pop("a", shop.number)])
+def test_class_variable_may_be_a_cache_of_commands(change: Callable[[Any], None], caplog: Any) -> None:
+    cls = class_with_variables(change)
+    cls().run()
+    cls.table["b"] = cls.number = 2
+    cls.names.append("b")
+    check(cls())
+    assert [name for name in ("table", "number", "names") if f"{name} is taken for a cache" in caplog.text] == ["table"]
+
+
+@pytest.mark.parametrize("change", [count_in_table, count_in_number, lambda shop: shop.names.append("a")])
+def test_snapshot_is_refused_if_commands_keep_data_in_a_class_variable(change: Callable[[Any], None]) -> None:
+    cls = class_with_variables(change)
+    cls().run()
+    with pytest.raises(quorate.InvalidArgument, match="has changed, and would be lost"):
+        check(cls())
 
 
 @pytest.mark.parametrize("fields", [{"anything": (1,)}, {"weights": {1: set()}}, {"weights": {1.0: {2}}}])
@@ -228,8 +338,42 @@ def test_deque_keeps_its_items_and_its_bound(threads: quorate.Client, caplog: py
 
 
 @pytest.mark.parametrize(
-    "value", [Decimal("1.50"), uuid.UUID(int=1), (1, 2), [{"a": (1,)}], [Price()], [NOON.astimezone(timezone.max)]]
+    ("annotation", "value"),
+    [
+        (float, 5),
+        (list[int], (1, 2)),
+        (list[int], {1}),
+        (frozenset[int], [1, 1]),
+        (Any, [{"a": (1,)}]),
+        (datetime, NOON.astimezone(timezone.max)),
+        (list[datetime], [NOON.astimezone(timezone.max)]),
+        (dict[str, int], Counter("aab")),
+        (uuid.UUID, str(uuid.UUID(int=1))),
+        (Price, {"cents": 5}),
+        (Price, Price(5)),
+        (Address, Address(("street",))),
+    ],
+    ids=repr,
 )
+def test_argument_that_only_changes_its_form_causes_no_warning(annotation: Any, value: Any) -> None:
+    def take(self, value) -> None: ...
+
+    take.__annotations__["value"] = annotation
+    cls = type("Taking", (Shop,), {"take": quorate.command(take)})
+    machine = machine_of(cls)
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert machine.encode(cls.take, (value,), {}) == machine.encode(cls.take, (value,), {})
+
+
+def test_loss_is_reported_after_a_harmless_change_of_the_same_parameter() -> None:
+    machine = machine_of(Mall)
+    machine.encode(Mall.expect, ({"sales": (1,)},), {})
+    with pytest.warns(RuntimeWarning, match="turns the dict"):
+        machine.encode(Mall.expect, ({"sales": [1], "note": "lost"},), {})
+
+
+@pytest.mark.parametrize("value", [Decimal("1.50"), uuid.UUID(int=1), (1, Decimal(2)), [Price()]])
 def test_changed_argument_is_one_warning_for_each_parameter(threads: quorate.Client, value: Any) -> None:
     with threads.replicated("stock", Workshop, timeout=60) as replica:
         replica.call(Workshop.double, [1, math.nan, NOON, {"a": None}])  # a warning would fail the test
@@ -296,9 +440,9 @@ def test_class_opens_although_a_constant_cannot_be_hashed() -> None:
 
 
 def test_attribute_whose_equality_raises_is_compared_by_its_content() -> None:
-    shop = Mall(forecasts=[Forecast([1, 2])])
-    assert machine_of(Mall).encode(Mall.expect, (Forecast([1, 2]),), {})
+    shop = with_command(Mall, lambda shop: shop.forecasts[0].model.total.items.append(3))(forecasts=[Forecast([1, 2])])
+    assert machine_of(type(shop)).encode(Mall.expect, (Forecast([1, 2]),), {})
     check(shop)
-    shop.forecasts[0].model.total.items.append(3)
+    shop.run()
     with pytest.raises(quorate.InvalidArgument, match="model would be lost"):
         check(shop)

@@ -1,6 +1,5 @@
 """Code that lacks a field keeps its values, whether the field is new or was removed."""
 
-import dataclasses
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -39,7 +38,7 @@ def copying(book: Any) -> Any:
     class Copying(book):
         @quorate.command
         def clear(self, name: str) -> None:
-            self.orders[name] = dataclasses.replace(self.orders[name], count=0)
+            self.orders[name] = type(self.orders[name])(**vars(self.orders[name]) | {"count": 0})
 
     return Copying
 

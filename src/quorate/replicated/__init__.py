@@ -10,12 +10,15 @@ nodes know nothing of objects, and run no code of users. Read the files in this 
     codec.py       the encoding of fields and arguments
     comparison.py  finds what decoding has changed, and how two replicas differ; `_exact.pyx` is its quick part
     mistakes.py    what the definition of a class shows, such as a field without an annotation
+    usage.py       whether commands use an attribute that is not a field; `bytecode.py` reads their code
     unknown.py     keeps the stored values for which the class has no field
+    copies.py      lets those values follow the copies that commands make
     records.py     the stored format
     storage.py     the reads and transactions on the keys of an object
     sender.py      gathers this process's commands into entries of the log
     follower.py    loads the object and applies its log
     snapshots.py   decides who writes a snapshot and when
+    holds.py       tells operators why snapshots are held back
     audit.py       compares the state with the snapshots of others, and corrects it
     listener.py    calls a callback after changes
     hosts.py       what differs between threads and asyncio

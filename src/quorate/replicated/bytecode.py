@@ -1,7 +1,7 @@
 """Guesses from the bytecode of a user's class what its commands do. Imports nothing of Quorate.
 
 It follows names, and not types. So it takes a method of the same name for the one that is called, and misses a function
-that is looked up at run time, for example in a table.
+that is passed around at run time.
 """
 
 from __future__ import annotations
@@ -12,17 +12,58 @@ import inspect
 import itertools
 import sys
 import types
-from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from collections.abc import Collection, Iterable, Iterator
+from typing import Any, Final, NamedTuple
 
-__all__ = ["assigned_attributes", "may_copy", "package_of", "popped_attributes"]
+__all__ = [
+    "CONSTRUCTORS",
+    "Binding",
+    "Body",
+    "assigned_attributes",
+    "bodies_from",
+    "classes_near",
+    "copiers_of",
+    "may_copy_otherwise",
+    "package_of",
+    "popped_attributes",
+    "special_methods",
+]
+
+CONSTRUCTORS: Final = frozenset({"__new__", "__init__", "__post_init__", "__attrs_post_init__"})
 
 _COPYING_PACKAGES: Final = frozenset({"dataclasses", "copy", "msgspec", "attr", "attrs"})
-_COPYING_FUNCTIONS: Final = frozenset({"replace", "evolve", "copy", "deepcopy", "asdict", "astuple", "to_builtins"})
+_COPIERS: Final = frozenset({"replace", "evolve", "copy", "deepcopy"})
+_CONVERTERS: Final = frozenset({"asdict", "astuple", "to_builtins"})
 _COPIES_RECORD: Final = frozenset({"vars", "__dict__", "__replace__"})
 _COPIES_DICT: Final = frozenset({"copy", "dict", "update", "DICT_UPDATE", "DICT_MERGE", "MAP_ADD"})
 _UNION: Final = frozenset({"|", "|=", "BINARY_OR", "INPLACE_OR"})  # Python 3.10 has the last two
 _LIBRARIES: Final = sys.stdlib_module_names | _COPYING_PACKAGES | {"quorate"}
+_TABLE_ITEMS_MAX: Final = 256
+"""A larger dict, list or tuple is taken for data, and not searched for functions."""
+
+
+class Binding(NamedTuple):
+    """A name in a module."""
+
+    namespace: dict[str, Any]
+    name: str
+
+    @property
+    def value(self) -> Any:
+        return self.namespace.get(self.name)
+
+
+class Body(NamedTuple):
+    """The code of a function. ``words`` has the names that it mentions, and those of its other instructions."""
+
+    steps: list[dis.Instruction]
+    words: set[str]
+    bindings: list[Binding]
+    others: list[Any]  # the values that it can reach without a name in a module
+
+    @property
+    def values(self) -> list[Any]:
+        return [*(binding.value for binding in self.bindings), *self.others]
 
 
 def package_of(value: Any) -> str:
@@ -43,15 +84,26 @@ def popped_attributes(method: Any) -> set[str]:
     return {first.argval for first, second in pairs if first.opname == "LOAD_ATTR" and second.argval == "pop"}
 
 
-def may_copy(command: str, classes: list[type], copied: type) -> bool:
-    """Return whether a command may copy all fields of a record or a dict, whatever their names are.
+def special_methods(classes: list[type]) -> set[str]:
+    """Return the names of the methods of some classes that run without being named."""
+    names = {name for name, _ in _members_of(classes) if name.startswith("__")}
+    return {name for name in names if not name.startswith("__annotate")}  # a function too, from Python 3.14 on
 
-    This includes the functions and the methods of ``classes`` that it names, and special methods, which need no name.
-    """
-    members = [item for cls in classes for base in cls.__mro__ for item in vars(base).items()]
-    # From Python 3.14 on, the annotations of a class are a function too.
-    special = {name for name, _ in members if name.startswith("__") and not name.startswith("__annotate")}
-    pending = set(_functions_in(member for name, member in members if name == command or name in special))
+
+def classes_near(classes: list[type]) -> list[type]:
+    """Return some classes, and the user's further classes that their methods name."""
+    near = list(classes)
+    for cls in near:
+        for body in bodies_from({name for name, _ in _members_of([cls])}, [cls]):
+            named = {value for value in body.values if issubclass(type(value), type)}
+            near += [other for other in named if other not in near and package_of(other) == package_of(cls)]
+    return near
+
+
+def bodies_from(methods: Collection[str], classes: list[type]) -> Iterator[Body]:
+    """Yield the methods of some classes that have these names, and the functions and methods that those name."""
+    members = _members_of(classes)
+    pending = set(_functions_in(member for name, member in members if name in methods))
     seen = set(pending)
     while pending:
         function = pending.pop()
@@ -59,38 +111,74 @@ def may_copy(command: str, classes: list[type], copied: type) -> bool:
         words = {step.argval if step.opcode in dis.hasname else step.opname for step in steps}
         words.update(step.argrepr for step in steps if step.opname == "BINARY_OP")
         imports = [sys.modules.get(step.argval) for step in steps if step.opname == "IMPORT_NAME"]
-        values = _values_of(words, function, imports) + [member for name, member in members if name in words]
-        if words & (_COPIES_DICT | _UNION if copied is dict else _COPIES_RECORD) or any(map(_is_copier, values)):
-            return True
-        pending |= set(_functions_in(values)) - seen
+        bindings, others = _meanings_of(words, function, imports)
+        body = Body(steps, words, bindings, others + [member for name, member in members if name in words])
+        yield body
+        pending |= set(_functions_in(body.values)) - seen
         seen |= pending
-    return False
 
 
-def _is_copier(value: Any) -> bool:
+def copiers_of(command: str, classes: list[type]) -> list[Binding]:
+    """Return the names in modules by which a command may call a function that returns a copy of its argument."""
+    bindings = [binding for body in _bodies_of(command, classes) for binding in body.bindings]
+    copiers = [binding for binding in bindings if _is_one_of(_COPIERS, binding.value)]
+    return list({(id(binding.namespace), binding.name): binding for binding in copiers}.values())
+
+
+def may_copy_otherwise(command: str, classes: list[type], copied: type) -> bool:
+    """Return whether a command may copy all fields of a record or a dict, and not through :func:`copiers_of`."""
+    return any(
+        body.words & (_COPIES_DICT | _UNION if copied is dict else _COPIES_RECORD)
+        or any(_is_one_of(_CONVERTERS, value) for value in body.values)
+        or any(_is_one_of(_COPIERS, value) for value in body.others)
+        for body in _bodies_of(command, classes)
+    )
+
+
+def _bodies_of(command: str, classes: list[type]) -> Iterator[Body]:
+    return bodies_from({command, *special_methods(classes)}, classes)
+
+
+def _members_of(classes: list[type]) -> list[tuple[str, Any]]:
+    return [item for cls in classes for base in cls.__mro__ for item in vars(base).items()]
+
+
+def _is_one_of(names: frozenset[str], value: Any) -> bool:
     is_function = type(value) in (types.FunctionType, types.BuiltinFunctionType)
-    return is_function and value.__name__ in _COPYING_FUNCTIONS and package_of(value) in _COPYING_PACKAGES
+    return is_function and value.__name__ in names and package_of(value) in _COPYING_PACKAGES
 
 
-def _values_of(names: set[str], function: types.FunctionType, imports: list[Any]) -> list[Any]:
-    """Return a function's closure, and what some names mean in its module and in the modules and classes there."""
-    pending = [*imports, *map(function.__globals__.get, names)]
-    pending += [cell.cell_contents for cell in function.__closure__ or () if cell != types.CellType()]
-    values: dict[int, Any] = {}
+def _meanings_of(names: set[str], function: types.FunctionType, imports: list[Any]) -> tuple[list[Binding], list[Any]]:
+    """Return what some names mean in a function's module and in the modules there, and then what else it can reach.
+
+    The second part has the function's closure and defaults, and what the names mean in classes.
+    """
+    bindings = [Binding(function.__globals__, name) for name in names & function.__globals__.keys()]
+    others = [cell.cell_contents for cell in function.__closure__ or () if cell != types.CellType()]
+    others += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    pending, seen = [*imports, *others, *(binding.value for binding in bindings)], set()
     while pending:
         value = pending.pop()
-        if id(value) not in values and issubclass(type(value), (types.ModuleType, type)):
-            pending += map(vars(value).get, names)
-        values[id(value)] = value
-    return list(values.values())
+        if id(value) in seen or not issubclass(type(value), (types.ModuleType, type)):
+            continue
+        seen.add(id(value))
+        present = names & vars(value).keys()
+        pending += (meanings := [vars(value)[name] for name in present])
+        if issubclass(type(value), type):
+            others += meanings
+        else:
+            bindings += [Binding(vars(value), name) for name in present]
+    return bindings, others
 
 
 def _functions_in(values: Iterable[Any]) -> Iterator[types.FunctionType]:
-    """Yield the user's functions among some values, also those behind decorators."""
+    """Yield the user's functions among some values, also those behind decorators and in tables."""
     for value in values:
         kind = type(value)  # isinstance() would run the code of a lazy proxy
         if kind is property:
             yield from _functions_in([value.fget, value.fset])
+        elif kind in (dict, list, tuple) and len(value) <= _TABLE_ITEMS_MAX:
+            yield from _functions_in(filter(callable, list(value.values() if kind is dict else value)))
         elif kind in (functools.cached_property, functools.partial):
             yield from _functions_in([value.func])
         elif kind in (types.FunctionType, staticmethod, classmethod):

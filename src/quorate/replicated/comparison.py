@@ -50,16 +50,22 @@ class Difference(NamedTuple):
 
     kind: Kind
     text: str
+    keeps_data: bool = False  # the copy has the same data in another form, which is what an annotation may ask for
 
 
-def differences(path: str, original: Any, copy: Any, *, sharing: bool = False) -> Iterator[Difference]:
-    """Yield how a copy differs. With ``sharing``, both must also have the same objects in several places."""
-    return _Walk(sharing=sharing, fields_only=False).run(_Column(path, [original], [copy], _CORRECT_ANNOTATION))
+def differences(
+    path: str, original: Any, copy: Any, may_use: Callable[[str], bool], *, sharing: bool = False
+) -> Iterator[Difference]:
+    """Yield how a copy differs. With ``sharing``, both must also have the same objects in several places.
+
+    ``may_use(name)`` says whether commands use an attribute that is not a field.
+    """
+    return _Walk(may_use, sharing=sharing).run(_Column(path, [original], [copy], _CORRECT_ANNOTATION))
 
 
 def is_equal(left: Any, right: Any) -> bool:
     """Return whether two values differ at most in types, in the order of keys, and in what is not a field."""
-    found = _Walk(sharing=False, fields_only=True).run(_Column("", [left], [right], ""))
+    found = _Walk(None, sharing=False).run(_Column("", [left], [right], ""))
     return all(difference.kind is not Kind.VALUE for difference in found)
 
 
@@ -105,8 +111,10 @@ class _Column(NamedTuple):
 
 @final
 class _Walk:
-    def __init__(self, *, sharing: bool, fields_only: bool) -> None:
-        self._fields_only = fields_only
+    """Without ``may_use``, it compares only fields."""
+
+    def __init__(self, may_use: Callable[[str], bool] | None, *, sharing: bool) -> None:
+        self._may_use = may_use
         self._sharing = sharing
         self._pending: deque[_Column] = deque()
         self._left_ids: set[int] = set()  # of the mutable objects
@@ -137,12 +145,13 @@ class _Walk:
                 yield column.changed()
                 return
             if is_container and right is dict:
-                yield Difference(Kind.VALUE, f"{change}; use a dict")
+                yield Difference(Kind.VALUE, f"{change}; use a dict", keeps_data=True)
+            elif not is_container and not all(map(_equals, column.lefts, column.rights)):
+                keeps_data = all(map(_is_conversion, column.lefts, column.rights))
+                yield Difference(Kind.VALUE, f"{change}; {column.advice}", keeps_data)
                 return
-            if not is_container and not all(map(_equals, column.lefts, column.rights)):
-                yield Difference(Kind.VALUE, f"{change}; {column.advice}")
-                return
-            yield Difference(Kind.TYPE, f"{change}; use the annotated type, or correct the annotation")
+            else:
+                yield Difference(Kind.TYPE, f"{change}; use the annotated type, or correct the annotation")
         is_opaque = left.__eq__ is object.__eq__ or callable(column.lefts[0])  # type: ignore[comparison-overlap]
         if not (is_container or is_record(left) or is_opaque or left is bytearray):
             with contextlib.suppress(TypeError, ValueError):  # an array of NumPy, for example, has no truth value
@@ -205,14 +214,25 @@ class _Walk:
     def _compare_attributes(self, column: _Column, cls: type) -> None:
         fields = fields_of(cls)
         instances = chain(column.lefts, column.rights if type(column.rights[0]) is cls else ())
-        for name in fields if self._fields_only else attributes_of(cls, instances):
+        names = fields if self._may_use is None else attributes_of(cls, instances)
+        unused = self._unused(column.lefts, set(names).difference(fields))
+        for name in names:
             owners = column
             if isinstance(getattr(cls, name, None), functools.cached_property):  # reading it would change the original
                 owners = column.select([name in vars(value) for value in column.lefts])
+            if name in unused:
+                owners = owners.select([_is_plain_attribute(value, name) for value in owners.lefts])
             part = owners.part(f".{name}", lambda value: getattr(value, name, dataclasses.MISSING))  # noqa: B023
             if name not in fields:  # so __post_init__ or a cached_property has to rebuild it
                 part = part._replace(advice=f"the attribute {name} would be lost; make it a field of {cls.__name__}")
             self._pending.append(part)
+
+    def _unused(self, owners: list[Any], names: set[str]) -> set[str]:
+        """Return the attributes that no command uses. A command that calls a stored function may use them all."""
+        used = set(filter(self._may_use, names))
+        if any(callable(getattr(owner, "__dict__", {}).get(name)) for name in used for owner in owners):
+            return set()
+        return names - used
 
     def _compare_opaque(self, column: _Column, cls: type) -> Iterator[Difference]:
         if cls.__module__.partition(".")[0] in _RESOURCES:
@@ -233,6 +253,29 @@ def _equals(left: Any, right: Any) -> bool:
     return bool(left == right or (left != left and right != right))
 
 
+def _is_conversion(original: Any, copy: Any) -> bool:
+    """Return whether plain data has become the annotated type, as a str becomes a UUID, or a dict a dataclass."""
+    if type(original) in SCALARS:
+        return type(copy) not in SCALARS
+    if isinstance(original, dict):
+        return original.keys() <= set(getattr(copy, "__struct_encode_fields__", None) or fields_of(type(copy)))
+    collections = (list, tuple, set, frozenset)
+    if not (isinstance(original, collections) and isinstance(copy, collections)):
+        return False
+    with contextlib.suppress(TypeError):  # the items cannot be hashed
+        return set(original) == set(copy)
+    return False
+
+
+def _is_plain_attribute(owner: Any, name: str) -> bool:
+    """Return whether an attribute is assigned data, which is compared even if no command is known to use it."""
+    if isinstance(getattr(type(owner), name, None), (functools.cached_property, types.MemberDescriptorType)):
+        return False
+    value = getattr(owner, name, None)
+    equals: object = type(value).__eq__
+    return value is None or not (callable(value) or equals is object.__eq__)
+
+
 def _compare_values(column: _Column) -> Iterator[Difference]:
     if is_exact(column.lefts, column.rights, {}):
         return
@@ -240,7 +283,7 @@ def _compare_values(column: _Column) -> Iterator[Difference]:
         yield column.changed()
     elif isinstance(column.lefts[0], datetime):
         if not column.agrees_in(datetime.tzname):
-            yield Difference(Kind.VALUE, f"decoding changes the time zone of {column.path}; use UTC")
+            yield Difference(Kind.VALUE, f"decoding changes the time zone of {column.path}; use UTC", keeps_data=True)
         elif not column.agrees_in(lambda moment: moment.fold):
             yield Difference(Kind.TYPE, f"decoding drops the fold of {column.path}; use UTC")
 

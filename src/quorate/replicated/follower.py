@@ -183,6 +183,7 @@ class Follower:
         refuse_nested(self._gate)
         yield from self.close()
         yield from self.storage.delete()
+        yield from self._snapshots.hold_note.remove()
 
     def close(self) -> Flow[None]:
         """End the replica. It first finishes its snapshot, or programs that run briefly would never trim the log."""
@@ -321,7 +322,9 @@ class Follower:
                 waiter.set(None)
         for listener in self.listeners.copy():
             listener()
-        if not self.machine.lacks_values:  # its claim would only hold up the replicas that have them
+        if reason := self.machine.lacks_values:  # its claim would only hold up the replicas that have them
+            self._snapshots.report_if_due(self.position, reason)
+        else:
             self._snapshots.write_if_due(self.position)
 
     def _change(self, function: Callable[..., None], *arguments: Any) -> Flow[None]:

@@ -149,9 +149,9 @@ class Machine:
         return ""
 
     @property
-    def lacks_values(self) -> bool:
-        """Whether the log has values that this code could not put into a snapshot."""
-        return False
+    def lacks_values(self) -> str:
+        """Why this code could not put all values of the log into a snapshot. Empty if it can."""
+        return ""
 
     def mistakes(self) -> list[str]:
         """Return the likely mistakes in the class, before any command has run."""

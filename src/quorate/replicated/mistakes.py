@@ -8,7 +8,7 @@ import itertools
 import random
 import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from quorate.errors import InvalidArgument
@@ -16,6 +16,7 @@ from quorate.replicated.bytecode import assigned_attributes, package_of, popped_
 from quorate.replicated.codec import SCALARS, fields_of, is_record
 from quorate.replicated.comparison import attributes_of
 from quorate.replicated.machine import commands_of
+from quorate.replicated.usage import Usage
 
 __all__ = ["check_class_attributes", "mistakes_in", "remember_class_attributes"]
 
@@ -35,7 +36,7 @@ def mistakes_in(classes: list[type], state: Any) -> Iterator[str]:
             if not is_meant and (isinstance(value, _MUTABLE) or name in assigned):
                 yield (
                     f"{cls.__name__}.{name} is not a field, so snapshots cannot store it; declare it with an "
-                    "annotation in a dataclass or Struct, or as a ClassVar if it never changes"
+                    "annotation in a dataclass or Struct, or as a ClassVar if it is a constant or a cache"
                 )
     cls = type(state)
     sets = [name for name in fields_of(cls) if isinstance(getattr(state, name, None), set)]
@@ -54,14 +55,24 @@ def remember_class_attributes(classes: list[type]) -> None:
             _first_seen[cls] = _digests_of(cls)
 
 
-def check_class_attributes(classes: list[type]) -> None:
-    """Raise InvalidArgument if an attribute of a class has changed, because no snapshot would contain the change."""
+def check_class_attributes(classes: list[type], usage: Usage) -> list[str]:
+    """Raise InvalidArgument if commands may have changed an attribute of a class, because no snapshot would contain it.
+
+    A dict that is declared as a ClassVar and used like a cache may be lost. Return a warning for each of those.
+    """
+    warnings = []
     for cls in filter(is_record, classes):
-        for name, _ in sorted(_digests_of(cls).items() ^ _first_seen[cls].items()):
-            raise InvalidArgument(
-                f"the class attribute {cls.__name__}.{name} has changed, and would be lost; make it a field with an "
-                "annotation, or move it out of the class"
-            )
+        for name in sorted({name for name, _ in _digests_of(cls).items() ^ _first_seen[cls].items()}):
+            value = getattr(cls, name, None)
+            if not usage.may_change(name, is_immutable=type(value) in SCALARS):
+                continue
+            if not (isinstance(value, Mapping) and _is_class_variable(cls, name) and usage.treats_as_cache(name)):
+                raise InvalidArgument(
+                    f"the class attribute {cls.__name__}.{name} has changed, and would be lost; make it a field with "
+                    "an annotation, or move it out of the class"
+                )
+            warnings.append(f"{cls.__name__}.{name} is taken for a cache, and not stored; keep data in fields")
+    return warnings
 
 
 def _is_class_variable(cls: type, name: str) -> bool:

@@ -9,6 +9,7 @@ writer is replaced, and a slow one gets twice the time with each attempt.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import time
@@ -18,11 +19,12 @@ from typing import Final, final
 from quorate.backends.reply import Reply
 from quorate.client.flow import Flow, Pause
 from quorate.engine.slot import Slot
-from quorate.errors import AccessDenied, QuorateError, Rejected
+from quorate.errors import AccessDenied, InvalidArgument, LimitExceeded, QuorateError, Rejected
 from quorate.mapping.spawner import Spawner
 from quorate.recipes.names import new_token
 from quorate.replicated import records
 from quorate.replicated.audit import Adopt, Audit
+from quorate.replicated.holds import HoldNote
 from quorate.replicated.machine import Machine
 from quorate.replicated.records import Claim, Position, Record, Snapshot
 from quorate.replicated.storage import Page, Storage, checksum_of
@@ -46,6 +48,7 @@ class Snapshots:
     """One replica's part in the snapshots of its object. ``log_bytes`` is the least log between two of them."""
 
     def __init__(self, storage: Storage, spawner: Spawner, log_bytes: int, adopt: Adopt) -> None:
+        self.hold_note: Final = HoldNote(storage.context, storage.name.home, storage.timeout)
         self._storage = storage
         self._adopt = adopt
         self._spawner = spawner
@@ -66,7 +69,7 @@ class Snapshots:
         self._next_audit: Audit | None = None  # from another replica's claim until its snapshot
         self._running_audit: Audit | None = None
         self._own_claim = b""
-        self._captured: Reply[tuple[Snapshot, bytes] | None] = Reply()  # the state at that claim
+        self._captured: Reply[tuple[Snapshot, bytes] | str | None] = Reply()  # the state at that claim, or an error
         self._stop_writing: Callable[[], None] = lambda: None
 
     @property
@@ -83,6 +86,12 @@ class Snapshots:
         """Try to write the next snapshot if the log is long enough, and this replica's state is not in doubt."""
         if position.log_bytes >= self._due_at and self._may_compare:
             self._start_writing(position.log_bytes)
+
+    def report_if_due(self, position: Position, reason: str) -> None:
+        """Say why this replica cannot write the next snapshot, if the log is long enough for one."""
+        if position.log_bytes >= self._due_at and self._may_write.take():
+            self._due_at = position.log_bytes + self._interval()
+            self._stop_writing = self._start(self.hold_note.write(reason), self._may_write, "write")
 
     def take_over(self, position: Position) -> None:
         """Begin the work that an earlier writer has left. For a replica that is being opened, and waits for it.
@@ -124,10 +133,11 @@ class Snapshots:
                 captured.set((snapshot, data))
             elif machine.code:
                 self._next_audit = Audit(position, machine)
-        except Exception:
+        except Exception as error:
             _log.exception(
                 "cannot take a snapshot of %s, so its log keeps growing; correct its class", self._storage.name
             )
+            captured.set(str(error) if isinstance(error, InvalidArgument) else f"encoding the state raised {error!r}")
         captured.set(None)
 
     def on_snapshot(self, snapshot: Snapshot) -> None:
@@ -183,9 +193,17 @@ class Snapshots:
             return
         captured = yield self._captured.within(CAPTURE_SECONDS)
         self._captured = Reply()  # so that the encoded state is freed with this flow
-        if captured is not None:
-            yield from self._storage.write_snapshot(self._own_claim, *captured)
+        if isinstance(captured, str):
+            yield from self.hold_note.write(captured)
+        elif captured is not None:
+            try:
+                yield from self._storage.write_snapshot(self._own_claim, *captured)
+            except LimitExceeded as error:
+                with contextlib.suppress(LimitExceeded):
+                    yield from self.hold_note.write(f"the store has no room for {len(captured[1]):,} bytes: {error}")
+                raise
             yield from self._storage.trim()
+            yield from self.hold_note.remove()
 
     def _compare(self, audit: Audit, snapshot: Snapshot) -> Flow[None]:
         try:

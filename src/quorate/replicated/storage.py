@@ -13,7 +13,7 @@ import xxhash
 from quorate.client.flow import Flow
 from quorate.client.keys import Key, prefix_end
 from quorate.client.outcomes import checked
-from quorate.errors import LimitExceeded, QuorateError, Rejected, ReplicaStopped, Unsupported
+from quorate.errors import LimitExceeded, QuorateError, Rejected, ReplicaStopped, Unsupported, never_supported
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.names import Name, new_token
 from quorate.replicated import records
@@ -60,7 +60,7 @@ class Storage:
         self.name: Final = Name(context, "replicated", name)
         self.backend: Final = context.backend
         self.timeout: Final = timeout
-        self._context = context
+        self.context: Final = context
         self._home = self.name.home
         self._live = self.name.span(LIVE)
         self._identity = b""  # the value of OBJECT
@@ -75,7 +75,7 @@ class Storage:
     def open(self, encoding: str) -> Flow[None]:
         """Find the object, or create it."""
         if self.backend.capabilities.watch != "every":
-            raise Unsupported(
+            raise never_supported(
                 f"replicated objects need watches that report every change, which {self.backend.capabilities.service} "
                 "does not have; use Quorate's nodes, PostgreSQL or etcd"
             )
@@ -252,7 +252,7 @@ class Storage:
     def _put_if(self, conditions: list[bytes], key: bytes, value: bytes) -> Flow[bool]:
         """Write a key of a snapshot. This may use the reserve of a full store, because it lets the log be trimmed."""
         then = [self._put(key, value)]
-        return (yield from self._context.transact(conditions, then, [], self.timeout, reserve=True)).succeeded
+        return (yield from self.context.transact(conditions, then, [], self.timeout, reserve=True)).succeeded
 
     def _put(self, key: bytes, value: bytes) -> bytes:
         return commands.do_put(self._home + key, value)

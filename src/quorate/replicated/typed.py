@@ -9,6 +9,7 @@ import logging
 import operator
 import re
 import typing
+from datetime import datetime
 from typing import Any, Final, final
 
 import xxhash
@@ -21,6 +22,7 @@ from quorate.replicated.comparison import Kind, attributes_of, differences, diff
 from quorate.replicated.machine import NEEDS_MSGSPEC, Failure, Machine, Verdict, commands_of, failure_of, without_guard
 from quorate.replicated.mistakes import check_class_attributes, mistakes_in, remember_class_attributes
 from quorate.replicated.unknown import Survey, UnknownValues, split
+from quorate.replicated.usage import Usage
 
 try:
     import msgspec
@@ -32,6 +34,8 @@ __all__ = ["TypedMachine"]
 
 _AND_UNKNOWN: Final = "+"
 _IMMUTABLE: Final = SCALARS | {Failure}
+_FLAT: Final = SCALARS | {datetime}
+"""The types of which an equal copy has lost nothing."""
 
 _log = logging.getLogger("quorate.replicated")
 
@@ -58,19 +62,31 @@ class _Command:
         self.classes = classes_in(annotation for _, annotation, _ in fields)
         self.paths = [f"{cls.__name__}.{name}({parameter.name})" for parameter in parameters]
         self._unreported = dict(enumerate(self.paths))
+        self._logged: set[int] = set()  # the places of parameters
 
-    def report_changes(self, passed: tuple[Any, ...], decoded: tuple[Any, ...], records: dict[type, Any]) -> None:
-        """Warn of arguments that arrive changed, once for each parameter. Existing programs may rely on the change."""
+    def report_changes(
+        self, passed: tuple[Any, ...], decoded: tuple[Any, ...], records: dict[type, Any], usage: Usage
+    ) -> None:
+        """Warn of arguments that lose something, once for each parameter. Existing programs may rely on the loss.
+
+        A change of the form alone, as from 5 to 5.0, is only logged, because a program may turn warnings into errors.
+        """
         for place, path in self._unreported.copy().items():
-            if is_exact(passed[place], decoded[place], records):
+            original, arrived = passed[place], decoded[place]
+            if is_exact(original, arrived, records):
                 continue
-            for difference in differences(path, passed[place], decoded[place]):
-                if difference.kind is Kind.VALUE and has_deque(passed[place]):  # so no such program exists
-                    raise InvalidArgument(f"an argument would not arrive as it was passed: {difference.text}")
-                if difference.kind is not Kind.UNKNOWN:
+            if place in self._logged and type(original) in _FLAT and original == arrived:
+                continue
+            for difference in differences(path, original, arrived, usage.may_use):
+                if difference.kind is Kind.VALUE and not difference.keeps_data:
+                    if has_deque(original):  # so no such program exists
+                        raise InvalidArgument(f"an argument would not arrive as it was passed: {difference.text}")
                     warn_caller(f"an argument does not arrive as it was passed: {difference.text}")
                     self._unreported.pop(place, None)
                     break
+                if difference.kind is not Kind.UNKNOWN and place not in self._logged:
+                    self._logged.add(place)
+                    _log.info("an argument arrives in another form: %s", difference.text)
 
     def bind(self, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[Any, ...]:
         """Return the values of all parameters. Defaults are stored too, because later code may have others."""
@@ -139,6 +155,7 @@ class TypedMachine(Machine):
         stored_names = [getattr(one, "__struct_encode_fields__", fields_of(one)) for one in self._state_classes]
         self._shape = xxhash.xxh3_64_hexdigest(encode(stored_names))
         self._unknown = UnknownValues(self._classes)
+        self._usage = Usage(cls, self._classes)
         self._reported: set[str] = set()
         remember_class_attributes(self._state_classes)
 
@@ -147,11 +164,11 @@ class TypedMachine(Machine):
         return self._shape + _AND_UNKNOWN if self._unknown else self._shape
 
     @property
-    def lacks_values(self) -> bool:
-        return bool(self._unknown.obstacle)
+    def lacks_values(self) -> str:
+        return self._unknown.obstacle
 
     def mistakes(self) -> list[str]:
-        changes = differences(self._class_name, type(self.state)(), self.state, sharing=True)
+        changes = differences(self._class_name, type(self.state)(), self.state, self._usage.may_use, sharing=True)
         texts: list[str] = []
         try:
             texts += mistakes_in(self._state_classes, self.state)
@@ -178,7 +195,7 @@ class TypedMachine(Machine):
         except CODEC_ERRORS as error:
             raise InvalidArgument(f"invalid arguments for {command.name}{command.signature}: {error}") from None
         if not is_exact(arguments, decoded, self._records):
-            command.report_changes(arguments, decoded, self._records)
+            command.report_changes(arguments, decoded, self._records, self._usage)
         return data, command.since
 
     def check(self, command: bytes) -> int:
@@ -199,8 +216,9 @@ class TypedMachine(Machine):
             for path, value, data in zip(known.paths, astuple(array), split(command)[1:], strict=False):
                 survey.visit(path, value, data)
             self._unknown.add(survey)
-        self._unknown.commands.add(known.name)
         try:
+            if self._unknown:
+                return self._unknown.run(known.name, known.call_with_keywords, self.state, astuple(array))
             if known.keywords:
                 return known.call_with_keywords(self.state, astuple(array))
             return known.method(self.state, *astuple(array))
@@ -220,10 +238,13 @@ class TypedMachine(Machine):
     def check_snapshot(self, data: bytes) -> None:
         if self._unknown.obstacle:
             raise InvalidArgument(self._unknown.obstacle)
-        check_class_attributes(self._state_classes)
-        for kind, text in differences(self._class_name, self.state, self._decode_state(data), sharing=True):
-            if kind is Kind.VALUE:
-                raise InvalidArgument(text)
+        warnings = check_class_attributes(self._state_classes, self._usage)
+        decoded = self._decode_state(data)
+        for difference in differences(self._class_name, self.state, decoded, self._usage.may_use, sharing=True):
+            if difference.kind is Kind.VALUE:
+                raise InvalidArgument(difference.text)
+            warnings.append(difference.text)
+        for text in warnings:
             if text not in self._reported:
                 self._reported.add(text)
                 _log.warning("a replica that loads a snapshot may behave differently: %s", text)

@@ -4,8 +4,9 @@ A replica cannot tell a field that newer code has added from one that its own co
 snapshots would protect the first, but let the log grow for the second. So, as in Protocol Buffers, an unknown value
 stays with the object that it was decoded with, its *carrier*. It ends with that object, or at the next upgrade.
 
-A copy of a carrier lacks the value, although code that knows the field would have copied it. If that may have happened,
-only the log still has the value, and this replica leaves snapshots to other code.
+Code that knows the field would copy it with its object. So a copy from ``dataclasses.replace`` and its like becomes a
+carrier too. Other copies, such as ``{**row}``, cannot be observed. If a command may have made one, only the log still
+has the value, and this replica leaves snapshots to other code.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ import contextlib
 import functools
 import logging
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, product
 from typing import Any, Final, NamedTuple, final
 
-from quorate.replicated.bytecode import may_copy
+from quorate.replicated.bytecode import Binding, copiers_of, may_copy_otherwise
 from quorate.replicated.codec import CODEC_ERRORS, SCALARS, decoder_of, encode, fields_of, is_record
+from quorate.replicated.copies import watching_copies
 from quorate.replicated.machine import NEEDS_MSGSPEC
 
 try:
@@ -195,9 +197,10 @@ class UnknownValues:
 
     def __init__(self, classes: list[type]) -> None:
         self.obstacle = ""  # why a snapshot of this state would destroy values
-        self.commands: Final[set[str]] = set()  # applied since the last snapshot, and since the first carrier came
+        self._commands: set[str] = set()  # applied since the last snapshot, and since the first carrier came
         self._classes = classes
         self._carriers: dict[int, _Carrier] = {}
+        self._copiers: dict[str, list[Binding]] = {}  # by the name of the command
         self._reported: set[str] = set()
 
     def __bool__(self) -> bool:
@@ -206,7 +209,7 @@ class UnknownValues:
     def add(self, survey: Survey) -> None:
         """Keep the values that a survey has found, and report each field once."""
         if not self._carriers:
-            self.commands.clear()
+            self._commands.clear()
         self._carriers.update(survey.carriers)
         for path in sorted(survey.unknown - self._reported):
             self._reported.add(path)
@@ -219,6 +222,20 @@ class UnknownValues:
         for path in survey.stranded:
             self._obstruct(f"this code cannot keep the unknown fields in {path}")
 
+    def run(self, command: str, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Run a command while there are carriers, and let their values follow the copies that it makes."""
+        self._commands.add(command)
+        if command not in self._copiers:
+            self._copiers[command] = copiers_of(command, self._classes)
+        if not self._copiers[command]:
+            return function(*arguments)
+        with watching_copies(self._copiers[command], self._on_copy):
+            return function(*arguments)
+
+    def _on_copy(self, original: int, copy: Any) -> None:
+        if (carrier := self._carriers.get(original)) is not None and type(copy) is type(carrier.value):
+            self._carriers[id(copy)] = _Carrier(copy, carrier.parts)
+
     def clear(self) -> None:
         """Drop all values."""
         self.obstacle, self._carriers = "", {}
@@ -230,10 +247,10 @@ class UnknownValues:
         encoder = _Encoder(self._carriers, is_deep=self._carriers.keys() != {id(state)})
         data = encoder.encode(state)
         suspects = {type(carrier.value) for carrier in self._carriers.values()} & encoder.bare_classes
-        for name, cls in product(sorted(self.commands), suspects):
-            if may_copy(name, self._classes, cls):
+        for name, cls in product(sorted(self._commands), suspects):
+            if may_copy_otherwise(name, self._classes, cls):
                 self._obstruct(f"the command {name} may have copied {cls.__name__} values without their unknown fields")
-        self.commands.clear()
+        self._commands.clear()
         self._carriers = encoder.carriers
         return data
 

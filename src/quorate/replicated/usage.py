@@ -1,0 +1,87 @@
+"""Tells the data of commands from that of a process, among the attributes that snapshots do not store.
+
+A class may keep a random generator or a cache for its readers. Each process has its own, and a snapshot loses nothing
+without it. But what commands keep in such an attribute exists only in the log.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from typing import Final, final
+
+from quorate.replicated.bytecode import CONSTRUCTORS, Body, bodies_from, classes_near, special_methods
+from quorate.replicated.machine import commands_of
+
+__all__ = ["Usage"]
+
+_LOADS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR"})
+_READS_ANY_NAME: Final = frozenset({"getattr", "attrgetter", "methodcaller"})
+_TAKES_NAMES_AS_TEXT: Final = frozenset({"setattr", "__setattr__", "vars", "__dict__"})
+_REMOVES: Final = frozenset({"pop", "DELETE_SUBSCR"})
+_TESTS_FOR_NONE: Final = frozenset({"IS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT_NONE"})
+
+
+@final
+class Usage:
+    """What the commands of ``cls`` may do with attributes. ``classes`` are those of its fields and parameters."""
+
+    def __init__(self, cls: type, classes: list[type]) -> None:
+        self._class = cls
+        self._classes = classes
+
+    @functools.cached_property
+    def _bodies(self) -> list[Body]:
+        """The code that commands may run, except constructors, which also run when a snapshot is loaded."""
+        classes = classes_near(self._classes)
+        return list(bodies_from({*commands_of(self._class), *special_methods(classes) - CONSTRUCTORS}, classes))
+
+    @functools.cached_property
+    def _bodies_with_constructors(self) -> list[Body]:
+        """The same, with the constructors of all objects that a command may create."""
+        classes = [cls for cls in classes_near(self._classes) if cls not in self._class.__mro__]
+        return [*self._bodies, *bodies_from(CONSTRUCTORS, classes)]
+
+    def may_use(self, name: str) -> bool:
+        """Return whether a command may read or write an attribute of an instance. Deleting it does not count."""
+        return any(_may_load(body, name) or _may_store(body, name) for body in self._bodies)
+
+    def may_change(self, name: str, *, is_immutable: bool) -> bool:
+        """Return whether a command may change an attribute of a class."""
+        bodies = self._bodies_with_constructors
+        return any(_may_store(body, name) or (not is_immutable and _may_load(body, name)) for body in bodies)
+
+    def treats_as_cache(self, name: str) -> bool:
+        """Return whether all code of commands that uses a dict either checks for a miss, or only evicts from it."""
+        bodies = [body for body in self._bodies_with_constructors if _may_load(body, name) or _may_store(body, name)]
+        return all(_treats_as_cache(body, name) for body in bodies)
+
+
+def _may_load(body: Body, name: str) -> bool:
+    if body.words & _READS_ANY_NAME or _names_as_text(body, name):
+        return True
+    return any(step.opname in _LOADS and step.argval == name for step in body.steps)
+
+
+def _may_store(body: Body, name: str) -> bool:
+    return _names_as_text(body, name) or any(step.opname == "STORE_ATTR" and step.argval == name for step in body.steps)
+
+
+def _names_as_text(body: Body, name: str) -> bool:
+    if not body.words & _TAKES_NAMES_AS_TEXT or body.words & _REMOVES:  # that is how a cached_property is reset
+        return False
+    return any(step.opname == "LOAD_CONST" and step.argval == name for step in body.steps)
+
+
+def _treats_as_cache(body: Body, name: str) -> bool:
+    """Judge by what follows each mention of the attribute: the name of a method, or else of an instruction."""
+    if body.words & _READS_ANY_NAME or _may_store(body, name):
+        return False
+    uses = {
+        second.argval if second.opname in _LOADS else second.opname
+        for first, second in itertools.pairwise(body.steps)
+        if first.opname in _LOADS and first.argval == name
+    }
+    tests_for_none = any(word.replace("_FORWARD", "") in _TESTS_FOR_NONE for word in body.words)
+    checks_for_miss = "CONTAINS_OP" in uses or "KeyError" in body.words or ("get" in uses and tests_for_none)
+    return checks_for_miss or uses <= {"clear", "pop"}
