@@ -7,6 +7,7 @@
 - :func:`explore`: a test of your workflows, repeated with each fault at each step. It needs msgspec.
 - :class:`ProcessCluster`: real nodes, one process each, to kill, pause and start again.
 - :class:`SimCluster`: the Raft core in simulated time, driven by one seed, with your state machine.
+- :class:`MixedReplicas`: the old and the new code of a replicated class on one log. It needs msgspec.
 - :class:`History` and :func:`check`: record what clients saw, and judge it.
 - :class:`FlowRig`: recipes on a real store, one step at a time, with an interruption at any wait.
 - :class:`PostgresServer` and :class:`PgBouncer`: real servers for apps that keep their state in PostgreSQL.
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
     from quorate.testing.history import NEVER, History, Operation
     from quorate.testing.inline import run_inline as run_inline
     from quorate.testing.linearizability import MUTEX, REGISTER, Model, Verdict, check
+    from quorate.testing.mixed_replicas import MixedReplicas as MixedReplicas
     from quorate.testing.postgres import PgBouncer, PostgresServer
     from quorate.testing.processes import ProcessCluster
     from quorate.testing.simulation.cluster import SimCluster
@@ -93,6 +95,7 @@ _NEED_MSGSPEC = {
     "ExplorationFailed": "findings",
     "Finding": "findings",
     "ManualClock": "apps",
+    "MixedReplicas": "mixed_replicas",
     "StateStoreSuite": "stores",
     "SyncRig": "sync_apps",
     "capture": "capturing",
