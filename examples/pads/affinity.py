@@ -12,27 +12,60 @@ A connection cannot follow its key to another process. It is closed instead, and
 import asyncio
 import contextvars
 import logging
+import traceback
 import uuid
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import AsyncExitStack, aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
+from contextlib import aclosing, suppress
 from typing import Any, cast
 
 import anyio
-from anyio.streams.memory import MemoryObjectSendStream
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 import quorate
 import quorate.app as q
 
 BUFFERED_MESSAGES = 16  # for each connection and direction; beyond that, the sender waits
+CHUNK_BYTES = 1 << 20  # a larger body of a response travels in parts
 HEARTBEAT_SECONDS = 5.0  # keeps the stream of a quiet connection from timing out
 TIMEOUT_SECONDS = 30.0
 SERVICE_RESTART = 1012  # the close code that asks a client to connect again
 SCOPE_FIELDS = {"type", "asgi", "http_version", "method", "scheme", "client", "server", "headers", "subprotocols"}
 SCOPE_FIELDS |= {"path", "raw_path", "root_path", "query_string"}  # any other field may hold objects of one process
+EXTENSIONS = {"tls", "websocket.http.response", "http.response.trailers", "http.response.early_hint"}  # no files
 
 app = q.App("connections")
 log = logging.getLogger(__name__)
+
+
+class Disconnected(OSError):
+    """Raised by `send` once the client has left, or the key has moved."""
+
+
+class Connection:
+    """The `receive` and `send` of one handler."""
+
+    def __init__(self, scope: Scope) -> None:
+        self.inbox, self.incoming = anyio.create_memory_object_stream[Message](BUFFERED_MESSAGES)
+        self.outbox, self.outgoing = anyio.create_memory_object_stream[Message](BUFFERED_MESSAGES)
+        self.is_connected = True
+        self.disconnect: Message = {"type": f"{scope['type']}.disconnect"}
+        if scope["type"] == "websocket":
+            self.disconnect["code"] = SERVICE_RESTART
+        # Before version 2.4, an app may expect that its response can be sent, and that its background tasks then run.
+        version = tuple(map(int, scope.get("asgi", {}).get("spec_version", "2.0").split(".")))
+        self.always_raises = scope["type"] == "websocket" or version >= (2, 4)
+
+    async def receive(self) -> Message:
+        return await anext(self.incoming, dict(self.disconnect))
+
+    async def send(self, message: Message) -> None:
+        if self.is_connected:
+            with suppress(anyio.BrokenResourceError, anyio.ClosedResourceError):
+                for part in parts_of(plain(message)):
+                    await self.outbox.send(part)
+                return
+        if self.always_raises or message.get("more_body"):
+            raise Disconnected("the connection is closed")
 
 
 @app.sharded(slots=64, state="memory")
@@ -42,54 +75,62 @@ class Connections(q.Component[str]):
     inner: ASGIApp
 
     def __init__(self) -> None:
-        self.inboxes: dict[str, MemoryObjectSendStream[Message]] = {}
+        self.connections: dict[str, Connection] = {}
         self.handlers: set[asyncio.Task[None]] = set()
 
     @q.stream
     async def serve(self, id: str, scope: dict[str, Any]) -> AsyncIterator[dict[str, Any] | None]:
         """Yield None once `deliver` works, and then the app's messages, with None as a heartbeat."""
-        inbox, incoming = anyio.create_memory_object_stream[Message](BUFFERED_MESSAGES)
-        outbox, outgoing = anyio.create_memory_object_stream[Message](BUFFERED_MESSAGES)
-
-        async def receive() -> Message:
-            return await anext(incoming, {"type": f"{scope['type']}.disconnect", "code": SERVICE_RESTART})
-
-        async def send(message: Message) -> None:
-            with suppress(anyio.BrokenResourceError, anyio.ClosedResourceError):  # receive() reports the disconnect
-                await outbox.send(message)
+        connection = self.connections[id] = Connection(scope)
 
         async def handle() -> None:
-            with incoming, outbox:
-                await self.inner(scope, receive, send)
+            try:
+                with connection.incoming, connection.outbox, suppress(Disconnected):
+                    await self.inner(plain(scope), connection.receive, connection.send)
+            except Exception:
+                if id in self.connections:
+                    raise
+                log.exception("the handler of %r has failed after its connection had ended", scope["path"])
 
         # The handler outlives this stream, so that it sees an ordinary disconnect and can clean up.
         handler = contextvars.Context().run(asyncio.create_task, handle())
         self.handlers.add(handler)
         handler.add_done_callback(self.handlers.discard)
-        self.inboxes[id] = inbox
         try:
             message = None
             while True:
                 yield message
                 message = None
                 with anyio.move_on_after(HEARTBEAT_SECONDS):
-                    message = dict(await outgoing.receive())
+                    message = dict(await connection.outgoing.receive())
         except anyio.EndOfStream:
             await handler  # raises the app's exception
         finally:
-            self.inboxes.pop(id).close()
-            outgoing.close()
+            del self.connections[id]
+            connection.inbox.close()
+            connection.outgoing.close()
 
     @q.call
     async def deliver(self, id: str, message: dict[str, Any]) -> bool:
         """Return False if the inbox is full. Waiting for room here would hold up the key's other connections."""
+        if (connection := self.connections.get(id)) is None:
+            return True  # the connection has ended, and its stream reports why
+        if message["type"].endswith(".disconnect"):  # needs no room, because the handler may never receive
+            connection.disconnect, connection.is_connected = message, False
+            connection.inbox.close()
+            return True
         try:
-            self.inboxes[id].send_nowait(message)
+            with suppress(anyio.BrokenResourceError):  # the handler has returned
+                connection.inbox.send_nowait(message)
         except anyio.WouldBlock:
             return False
-        except (KeyError, anyio.BrokenResourceError):
-            pass  # the connection has ended, and its stream reports why
         return True
+
+    @q.call
+    async def stop_sending(self, id: str) -> None:
+        """Let `send` raise. The client has left, but its last messages are still to be delivered."""
+        if connection := self.connections.get(id):
+            connection.is_connected = False
 
     async def on_deactivate(self, reason: str, deadline: float) -> None:
         """Let the handlers save their state before the next owner loads it."""
@@ -97,7 +138,7 @@ class Connections(q.Component[str]):
 
 
 class Affinity:
-    """Wraps an app that supports ASGI's lifespan. `key` returns the key of a connection, or None to serve it here."""
+    """Wraps an ASGI app. `key` returns the key of a connection, or None to serve it here."""
 
     def __init__(self, inner: ASGIApp, key: Callable[[Scope], str | None]) -> None:
         self.inner = inner
@@ -106,7 +147,7 @@ class Affinity:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
             await self.run_worker(scope, receive, send)
-        elif (key := self.key(scope)) is None:
+        elif scope["type"] not in ("http", "websocket") or (key := self.key(scope)) is None:
             await self.inner(scope, receive, send)
         else:
             await forward(Connections.at(key, timeout=TIMEOUT_SECONDS), scope, receive, send)
@@ -115,27 +156,54 @@ class Affinity:
         """Own keys only between the inner app's startup and its shutdown."""
 
         async def inner(scope: Scope, receive: Receive, send: Send) -> None:
-            headers = [tuple(header) for header in scope["headers"]]  # tuples arrive as lists
-            await self.inner({**scope, "headers": headers, "state": dict(lifespan.get("state", {}))}, receive, send)
+            await self.inner({**scope, "state": dict(lifespan.get("state", {}))}, receive, send)
 
-        async def start_and_send(message: Message) -> None:
-            if message["type"] == "lifespan.startup.complete":
-                await worker.enter_async_context(app.run(provide={"inner": inner}))
-            await send(message)
+        inner_lifespan = Lifespan(self.inner, lifespan)
+        started = await inner_lifespan.ask(await receive())
+        if started["type"] == "lifespan.startup.failed":
+            await send(started)
+            return
+        phase, failure = "startup", None
+        try:
+            async with app.run(provide={"inner": inner}):
+                await send(started)
+                phase = "shutdown"
+                await receive()
+        except Exception:  # after an exception, the server would go on without a worker
+            failure = {"type": f"lifespan.{phase}.failed", "message": traceback.format_exc()}
+        stopped = await inner_lifespan.ask({"type": "lifespan.shutdown"})
+        await send(failure or stopped)
 
-        async def receive_and_stop() -> Message:
-            message = await receive()
-            if message["type"] == "lifespan.shutdown":
-                await worker.aclose()
-            return message
 
-        async with AsyncExitStack() as worker:
-            await self.inner(lifespan, receive_and_stop, start_and_send)
+class Lifespan:
+    """Passes the events of the lifespan to an app, which need not support them."""
+
+    def __init__(self, inner: ASGIApp, scope: Scope) -> None:
+        self.events: asyncio.Queue[Message] = asyncio.Queue()
+        self.answers: asyncio.Queue[Message | None] = asyncio.Queue()
+        self.task = asyncio.create_task(self.run(inner, scope))
+
+    async def run(self, inner: ASGIApp, scope: Scope) -> None:
+        try:
+            await inner(scope, self.events.get, self.answers.put)
+        except Exception as error:
+            log.warning("the app does not support ASGI's lifespan, or has failed in it: %r", error)
+        finally:
+            self.answers.put_nowait(None)
+
+    async def ask(self, event: Message) -> Message:
+        self.events.put_nowait(event)
+        answer = None if self.task.done() else await self.answers.get()
+        return answer or {"type": f"{event['type']}.complete"}
 
 
 async def forward(owner: Connections, scope: Scope, receive: Receive, send: Send) -> None:
     """Pass messages in both directions, until the client leaves, the app returns, or the key moves."""
     id, is_open, last_sent = uuid.uuid4().hex, asyncio.Event(), ""
+    forwarded = plain({name: scope[name] for name in SCOPE_FIELDS & scope.keys()})
+    forwarded["extensions"] = {
+        name: part for name, part in (scope.get("extensions") or {}).items() if name in EXTENSIONS
+    }
 
     async def to_owner() -> None:
         await is_open.wait()
@@ -148,14 +216,17 @@ async def forward(owner: Connections, scope: Scope, receive: Receive, send: Send
 
     async def to_client() -> None:
         nonlocal last_sent
-        stream = owner.serve(id, {name: scope[name] for name in SCOPE_FIELDS & scope.keys()})
-        async with aclosing(cast("AsyncGenerator[Any, None]", stream)):
+        has_left = False
+        async with aclosing(cast("AsyncGenerator[Any, None]", owner.serve(id, forwarded))) as stream:
             async for message in stream:
                 is_open.set()
-                if message:
+                if message and not has_left:
                     last_sent = message["type"]
-                    with suppress(OSError):  # the client has left, but its last messages are still to be delivered
-                        await send(message)
+                    try:
+                        await send(plain(message))
+                    except OSError:
+                        has_left = True
+                        await owner.stop_sending(id)
 
     tasks = [asyncio.create_task(to_owner()), asyncio.create_task(to_client())]
     try:
@@ -172,10 +243,30 @@ async def forward(owner: Connections, scope: Scope, receive: Receive, send: Send
 
 
 async def ask_to_reconnect(scope: Scope, send: Send, last_sent: str) -> None:
-    if scope["type"] == "websocket" and last_sent != "websocket.close":
+    """End a connection whose key has moved. The server breaks off a response that has begun."""
+    if scope["type"] == "websocket" and last_sent in ("", "websocket.accept", "websocket.send"):
         if not last_sent:
             await send({"type": "websocket.accept"})  # otherwise the client would get 403, and give up
         await send({"type": "websocket.close", "code": SERVICE_RESTART})
-    elif not last_sent:  # the server breaks off a response that has begun
+    elif last_sent in ("", "http.response.early_hint"):
         await send({"type": "http.response.start", "status": 502})
         await send({"type": "http.response.body"})
+
+
+def plain(message: Message) -> dict[str, Any]:
+    """Copy a message or a scope. ASGI allows any iterable in them, which may be used up or changed after the call."""
+    converters: dict[str, Callable[[Any], Any]] = {"client": tuple, "server": tuple, "body": bytes, "bytes": bytes}
+    converters |= {"subprotocols": list, "links": list, "headers": lambda headers: list(map(tuple, headers))}
+    return {
+        name: converters[name](value) if name in converters and value is not None else value
+        for name, value in message.items()
+    }
+
+
+def parts_of(message: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Split a large body."""
+    body = message.get("body") or b""
+    starts = range(0, len(body), CHUNK_BYTES)
+    for start in starts[:-1]:
+        yield {**message, "body": body[start : start + CHUNK_BYTES], "more_body": True}
+    yield {**message, "body": body[starts[-1] :]} if starts else message

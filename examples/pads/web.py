@@ -11,6 +11,7 @@ Files in the working directory take the place of a database.
 import asyncio
 import json
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from affinity import Affinity
@@ -19,7 +20,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route, WebSocketRoute
 from starlette.types import Scope
-from starlette.websockets import WebSocket
+from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
 
 class Pad:
@@ -38,9 +39,15 @@ class Pad:
     async def update_editors(self) -> None:
         async with self.sending:
             for editor in list(self.editors):
-                while (count := self.editors.get(editor, len(self.lines))) < len(self.lines):
-                    self.editors[editor] += 1
-                    await editor.send_text(self.lines[count])
+                with suppress(WebSocketDisconnect):  # that editor's own handler removes it
+                    await self.update(editor)
+
+    async def update(self, editor: WebSocket) -> None:
+        while editor.application_state is WebSocketState.CONNECTED:
+            if (count := self.editors.get(editor, len(self.lines))) == len(self.lines):
+                return
+            self.editors[editor] += 1
+            await editor.send_text(self.lines[count])
 
 
 pads: dict[str, Pad] = {}
@@ -53,8 +60,8 @@ async def edit(editor: WebSocket) -> None:
     pad.editors[editor] = 0
     try:
         await pad.update_editors()
-        async for line in editor.iter_text():
-            pad.append(line)
+        while (message := await editor.receive())["type"] == "websocket.receive":  # also after a send has failed
+            pad.append(message["text"])
             await pad.update_editors()
     finally:
         del pad.editors[editor]

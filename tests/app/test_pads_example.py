@@ -43,6 +43,27 @@ async def save_at_the_end(client):
 
 api.router.routes.insert(0, WebSocketRoute("/pads/1", save_at_the_end))
 """
+TICKER_APP = """
+import asyncio, pathlib
+from starlette.responses import Response
+from starlette.routing import WebSocketRoute
+from starlette.websockets import WebSocketDisconnect
+from web import api, application
+
+async def tick(client):
+    await client.accept()
+    try:
+        while True:
+            await client.send_text("tick")
+            await asyncio.sleep(0.01)
+    except WebSocketDisconnect:
+        pathlib.Path("left").touch()
+
+async def deny(client):
+    await client.send_denial_response(Response(status_code=401))
+
+api.router.routes[:0] = [WebSocketRoute("/pads/ticks", tick), WebSocketRoute("/pads/secret", deny)]
+"""
 
 
 class Site:
@@ -127,6 +148,20 @@ def test_editors_of_two_processes_share_a_pad_that_survives_a_kill(site):
     ben = site.connect(other)
     ben.send("back")
     assert read(ben, 41) == [*lines, "back"]
+
+
+def test_handlers_that_only_send_or_deny_work_as_without_the_middleware(site, tmp_path):
+    (tmp_path / "ticker.py").write_text(TICKER_APP, encoding="utf-8")
+    site.start(1, "ticker:application")
+    [server] = site.ports
+    with site.connect(server, "/pads/ticks") as client:
+        for _ in range(100):  # more than the handler's inbox takes
+            client.send("unread")
+        assert read(client, 1) == ["tick"]
+        client.close_socket()
+    until((tmp_path / "left").exists)
+    with pytest.raises(InvalidStatus, match="401"):
+        site.connect(server, "/pads/secret")
 
 
 @pytest.mark.slow
