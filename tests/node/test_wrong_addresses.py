@@ -58,7 +58,8 @@ def test_voter_that_the_majority_needs_gets_only_an_address_at_which_it_answers(
 
     assert cluster.move("c", unused).exit_code == 0  # the majority does without it already
     assert cluster.move("b", right.replace("127.0.0.1", "localhost")).exit_code == 0
-    assert cluster.move("b", moved := cluster.free_address(), "--force").exit_code == 0
+    moved = cluster.free_address()
+    assert cluster.move("b", moved, "--force").exit_code == 0
     cluster.stop("b")
     cluster.addresses["b"] = moved
     cluster.serve("b")
