@@ -461,7 +461,8 @@ class Manager:
         seconds = min(max(deadline - time.monotonic(), 0.1) / 2, ASK_SECONDS)
         places = [(member, address), *((voter, voter.address) for voter in voters)]
         with ThreadPoolExecutor(len(places), "quorate-members") as pool:
-            is_there, *answers = pool.map(lambda place: _answers_at(*place, self._secret, seconds), places)
+            asked = [pool.submit(_answers_at, node, place, self._secret, seconds) for node, place in places]
+        is_there, *answers = (question.result() for question in asked)
         # An address such as 127.0.0.1 may lead this process to the member, and the other voters elsewhere.
         if is_there and (not _is_for_one_host(address) or all(_is_for_one_host(voter.address) for voter in others)):
             return
