@@ -1,5 +1,6 @@
 """Holds up commits by stopping their synchronous standby, and watches them wait."""
 
+import asyncio
 import contextlib
 
 from polling import until
@@ -53,3 +54,36 @@ def hold_up(pair, url, writes):
         calls.append(ThreadCall(write))
         until(lambda: len(waiting(pair, url)) >= len(calls))
     return calls
+
+
+def waiters(pair):
+    """Return all server processes that wait for the standby."""
+    return set(pair.primary.sql("SELECT pid FROM pg_stat_activity WHERE wait_event = 'SyncRep'").split())
+
+
+async def next_waiter(pair, known=()):
+    """Return a server process that waits for the standby, and is not among the ``known`` ones."""
+    return (await asyncio.to_thread(until, lambda: waiters(pair).difference(known))).pop()
+
+
+async def interrupt(pair, process, cause="pg_cancel_backend"):
+    """End the wait of a server process, and return once PostgreSQL shows its commit."""
+    query = f"SELECT backend_xid, {cause}(pid) FROM pg_stat_activity WHERE pid = {process}"
+    transaction = (await asyncio.to_thread(pair.primary.sql, query)).partition("|")[0]
+    query = f"SELECT 1 FROM pg_stat_activity WHERE backend_xid::text = '{transaction}'"
+    await asyncio.to_thread(until, lambda: not pair.primary.sql(query))
+
+
+@contextlib.contextmanager
+def paused(standby):
+    standby.pause()
+    try:
+        yield
+    finally:
+        standby.resume()
+
+
+async def promote_paused(pair):
+    """Fail over to a paused standby. Killing it first loses the log that waits in its socket."""
+    await asyncio.to_thread(pair.standby.kill)
+    await asyncio.to_thread(pair.fail_over)

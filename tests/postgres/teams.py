@@ -223,3 +223,13 @@ async def open_team(name, fixture, *, has_tables=True):
         if has_tables:
             await team.create_tables()
         yield team
+
+
+@contextlib.asynccontextmanager
+async def open_team_on_pair(driver, pair):
+    """Yield a team whose pool follows a failover. Only the drivers without SQLAlchemy or Django take such a URL."""
+    url, _, schema = pair.with_both_hosts(pair.primary.limited_url()).partition("?schema=")
+    async with DRIVERS[driver](f"{url}?target_session_attrs=read-write", False) as team:
+        team.schema = schema
+        await team.create_tables()
+        yield team

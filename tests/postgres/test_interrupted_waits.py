@@ -125,6 +125,16 @@ def test_client_reads_while_its_writes_and_its_renewal_wait(synchronous, alone):
         assert all(call.result() for call in calls)
 
 
+def test_client_with_three_connections_reads_while_its_writes_and_its_renewal_wait(synchronous, alone):
+    with writers(f"{alone}&connections=3", 1) as [client], client.session(ttl=60) as second, client.session(ttl=5):
+        with stopped(synchronous.standby):
+            calls = hold_up(synchronous, alone, [partial(client.put, "k", b"")])
+            calls.append(ThreadCall(partial(client.put, "k", b"", session=second)))
+            until(lambda: not client.status()["connected"] or waiting(synchronous, alone, routine="quorate_kv_renew"))
+            assert [client.get("k", timeout=PATIENCE / 4) for _ in range(20)] == [None] * 20
+        assert all(call.result() for call in calls)
+
+
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
 @in_event_loop
 async def test_step_that_finds_the_mark_of_an_interrupted_commit_waits_for_the_standby(synchronous, driver):

@@ -169,8 +169,8 @@ async def test_rows_of_an_absent_component_are_not_read_whatever_the_statistics_
         )
         async with team.transaction() as transaction:
             await transaction.send(shop.database, shop.Account.at("anna").add, "x")
-        last_rows = await team._sql.run(table.last_rows(), team._sql.transaction())
-        earlier = table.count_rows(last_rows | {"Render": last_rows["Render"] - 1000})
+        last_rows = await team._sql.run(table.confirmed(table.last_rows()), team._sql.transaction())
+        earlier = table.confirmed(table.count_rows(last_rows | {"Render": last_rows["Render"] - 1000}))
         assert await team._sql.run(earlier, team._sql.transaction()) == 4001
         for statement in ("SELECT 1", "ANALYZE quorate_outbox"):
             await team.execute(statement)

@@ -7,6 +7,7 @@
     driver.py    imports asyncpg, or says how to get it, and connects; driver_internals.py has asyncpg's private names
     pool.py      connections: several hosts, idle ones, and a server's limit; needs asyncpg
     database.py  statements, time limits, and the meaning of each error; needs asyncpg
+    standby.py   waits until a synchronous standby has all that a reader has seen; needs asyncpg
     rights.py    the owner and the rights of new tables, and a warning of other roles that can read them
     copies.py    recognizes tables that were copied without their rows
     sql.py       pieces of SQL for the tables and routines of the service and the store

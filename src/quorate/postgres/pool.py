@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple, final
 from quorate._untraced import starts_no_trace
 from quorate.client.waiting import wait_for
 from quorate.postgres.driver import asyncpg, connect
+from quorate.postgres.sql import STANDBY_WARNING_SOURCE
 from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Pool", "PooledConnection"]
@@ -87,8 +88,7 @@ class PooledConnection:
         driver.add_log_listener(self._on_notice)
 
     def _on_notice(self, driver: Any, message: Any) -> None:
-        # Recognize the warning by its source, because it has no code of its own and its text is translated.
-        self.is_unconfirmed |= message.server_source_function == "SyncRepWaitForLSN"
+        self.is_unconfirmed |= message.server_source_function == STANDBY_WARNING_SOURCE
 
     def fileno(self) -> int:
         """Return the descriptor of the socket, or -1 if it is closed."""

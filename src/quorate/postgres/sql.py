@@ -11,11 +11,30 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["BY_INDEX", "CREATE_SCHEMA", "OTHER_OWNER", "OTHER_SERVER", "OTHER_VERSION", "exclusively", "has_table"]
+__all__ = [
+    "BY_INDEX", "COMMIT_OPTIONS", "CREATE_SCHEMA", "HAS_STANDBY", "LOG_NOTHING", "OTHER_OWNER", "OTHER_SERVER",
+    "OTHER_VERSION", "STANDBY_WARNING_SOURCE", "exclusively", "has_table",
+]  # fmt: skip
 
 OTHER_VERSION: Final = "QR001"
 OTHER_OWNER: Final = "QR002"
 OTHER_SERVER: Final = "QR003"
+
+STANDBY_WARNING_SOURCE: Final = "SyncRepWaitForLSN"
+"""The server's function that warns if a commit's wait for the standby was cut short.
+
+The warning has no code of its own, and its text is translated.
+"""
+HAS_STANDBY: Final = """(current_setting('synchronous_standby_names') <> ''
+    AND current_setting('synchronous_commit') <> 'local' AND current_setting('transaction_read_only') = 'off')"""
+"""The condition that this connection can write, and that its commits wait for a standby."""
+COMMIT_OPTIONS: Final = """
+    CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END,
+    CASE current_setting('client_min_messages') WHEN 'error' THEN set_config('client_min_messages', 'warning', true) END
+"""
+"""Columns of a SELECT that make the commit wait for the disk and the standby, and let the client get that warning."""
+LOG_NOTHING: Final = "pg_logical_emit_message(true, 'quorate', '')"
+"""Writes an empty message to the server's log, so that even a role that may change no table waits for the standby."""
 
 # IF NOT EXISTS would need the right to create schemas even if this one exists.
 CREATE_SCHEMA: Final = """

@@ -108,7 +108,7 @@ class Transaction(SqlConnection):
 
     def __init__(self, database, process):
         super().__init__(self)
-        self.id, self.settings = next(database.ids), {}
+        self.id, self.settings = next(database.ids), {"synchronous_standby_names": ""}
         self.began, self.committed_at = database.world.now, math.inf
         self.left_at = math.inf
         """When the process left the ``Pool.transaction()`` block of this transaction."""

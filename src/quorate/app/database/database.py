@@ -87,12 +87,13 @@ class Database:
         run's handle, whose ``result()`` also waits for the message to be delivered. Otherwise returns None.
 
         Raises InvalidArgument if the connection, the method or its arguments are invalid, LimitExceeded if the
-        arguments are too large, ConfigError if the table is missing, and the other errors of the driver.
+        arguments are too large, ConfigError if the table is missing, and the other errors of the driver. Without a
+        transaction, raises Indeterminate if a synchronous standby has not confirmed the row.
         """
         sql, message = self._prepare(connection, True, method, arguments, named)
         if (captured := self._capture(message)) is not None:
             return captured
-        with tables.explaining_missing_tables(self.name):
+        with tables.explaining_missing_tables(self.name), sql.confirming_autocommit():
             await sql.run(rows.insert(self._owner, message))
         return self._handle_if_start(message, method)
 
@@ -113,7 +114,7 @@ class Database:
         sql, message = self._prepare(connection, False, method, arguments, named)
         if (captured := self._capture(message)) is not None:
             return captured
-        with tables.explaining_missing_tables(self.name):
+        with tables.explaining_missing_tables(self.name), sql.confirming_autocommit():
             sql.run_sync(rows.insert(self._owner, message))
         return self._handle_if_start(message, method)
 

@@ -22,6 +22,7 @@ from concurrent.futures import Executor
 from typing import Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
 
 from quorate.app.database.breaker import watch
+from quorate.app.database.standby import confirming
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = [
@@ -95,6 +96,10 @@ class SqlConnection(abc.ABC):
         """Return a context manager, async or not, that yields the connection or the session for a step's code."""
         return contextlib.nullcontext(self.raw)
 
+    def confirming_autocommit(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context manager that raises Unconfirmed if a statement commits by itself, without the standby."""
+        return contextlib.nullcontext()
+
     async def run(self, script: Script[T]) -> T:
         """Run a script on an async connection, and return its result."""
         rows: Any = None
@@ -128,11 +133,17 @@ class _Asyncpg(SqlConnection):
         except asyncpg.InterfaceError:  # the connection has been returned to its pool
             return True
 
+    def confirming_autocommit(self) -> contextlib.AbstractContextManager[None]:
+        return confirming(None if self.raw.is_in_transaction() else self.raw)
+
     def execute(self, text: str, *parameters: Any) -> Any:
         return self.raw.fetch(_with_placeholders(text, "numeric_dollar"), *parameters)
 
 
 class _Psycopg(SqlConnection):
+    def confirming_autocommit(self) -> contextlib.AbstractContextManager[None]:
+        return confirming(self.raw if self.raw.autocommit else None)
+
     def execute(self, text: str, *parameters: Any) -> Rows:
         import psycopg
 
@@ -141,10 +152,10 @@ class _Psycopg(SqlConnection):
             return cursor.fetchall() if cursor.description else []
 
 
-class _AsyncPsycopg(SqlConnection):
+class _AsyncPsycopg(_Psycopg):
     is_async = True
 
-    async def execute(self, text: str, *parameters: Any) -> Rows:
+    async def execute(self, text: str, *parameters: Any) -> Rows:  # type: ignore[override]
         import psycopg
 
         async with psycopg.AsyncCursor(self.raw, row_factory=psycopg.rows.tuple_row) as cursor:
@@ -180,10 +191,13 @@ class _Alchemy(SqlConnection):
     @staticmethod
     def _execute(raw: Any, text: str, parameters: tuple[Any, ...]) -> Any:
         connection = raw.connection(bind_arguments={"bind": _bind_of(raw)}) if hasattr(raw, "get_bind") else raw
-        if parameters:
-            result = connection.exec_driver_sql(_with_placeholders(text, connection.dialect.paramstyle), parameters)
-        else:  # drivers disagree on whether "%" needs an escape if the parameters are empty
-            result = connection.exec_driver_sql(text, execution_options={"no_parameters": True})
+        # This takes the place of confirming_autocommit(), in which an async session could not get its connection.
+        pooled = connection.connection
+        with confirming(pooled.driver_connection if getattr(pooled.dbapi_connection, "autocommit", False) else None):
+            if parameters:
+                result = connection.exec_driver_sql(_with_placeholders(text, connection.dialect.paramstyle), parameters)
+            else:  # drivers disagree on whether "%" needs an escape if the parameters are empty
+                result = connection.exec_driver_sql(text, execution_options={"no_parameters": True})
         return result.all() if result.returns_rows else []
 
 
@@ -268,6 +282,12 @@ class _Django(SqlConnection):
         # Outside of a transaction, Django reconnects by itself.
         return bool(self.raw.closed_in_transaction and self.raw.in_atomic_block)
 
+    def confirming_autocommit(self) -> contextlib.AbstractContextManager[None]:
+        if self.raw.in_atomic_block:
+            return contextlib.nullcontext()
+        self.raw.cursor().close()  # connects, or replaces a connection that fails Django's health check
+        return confirming(self.raw.connection)
+
     def execute(self, text: str, *parameters: Any) -> Rows:
         with self.raw.cursor() as cursor:
             cursor.execute(_with_placeholders(text, "format"), parameters)
@@ -296,7 +316,7 @@ class SqlPool(abc.ABC):
         """Return a context manager, async or not, that yields a :class:`SqlConnection` in a new transaction.
 
         It commits at the end, and rolls back on any error. ``isolation`` is one of ``ISOLATION_LEVELS``. On SQLite,
-        ``writes=True`` takes the write lock at the start.
+        ``writes=True`` takes the write lock at the start. Raises Unconfirmed if a standby has not confirmed the commit.
         """
 
     def reading(self) -> Any:
@@ -366,8 +386,10 @@ class _AsyncpgPool(SqlPool):
     @contextlib.asynccontextmanager
     async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> AsyncIterator[SqlConnection]:
         level = isolation and isolation.replace(" ", "_")
-        async with self.reading() as connection, connection.raw.transaction(isolation=level):
-            yield connection
+        async with self.reading() as connection:
+            with confirming(connection.raw):
+                async with connection.raw.transaction(isolation=level):
+                    yield connection
 
     @contextlib.asynccontextmanager
     async def reading(self) -> AsyncIterator[SqlConnection]:
@@ -386,7 +408,7 @@ class _AsyncpgPool(SqlPool):
 class _PsycopgPool(SqlPool):
     @contextlib.contextmanager
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Iterator[SqlConnection]:
-        with self.raw.connection() as raw, watch(raw).transaction():
+        with self.raw.connection() as raw, confirming(raw), watch(raw).transaction():
             (connection := _Psycopg(raw)).run_sync(self._apply_options(isolation, writes))
             yield connection
 
@@ -396,9 +418,11 @@ class _AsyncPsycopgPool(SqlPool):
 
     @contextlib.asynccontextmanager
     async def transaction(self, isolation: str | None = None, *, writes: bool = True) -> AsyncIterator[SqlConnection]:
-        async with self.raw.connection() as raw, watch(raw).transaction():
-            await (connection := _AsyncPsycopg(raw)).run(self._apply_options(isolation, writes))
-            yield connection
+        async with self.raw.connection() as raw:
+            with confirming(raw):
+                async with watch(raw).transaction():
+                    await (connection := _AsyncPsycopg(raw)).run(self._apply_options(isolation, writes))
+                    yield connection
 
 
 class _AlchemyPool(SqlPool):
@@ -434,6 +458,11 @@ class _AlchemyPool(SqlPool):
             self._apply_options(isolation, writes, lambda: raw.connection.driver_connection.in_transaction)
         )
 
+    @staticmethod
+    def _commit(raw: Any) -> None:
+        with confirming(raw.connection.driver_connection):
+            raw.commit()
+
     def _session_on(self, raw: Any) -> Any:
         """Return a session that is bound to the connection ``raw`` instead of the engine.
 
@@ -447,7 +476,7 @@ class _AlchemyPool(SqlPool):
         with self._engine.connect() as raw:
             self._begin_transaction(raw, isolation, writes)
             yield _Alchemy(raw, self._new_session)
-            raw.commit()
+            self._commit(raw)
 
 
 class _AsyncAlchemyPool(_AlchemyPool):
@@ -458,7 +487,7 @@ class _AsyncAlchemyPool(_AlchemyPool):
         async with self._engine.connect() as raw:
             await raw.run_sync(self._begin_transaction, isolation, writes)
             yield _AsyncAlchemy(raw, self._new_session)
-            await raw.commit()
+            await raw.run_sync(self._commit)
 
 
 class _DjangoPool(SqlPool):
@@ -493,11 +522,13 @@ class _DjangoPool(SqlPool):
     def transaction(self, isolation: str | None = None, *, writes: bool = True) -> Iterator[SqlConnection]:
         from django.db.transaction import atomic
 
-        with self.reading() as connection, atomic(self.raw, durable=True):
+        with self.reading() as connection, contextlib.ExitStack() as commit, atomic(self.raw, durable=True):
+            connection.raw.on_commit(commit.close)  # if this raises Unconfirmed, a step's own callbacks do not run
             connection.run_sync(
                 self._apply_options(isolation, writes, lambda: connection.raw.connection.in_transaction)
             )
             yield connection
+            commit.enter_context(confirming(connection.raw.connection))
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[SqlConnection]:

@@ -29,6 +29,7 @@ from quorate.app.database.errors import (
     sqlstate,
 )
 from quorate.app.database.parameters import OpaqueBytes
+from quorate.app.database.standby import Unconfirmed
 from quorate.app.database.tables import explaining_missing_tables
 from quorate.app.model.context import current
 from quorate.app.model.functions import call_function, resolve
@@ -37,6 +38,7 @@ from quorate.app.model.threads import current_place
 from quorate.app.stats.problems import first_line
 from quorate.app.workflows.attempts.transaction import Obstacle, StepMark, StepMistake, StepTransaction
 from quorate.errors import ConfigError, QuorateError
+from quorate.postgres.sql import COMMIT_OPTIONS
 
 __all__ = ["DatabaseMarks"]
 
@@ -73,7 +75,7 @@ _SELECT_PAGE: Final = (
 )
 _SET_TIMEOUTS: Final = f"""SELECT current_setting('lock_timeout'), set_config('lock_timeout', '{LOCK_WAIT_MS}', true),
     set_config('statement_timeout', ?, true), set_config('idle_in_transaction_session_timeout', ?, true),
-    CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'local', true) END"""
+    {COMMIT_OPTIONS}"""
 # The SQL condition that `step` is among the step ids in the parameter, which is a JSON array.
 _IS_STEP_IN_LIST: Final[dict[Dialect, str]] = {
     "postgresql": "step = ANY(ARRAY(SELECT json_array_elements_text(CAST(CAST(? AS text) AS json))))",
@@ -159,6 +161,8 @@ class DatabaseMarks:
         while True:
             try:
                 return await self._run_on_live_connection(transaction, code)
+            except Unconfirmed:  # the next attempt finds the mark and waits again, unless a failover has lost it
+                raise Obstacle(f"the synchronous standby of {self._database} does not confirm commits") from None
             except Exception as error:
                 if not is_caused_by_conflict(error, _is_deliberate):
                     raise

@@ -7,14 +7,17 @@ import time
 from typing import Final
 
 from quorate.app.database.rows import app_column_value
+from quorate.app.database.standby import AWAIT_STANDBY
 from quorate.app.database.tables import INDEX_CONDITION
 from quorate.app.health.status import WorkCount
 from quorate.engine.fork_delay import lazy_import
 from quorate.errors import Unreachable
+from quorate.postgres.sql import HAS_STANDBY
 
 __all__ = ["measure_outbox_at"]
 
-_FIND_TABLES: Final = """SELECT c.oid::regclass::text, n.nspname = $1, pg_catalog.pg_table_is_visible(c.oid)
+_FIND_TABLES: Final = f"""SELECT c.oid::regclass::text, n.nspname = $1, pg_catalog.pg_table_is_visible(c.oid),
+    {HAS_STANDBY}
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
     WHERE c.relname = 'quorate_outbox' AND c.relkind IN ('r', 'p') ORDER BY 2 DESC, 3 DESC"""
 
@@ -40,4 +43,6 @@ async def measure_outbox_at(url: str, app: str, database: str) -> dict[str, Work
             "GROUP BY component",
             app_column_value(app, database),
         )
+        if tables[0][3]:
+            await server.fetch(AWAIT_STANDBY)
     return {component: WorkCount(count, max(time.time() - sent_at, 0.0)) for component, count, sent_at in rows}

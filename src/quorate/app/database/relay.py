@@ -184,7 +184,7 @@ class Databases:
             raise Unreachable(f"this worker does not declare the database {name}")
         table = OutboxTable(app_column_value(self.app, name), pool.dialect)
         try:
-            return await self.run(name, table.measure(self._storage.clock.now()))
+            return await self.run(name, table.confirmed(table.measure(self._storage.clock.now())))
         except Exception as error:  # each driver has its own exception classes
             raise Unreachable(first_line(f"{type(error).__name__}: {error}")) from None
         finally:
@@ -282,12 +282,12 @@ class OutboxRelay(Relay):
     @read
     async def last_rows(self) -> dict[str, int]:
         """Return the number of the last row of each component that has any. Added in Quorate 0.6."""
-        return await self.databases.run(self._name, self._table.last_rows())
+        return await self.databases.run(self._name, self._table.confirmed(self._table.last_rows()))
 
     @read
     async def count_rows(self, last_rows: dict[str, int]) -> int:
         """Return how many rows are left up to these numbers. Added in Quorate 0.6."""
-        return await self.databases.run(self._name, self._table.count_rows(last_rows))
+        return await self.databases.run(self._name, self._table.confirmed(self._table.count_rows(last_rows)))
 
     @read
     async def has_rows(self, rows: list[RowId]) -> list[bool]:
@@ -353,14 +353,21 @@ class OutboxRelay(Relay):
         return selection
 
     def _delete_and_select_rows(self, to_delete: list[RowId], selection: RowSelection) -> Script[dict[RowId, bytes]]:
-        yield from self._table.set_transaction_options()
+        has_standby = yield from self._table.set_transaction_options()
         if to_delete:
             yield from self._table.delete(to_delete)
         yield from selection.select()
         # Read the deleted rows too, to check that they are gone. A row-level security policy or a trigger can prevent a
         # deletion without an error.
         rows = [*to_delete, *selection.rows.values()]
-        return (yield from self._table.messages(rows)) if rows else {}
+        if not rows:
+            return {}
+        messages = yield from self._table.messages(rows)
+        # A failover must neither take back a row that is relayed now, nor bring back one that the relay then forgets.
+        # The DELETE does not suffice for that: if an interrupted one has removed the rows, it waits for no standby.
+        if has_standby:
+            yield from self._table.await_standby()
+        return messages
 
     def _decode(self, row: OutboxRow, data: bytes) -> RelayedRow:
         """Return a row with its message. If the row cannot be decoded, the message's ``error`` says why."""

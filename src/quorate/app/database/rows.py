@@ -8,7 +8,7 @@ Numbers also repeat after a backup is restored, so only the number and the rando
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 
@@ -16,8 +16,10 @@ from quorate.app.core.entropy import random_bits
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database.drivers import Dialect, Script
 from quorate.app.database.parameters import OpaqueBytes
+from quorate.app.database.standby import AWAIT_STANDBY
 from quorate.app.database.tables import INDEX_CONDITION
 from quorate.app.health.status import WorkCount
+from quorate.postgres.sql import COMMIT_OPTIONS, HAS_STANDBY
 
 __all__ = [
     "FORMAT",
@@ -29,6 +31,8 @@ __all__ = [
     "first_message",
     "insert",
 ]
+
+T = TypeVar("T")
 
 FORMAT: Final = 1
 """The version of a row's layout, which is stored in the column ``format``."""
@@ -47,11 +51,11 @@ _INSERT: Final = """INSERT INTO quorate_outbox (id, app, component, receiver, me
 # The planner settings force the use of indexes, because a plan made for an empty table may still be in use when the
 # table has millions of rows. The timeouts release the locks of a relay whose process is paused. Commits are
 # synchronous, because if a crash of the server undid a deletion, those rows would be delivered again.
-_SET_OPTIONS: Final = """SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
+_SET_OPTIONS: Final = f"""SELECT {HAS_STANDBY},
+    set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true),
     set_config('enable_sort', 'off', true), set_config('enable_incremental_sort', 'off', true),
     set_config('jit', 'off', true), set_config('statement_timeout', '20s', true),
-    set_config('idle_in_transaction_session_timeout', '10s', true),
-    set_config('synchronous_commit', replace(current_setting('synchronous_commit'), 'off', 'on'), true)"""
+    set_config('idle_in_transaction_session_timeout', '10s', true), {COMMIT_OPTIONS}"""
 
 _FROM_APP_ROWS: Final = f"FROM quorate_outbox WHERE {INDEX_CONDITION} AND app = ?"
 
@@ -124,7 +128,7 @@ def first_message(app: str, component: str, key: bytes) -> Script[bytes | None]:
 class OutboxTable(NamedTuple):
     """The queries on one relay's rows of ``quorate_outbox``. ``app`` is from :func:`app_column_value`.
 
-    Each method returns a ``Script``, which a connection has to run.
+    Each method returns a ``Script``, which a connection has to run. Pass those that count to :meth:`confirmed`.
     """
 
     app: str
@@ -134,13 +138,25 @@ class OutboxTable(NamedTuple):
         """Return whether the outbox has any row for this relay. An idle relay runs only this query."""
         return bool((yield f"SELECT 1 {_FROM_APP_ROWS} ORDER BY component LIMIT 1", self.app))
 
-    def set_transaction_options(self) -> Script[None]:
+    def set_transaction_options(self) -> Script[bool]:
         """On PostgreSQL, make the current transaction use indexes, time out if it stalls, and commit synchronously.
 
-        Call this at the start of a transaction that selects, counts or deletes rows.
+        Call this at the start of a transaction that selects, counts or deletes rows. Returns whether the server has
+        a synchronous standby. Its result is then reliable only after :meth:`await_standby`.
         """
-        if self.dialect == "postgresql":
-            yield (_SET_OPTIONS,)
+        return self.dialect == "postgresql" and bool((yield (_SET_OPTIONS,))[0][0])
+
+    def await_standby(self) -> Script[None]:
+        """Make the commit wait until the standby has all that this transaction has seen; see ``standby.py``."""
+        yield (AWAIT_STANDBY,)
+
+    def confirmed(self, script: Script[T]) -> Script[T]:
+        """Run a script as a whole transaction, whose result no failover to a synchronous standby can contradict."""
+        has_standby = yield from self.set_transaction_options()
+        result = yield from script
+        if has_standby:
+            yield from self.await_standby()
+        return result
 
     def components(self) -> Script[list[str]]:
         """Return the components for which rows wait."""
@@ -164,10 +180,13 @@ class OutboxTable(NamedTuple):
 
     def find(self, rows: Sequence[RowId]) -> Script[set[RowId]]:
         """Look up ``rows`` by number alone, and return the number and id of each row that is found."""
-        yield from self.set_transaction_options()
+        has_standby = yield from self.set_transaction_options()
         numbers = ",".join([str(number) for number, _ in rows])
         stored = yield f"SELECT number, id FROM quorate_outbox WHERE number {_IN_LIST[self.dialect]}", numbers
-        return {(number, id) for number, id in stored}
+        found = {(number, id) for number, id in stored}
+        if has_standby and not found.issuperset(rows):  # the relay has confirmed each row before it started its run
+            yield from self.await_standby()
+        return found
 
     def delete(self, rows: Sequence[RowId]) -> Script[None]:
         """Delete these rows, if they still exist."""
@@ -177,7 +196,6 @@ class OutboxTable(NamedTuple):
 
     def last_rows(self) -> Script[dict[str, int]]:
         """Return the highest number of each component that has rows."""
-        yield from self.set_transaction_options()
         numbers, query = {}, f"SELECT max(number) FROM (SELECT number {_BY_AGE[self.dialect]}) t"
         for component in (yield from self.components()):
             [(numbers[component],)] = yield query, self.app, component, component
@@ -185,7 +203,6 @@ class OutboxTable(NamedTuple):
 
     def count_rows(self, last_rows: Mapping[str, int]) -> Script[int]:
         """Return how many rows these components have up to their numbers."""
-        yield from self.set_transaction_options()
         total, query = 0, f"SELECT count(*) FROM (SELECT number {_BY_AGE[self.dialect]}) t WHERE number <= ?"
         for component, number in last_rows.items():
             [(count,)] = yield query, self.app, component, component, number
@@ -195,7 +212,6 @@ class OutboxTable(NamedTuple):
     def measure(self, now: float) -> Script[dict[str, WorkCount]]:
         """Return the number of waiting rows and the age of the oldest, by component."""
         piles = {}
-        yield from self.set_transaction_options()
         for component in (yield from self.components()):
             query = f"SELECT sent_at {_BY_AGE[self.dialect]} LIMIT {COUNTED_MAX}"
             [(count, sent_at)] = yield (

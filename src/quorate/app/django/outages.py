@@ -14,6 +14,7 @@ from django.db import InterfaceError, OperationalError
 from quorate.app.calling.outage_wait import begin_blocking_wait
 from quorate.app.core.transient import is_transient
 from quorate.app.database.errors import may_be_disconnect
+from quorate.app.database.standby import Unconfirmed
 from quorate.errors import QuorateError
 
 __all__ = ["wait_for_database", "wait_for_workers"]
@@ -37,7 +38,10 @@ def wait_for_database(connection: Any, request: Callable[[], T]) -> T:
         except (InterfaceError, OperationalError) as error:
             if not (may_be_disconnect(error) and wait.seconds_left):
                 raise
-        connection.close()
+            connection.close()
+        except Unconfirmed:
+            if not wait.seconds_left:
+                raise
         time.sleep(wait.next_pause())
 
 

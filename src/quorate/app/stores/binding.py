@@ -21,7 +21,7 @@ import msgspec
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core.entropy import random_id
-from quorate.app.core.records.slots import Declaration
+from quorate.app.core.records.slots import Declaration, SlotId
 from quorate.app.state.store import BulkStore, StateStore
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.stores.failover import FailoverGuard, current_revision
@@ -31,6 +31,7 @@ from quorate.errors import AccessDenied, ConfigError, Unsupported
 
 if TYPE_CHECKING:
     from quorate.app.stores.postgres.catalog import Catalog, Registration
+    from quorate.app.stores.postgres.store import PostgresStore
     from quorate.backends.backend import ServiceBackend
     from quorate.backends.postgres.service import Postgres
 
@@ -180,6 +181,11 @@ class Binding(NamedTuple):
         """
         if self.failover is not None:
             self.failover.went_back = callback
+
+    def trust_owned_slots(self, owns: Callable[[SlotId], bool]) -> None:
+        """Tell a database which slots this worker has taken and still owns. Reads of those wait for no standby."""
+        if self.catalog is not None:
+            cast("PostgresStore", self.store).owns = owns
 
     async def check(self) -> None:
         """Raise ConfigError if the state has moved. A worker calls this after each registration, before it claims.

@@ -7,6 +7,7 @@ from typing import Any, Final, final
 from quorate.app.cleanup.expiry import ExpiryScan
 from quorate.app.cleanup.sweeps import Sweeps
 from quorate.app.core._core import Deadlines
+from quorate.app.core.records.slots import SlotId
 from quorate.app.database.sources import SourceReader
 from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.inbox import Inbox
@@ -64,6 +65,7 @@ class WorkerComponents:
         inbox, scheduler = Inbox(table, self.poison, self.row_sources), self.dispatcher.scheduler
         self.host: Host = Host(definitions, environment, state, setup.caller, self.provide, scheduler, inbox)
         setup.runtime.threads.has_session = self.host.is_alive
+        storage.binding.trust_owned_slots(self._owns)
 
         self.receivers: Final = DefinitionsWithStandIns(definitions, table) if setup.has_tasks else definitions
         signals = DeclaredSignals(setup.watcher, clock)
@@ -72,6 +74,10 @@ class WorkerComponents:
         self.expiry: Final = ExpiryScan(self.host, table, setup.client)
         if setup.app._schedules:
             setup.resources.add({Table: table})
+
+    def _owns(self, slot_id: SlotId) -> bool:
+        owned = self.host.owned.get(slot_id)
+        return owned is not None and owned.state.is_taken and not owned.closing and self.host.is_alive()
 
     def check(self) -> None:
         """Find the resources of each component. Raises ConfigError if one is missing, or a type cannot be used."""

@@ -24,6 +24,7 @@ from quorate.backends.postgres.schema import ROUTINES_VERSION, TABLES, create_st
 from quorate.errors import AccessDenied, ConfigError, Indeterminate, QuorateError, Rejected, Unreachable
 from quorate.postgres.copies import refuse_empty_copy
 from quorate.postgres.database import Database, NotReady, ServerChanged, WaitInterrupted
+from quorate.postgres.sql import HAS_STANDBY
 from quorate.postgres.url import DatabaseUrl
 
 __all__ = ["Head", "StatementChannel"]
@@ -34,6 +35,7 @@ STALL_SECONDS: Final = 0.1
 """A write that takes longer is *stalled*, as by a missing standby.
 
 While stalled writes occupy all connections that reads could use, the client may open one more, if its URL allows that.
+If the URL allows only ``CONNECTIONS`` and the server has a standby, the client sends one write at a time instead.
 """
 STATEMENT_SECONDS: Final = 6.0
 """The minimum timeout of a statement. It applies if the URL's ``timeout``, which also limits calls, is shorter.
@@ -94,6 +96,10 @@ class StatementChannel:
         self._write_limit = asyncio.Semaphore(max(connections - 1, 1))
         self._has_spare_connection = url.connections > CONNECTIONS
         self._stalled_writes = 0
+        self._lacks_spare_connection = url.connections == CONNECTIONS
+        self._has_standby = False
+        """Whether the server is known to have a synchronous standby. This matters only without a spare connection."""
+        self._single_write = asyncio.Lock()
         self._attaching: asyncio.Task[QuorateError | None] | None = None
         self._is_attached = False
         self._attached_at = self._pause = 0.0
@@ -147,7 +153,8 @@ class StatementChannel:
                 self._count_stalled_writes(+1)
                 self._ordinary_statement_limit.release()
 
-        async with self._write_limit:
+        is_single = self._has_standby and self._lacks_spare_connection
+        async with self._single_write if is_single else contextlib.nullcontext(), self._write_limit:
             await self._ordinary_statement_limit.acquire()
             alarm = asyncio.get_running_loop().call_later(STALL_SECONDS, stall)
             try:
@@ -187,6 +194,7 @@ class StatementChannel:
                         is_urgent=is_urgent,
                     )  # fmt: skip
                     if is_commit and (revision := -rows[0][0]) > 0:
+                        self._has_standby = True
                         await self._confirm(head, revision, hint)
                         rows = [(revision, *rows[0][1:])]
                 except (Unreachable, Indeterminate, ConfigError) as error:
@@ -243,6 +251,8 @@ class StatementChannel:
                 await self.database.fetch(create_statement(self.url.max_lease))
             except QuorateError as error:  # the old routines still work
                 _log.info("the routines of an earlier release stay until their owner's client connects: %s", error)
+        if self._lacks_spare_connection:
+            [(self._has_standby,)] = await self.database.fetch(f"SELECT {HAS_STANDBY}", is_urgent=True)
         return Head._make(fields[name] for name in Head._fields)
 
     async def _create(self) -> None:

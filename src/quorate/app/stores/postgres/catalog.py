@@ -11,7 +11,7 @@ import msgspec
 
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
-from quorate.app.stores.postgres.schema import CREATE, REWRITE, TABLES, UPGRADE, UPGRADES, VERSION
+from quorate.app.stores.postgres.schema import APPS_TABLE, CREATE, REWRITE, TABLES, UPGRADE, UPGRADES, VERSION
 from quorate.app.stores.postgres.store import PostgresStore
 from quorate.app.tunnel.table import TABLE as TUNNEL_TABLE
 from quorate.backends.postgres.schema import TABLES as COORDINATION_TABLES
@@ -19,11 +19,15 @@ from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected, Un
 from quorate.postgres.copies import refuse_empty_copy
 from quorate.postgres.database import Database
 from quorate.postgres.rights import warn_of_readers
+from quorate.postgres.sql import HAS_STANDBY
+from quorate.postgres.standby import SERVER_START, Standby
 from quorate.postgres.url import parse_url
 
 __all__ = ["Catalog", "Registration"]
 
 _DURABLY: Final = "FROM {schema}.quorate_begin()"
+_FIND: Final = f"""SELECT app, identity, cluster, is_complete, components, {HAS_STANDBY}, {SERVER_START}
+    FROM {{schema}}.quorate_apps WHERE name = $1"""
 
 WORKER_LIST_SECONDS: Final = 2.0
 """How long a worker waits to be added to the list of this database's workers, or removed from it."""
@@ -147,11 +151,15 @@ class Catalog:
             await self._database.fetch(REWRITE)
 
     async def find(self) -> Registration | None:
-        """Return the registration, or None. Writes nothing."""
-        query = "SELECT app, identity, cluster, is_complete, components FROM {schema}.quorate_apps WHERE name = $1"
-        if not await self._has_tables() or not (rows := await self._database.fetch(query, self.app)):
-            return None
-        return Registration._make((*rows[0][:4], msgspec.json.decode(rows[0][4], type=dict[str, Declaration])))
+        """Return the registration, or None. Changes nothing.
+
+        This waits until a synchronous standby has the registration, because the cluster may record it for good.
+        """
+        while await self._has_tables() and (rows := await self._database.fetch(_FIND, self.app)):
+            [(*fields, components, has_standby, server)] = rows
+            if not has_standby or await Standby(self._database, APPS_TABLE).confirm() == server:
+                return Registration._make((*fields, msgspec.json.decode(components, type=dict[str, Declaration])))
+        return None
 
     async def register(self) -> Registration:
         """Return the registration, after creating the tables and the row if they are missing."""

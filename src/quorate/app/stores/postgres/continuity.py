@@ -5,8 +5,13 @@ stop. Each statement of a worker names the server run that the worker knows, and
 also works behind PgBouncer, where connections outlive a server. Each write stores its number in ``quorate_writers``. If
 a new server has a lower number there than was acknowledged, the database has lost commits.
 
-A commit that a synchronous standby has not confirmed can be visible on the primary. After such a commit, reads are
-trusted only once a later write is confirmed, because a standby receives writes in order.
+A commit that a synchronous standby has not confirmed can be visible on the primary. So with a standby, a read returns
+only once a later write is confirmed; see ``postgres/standby.py``. Reads that wait at the same time share that write.
+The owner of a slot needs no such write to read its keys, as long as it knows that all of its own writes were confirmed.
+Taking the slot has confirmed those of former owners.
+
+A standby can be added while the server runs. So a worker that knows of none has the server refuse its reads if there is
+one, which costs no further statement.
 """
 
 from __future__ import annotations
@@ -22,11 +27,13 @@ from typing import Any, Final, Literal, TypeAlias, final
 
 from quorate._system import lease_clock
 from quorate.app.core.entropy import random_id
+from quorate.app.stores.batcher import Batcher
 from quorate.app.stores.failover import DatabaseServer, Fence
-from quorate.app.stores.postgres.schema import WRITER_DAYS
+from quorate.app.stores.postgres.schema import APPS_TABLE, WRITER_DAYS
 from quorate.errors import Indeterminate, QuorateError, Unreachable
 from quorate.postgres.database import Database, ServerChanged
-from quorate.postgres.sql import BY_INDEX
+from quorate.postgres.sql import BY_INDEX, HAS_STANDBY
+from quorate.postgres.standby import Standby
 
 __all__ = ["Continuity"]
 
@@ -43,25 +50,18 @@ Procedure: TypeAlias = Literal["take", "commit", "seal", "purge"]
 Follow: TypeAlias = Callable[[DatabaseServer | None, DatabaseServer, bool], Awaitable[None]]
 """Receives the former server, the new one, and whether commits were lost. The new one is not used if this raises."""
 
-_SERVER: Final = """
-SELECT {schema}.quorate_server(), {schema}.quorate_place(), current_database(), ARRAY(
-    SELECT coalesce((SELECT number FROM {schema}.quorate_writers w WHERE w.writer = r.writer), 0)
+_SERVER: Final = f"""
+SELECT {{schema}}.quorate_server(), {{schema}}.quorate_place(), current_database(), {HAS_STANDBY}, ARRAY(
+    SELECT coalesce((SELECT number FROM {{schema}}.quorate_writers w WHERE w.writer = r.writer), 0)
     FROM unnest($3::text[]) r (writer)
 ), (
     -- pg_restore creates the key of a table after its rows.
     SELECT count(*) = 7 FROM pg_index WHERE indisprimary AND indrelid IN (
-        SELECT to_regclass('{schema}.quorate_' || name)
+        SELECT to_regclass('{{schema}}.quorate_' || name)
         FROM unnest(ARRAY['apps', 'slots', 'heads', 'entries', 'writers', 'indexed', 'seals']) name
     )
-) FROM {schema}.quorate_check($1, $2)
+) FROM {{schema}}.quorate_check($1, $2)
 """
-_CAN_CONFIRM: Final = """
-SELECT current_setting('synchronous_standby_names') <> '' AND current_setting('transaction_read_only') = 'off'
-    AND has_table_privilege('{schema}.quorate_apps', 'UPDATE')
-"""
-# Taking a row lock counts as a write, so it waits for the standby. FOR KEY SHARE is the weakest lock, so other
-# transactions are not blocked.
-_CONFIRM: Final = "SELECT FROM {schema}.quorate_apps a, {schema}.quorate_begin() WHERE app = $1 FOR KEY SHARE OF a"
 _DELETE_WRITERS: Final = """
 DELETE FROM {schema}.quorate_writers USING set_config('synchronous_commit', 'off', true) WHERE writer = ANY ($1::text[])
 """
@@ -103,14 +103,14 @@ class Continuity:
         self._has_swept = False
         self._acknowledged: dict[str, tuple[int, float]] = {}
         """The number and time of the last write, by writer."""
-        self._unknown_writes, self._settled_writes = 1, 0
-        """How many writes had an unknown outcome, and how many of those are settled because a later write succeeded.
-
-        The count of unknown writes starts at 1, because another process may have left such a write.
-        """
+        self._unknown_writes = self._settled_writes = 0
+        """How many writes had an unknown outcome, and how many of those are settled because a later write succeeded."""
+        self._standby = Standby(database, APPS_TABLE)
+        self._confirmations: Batcher[None, str] = Batcher(self._confirm_group)
 
     async def close(self) -> None:
-        """Stop looking for the server."""
+        """Stop looking for the server, and waiting for its standby."""
+        await self._confirmations.close()
         if self._attaching is not None:
             self._attaching.cancel()
             await asyncio.wait([self._attaching])
@@ -132,7 +132,6 @@ class Continuity:
     async def attach(self, follow: Follow) -> None:
         """Start to serve a worker. Report the current server to ``follow``, and later each new one."""
         self._follow = follow
-        self._settled_writes = self._unknown_writes  # a worker writes (takes a slot) before it reads
         await self.refresh()
 
     async def refresh(self) -> None:
@@ -149,7 +148,8 @@ class Continuity:
         since = lease_clock() - TRUSTED_SECONDS
         expected = {writer: number for writer, (number, at) in self._acknowledged.items() if at > since}
         try:
-            [(run, place, name, numbers, is_whole)] = await self._database.fetch(_SERVER, *self._owner, list(expected))
+            rows = await self._database.fetch(_SERVER, *self._owner, list(expected))
+            [(run, place, name, self._standby.exists, numbers, is_whole)] = rows
             if not is_whole:
                 raise Unreachable(
                     f"the store {self._database.url.shown} is unavailable: a table lacks its primary key, as during "
@@ -180,24 +180,45 @@ class Continuity:
 
     # Statements
 
-    async def select(self, function: str, *arguments: object, within: str = "%s") -> list[Any]:
+    async def select(
+        self, function: str, *arguments: object, within: str = "%s", is_own: Callable[[], bool] = bool
+    ) -> list[Any]:
         """Return the rows of a function that takes the app, the cluster and these arguments, or of an outer query."""
-        return await self.read(within % _select(function, len(arguments)), *arguments)
+        return await self.read(within % _select(function, len(arguments)), *arguments, is_own=is_own)
 
-    async def read(self, template: str, *arguments: object) -> list[Any]:
-        """Return the rows of a query that passes ``$1, {cluster}`` to a routine. Its arguments begin at ``$3``."""
-        for _ in range(CHANGES_MAX):
-            is_attached = self.server is not None
-            run = await self._current_server_run() if is_attached else ""
-            query = _with_cluster(template, len(arguments), is_attached)
+    async def read(self, template: str, *arguments: object, is_own: Callable[[], bool] = bool) -> list[Any]:
+        """Return the rows of a query that passes ``$1, {cluster}`` to a routine. Its arguments begin at ``$3``.
+
+        ``is_own`` is called after the query. It returns whether this worker owns all rows that the query could see, and
+        has no write of them in flight. The default, ``bool``, returns False.
+        """
+        if self.server is None:
+            return await self._read_unattached(template.replace("{cluster}", "$2"), arguments)
+        for _ in range(CHANGES_MAX + 1):
+            run, has_standby = await self._current_server_run(), self._standby.exists
             try:
-                rows = await self._database.fetch(query, *self._owner, *arguments, *([run] if is_attached else []))
+                query = _with_cluster(template, len(arguments), has_standby)
+                rows = await self._database.fetch(query, *self._owner, *arguments, run)
             except ServerChanged:
-                self._recheck_server_later(run)
+                if has_standby:
+                    self._recheck_server_later(run)
+                else:  # the server may be the same one, with a new standby
+                    self._standby.exists = True
                 continue
-            if self._settled_writes < self._unknown_writes:
-                await self._wait_for_standby()
-            if run == self._server_run or not is_attached:
+            is_confirmed = not has_standby or (self._settled_writes == self._unknown_writes and is_own())
+            if not is_confirmed and await self._confirmations.submit(None) != run.partition("/")[0]:
+                self._recheck_server_later(run)  # another server has confirmed, which may lack these rows
+            if run == self._server_run:
+                return rows
+        raise self._changing_servers_error()
+
+    async def _read_unattached(self, query: str, arguments: tuple[object, ...]) -> list[Any]:
+        if not self._standby.server:
+            await self._standby.inspect()
+        for _ in range(CHANGES_MAX):
+            server = self._standby.server
+            rows = await self._database.fetch(query, *self._owner, *arguments)
+            if not self._standby.exists or await self._confirmations.submit(None) == server:
                 return rows
         raise self._changing_servers_error()
 
@@ -205,13 +226,13 @@ class Continuity:
         """Raise Unreachable if the server is read-only, or its synchronous standby does not confirm a write."""
         if (await self._database.fetch("SELECT current_setting('transaction_read_only') = 'on'"))[0][0]:
             raise Unreachable(f"the store {self._database.url.shown} is unavailable: it is read-only")
-        await self._wait_for_standby()
+        await self._confirmations.submit(None)
 
-    async def _wait_for_standby(self) -> None:
+    async def _confirm_group(self, requests: list[None]) -> list[str]:
         unknown_writes = self._unknown_writes
-        if (await self._database.fetch(_CAN_CONFIRM))[0][0]:
-            await self._database.fetch(_CONFIRM, self._owner[0], timeout=CONFIRM_SECONDS)
+        server = await self._standby.confirm(CONFIRM_SECONDS)
         self._settled_writes = max(self._settled_writes, unknown_writes)
+        return [server] * len(requests)
 
     async def write(
         self,
@@ -262,8 +283,9 @@ def _select(function: str, count: int) -> str:
 
 
 @functools.cache
-def _with_cluster(template: str, count: int, is_attached: bool) -> str:
-    return template.replace("{cluster}", f"{{schema}}.quorate_on(${count + 3}, $2)" if is_attached else "$2")
+def _with_cluster(template: str, count: int, has_standby: bool) -> str:
+    run = f"${count + 3}" if has_standby else f"CASE WHEN {HAS_STANDBY} THEN '' ELSE ${count + 3} END"
+    return template.replace("{cluster}", f"{{schema}}.quorate_on({run}, $2)")
 
 
 @functools.cache

@@ -11,7 +11,7 @@ import asyncio
 import functools
 import math
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, Final, TypeAlias, final
 from urllib.parse import quote, unquote
 
@@ -89,6 +89,8 @@ class PostgresStore:
 
     def __init__(self, database: Database, app: int, cluster: str) -> None:
         self.continuity: Final = Continuity(database, app, cluster)
+        self.owns: Callable[[SlotId], bool] = lambda slot_id: False
+        """Returns whether this worker has taken a slot and still owns it, so that no other worker writes its keys."""
         self._database = database
         self._app = app
         self._upkeep_lock = asyncio.Lock()
@@ -96,7 +98,7 @@ class PostgresStore:
         self._purged_at = -math.inf
         """The ``now`` of the last purge, unless this store has left a tombstone since."""
         self._takes: Batcher[Mapping[SlotId, int], set[SlotId]] = Batcher(self._take_group)
-        self._loads: Batcher[_Columns, tuple[int, bytes]] = Batcher(self._load_group)
+        self._loads: Batcher[Address, tuple[int, bytes]] = Batcher(self._load_group)
         self._gets: Batcher[_Columns, Entry | None] = Batcher(self._get_group)
         self._scans: Batcher[_Columns, list[Entry]] = Batcher(self._scan_group)
         self._commit_batchers: list[Batcher[Commit, int]] = [
@@ -104,6 +106,8 @@ class PostgresStore:
         ]
         self._last_commits: dict[Slot, tuple[Batcher[Commit, int], asyncio.Future[int]]] = {}
         """The batcher and the result of each slot's latest commit."""
+        self._commits_in_flight: dict[str, list[Commit]] = {}
+        """The group of commits for whose answer each writer waits."""
 
     async def close(self) -> None:
         """Fail all requests that have no result yet."""
@@ -112,6 +116,21 @@ class PostgresStore:
 
     async def _select(self, function: str, *arguments: object) -> list[Any]:
         return await self.continuity.select(function, *arguments)
+
+    async def _select_keys(
+        self, addresses: Sequence[Address], function: str, *arguments: object, within: str = "%s"
+    ) -> list[Any]:
+        """Like :meth:`_select`, for a function that reads only these keys. Their owner need not wait for a standby."""
+
+        def is_own() -> bool:
+            groups = self._commits_in_flight.values()
+            in_flight = {(commit.address.component, commit.address.key) for group in groups for commit in group}
+            return all(
+                self.owns((address.component, address.slot)) and (address.component, address.key) not in in_flight
+                for address in addresses
+            )
+
+        return await self.continuity.select(function, *arguments, within=within, is_own=is_own)
 
     async def take(self, slot_id: SlotId, epoch: int) -> None:
         """See :class:`StateStore`."""
@@ -164,45 +183,48 @@ class PostgresStore:
 
     def load(self, address: Address) -> asyncio.Future[tuple[int, bytes]]:
         """See :class:`StateStore`."""
-        return self._loads.submit((address.component, address.key))
+        return self._loads.submit(address)
 
-    async def _load_group(self, requests: list[_Columns]) -> list[tuple[int, bytes]]:
-        results = [(0, b"")] * len(requests)
-        for number, version, head in await self._select("load", *zip(*requests, strict=True)):
+    async def _load_group(self, addresses: list[Address]) -> list[tuple[int, bytes]]:
+        results = [(0, b"")] * len(addresses)
+        columns = [address.component for address in addresses], [address.key for address in addresses]
+        for number, version, head in await self._select_keys(addresses, "load", *columns):
             results[number - 1] = (version, head)
         return results
 
     async def get(self, address: Address, kind: Kind, name: bytes) -> Entry | None:
         """See :class:`StateStore`."""
-        return await self._gets.submit((*_entry_prefix(address, kind), name))
+        return await self._gets.submit((address, *_entry_prefix(address, kind), name))
 
     async def _get_group(self, requests: list[_Columns]) -> list[Entry | None]:
         results: list[Entry | None] = [None] * len(requests)
-        for number, value, due in await self._select("get", *zip(*requests, strict=True)):
-            _, _, kind, _, name = requests[number - 1]
+        addresses, *columns = zip(*requests, strict=True)
+        for number, value, due in await self._select_keys(addresses, "get", *columns):
+            *_, kind, _, name = requests[number - 1]
             results[number - 1] = Entry(kind, name, value, due)
         return results
 
     async def scan(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """See :class:`StateStore`."""
-        return await self._scans.submit((*_entry_prefix(address, kind), start, end, limit), size=100 * limit)
+        return await self._scans.submit((address, *_entry_prefix(address, kind), start, end, limit), size=100 * limit)
 
     async def _scan_group(self, requests: list[_Columns]) -> list[list[Entry]]:
         results: list[list[Entry]] = [[] for _ in requests]
-        for number, name, value, due in await self._select("scan", *zip(*requests, strict=True)):
-            results[number - 1].append(Entry(requests[number - 1][2], name, value, due))
+        addresses, *columns = zip(*requests, strict=True)
+        for number, name, value, due in await self._select_keys(addresses, "scan", *columns):
+            results[number - 1].append(Entry(requests[number - 1][3], name, value, due))
         return results
 
     async def _scan_page(self, address: Address, start: bytes, end: bytes, limit: int) -> tuple[list[Entry], bool]:
         """See :func:`scan_page`."""
         columns = zip((*_entry_prefix(address, "item"), start, end, MEASURED_PAGE_ENTRIES))
-        rows = await self.continuity.select("scan", *columns, within=_LIMIT_TO_PAGE_BYTES)
+        rows = await self._select_keys([address], "scan", *columns, within=_LIMIT_TO_PAGE_BYTES)
         has_more = len(rows) == MEASURED_PAGE_ENTRIES or (bool(rows) and len(rows) < rows[0][2])
         return [Entry("item", name, value) for name, value, _ in rows], has_more
 
     async def scan_back(self, address: Address, kind: Kind, start: bytes, end: bytes, limit: int) -> list[Entry]:
         """See :class:`StateStore`."""
-        rows = await self._select("scan_back", *_entry_prefix(address, kind), start, end, limit)
+        rows = await self._select_keys([address], "scan_back", *_entry_prefix(address, kind), start, end, limit)
         return [Entry(kind, *row) for row in rows]
 
     async def keys(self, component: str, start: bytes, limit: int) -> list[bytes]:
@@ -218,14 +240,16 @@ class PostgresStore:
         if of is not None:
             end = (of.key, _entry_prefix(of, kind)[3])
             start = max(start, (*end, b""))
-        rows = await self._select("list", component, kind, *start, *end, limit)
+        select = self._select if of is None else functools.partial(self._select_keys, [of])
+        rows = await select("list", component, kind, *start, *end, limit)
         return [Row(component, key, kind, _decode_slot(slot), *rest) for key, slot, *rest in rows]
 
     async def due(self, slot_id: SlotId, until: float) -> AsyncIterator[Due]:
         """See :class:`StateStore`. The entries come in the order of their times."""
-        last = (b"", "", b"", -math.inf)
+        last, slot = (b"", "", b"", -math.inf), (slot_id[0], _encode_slot(slot_id[1]))
+        is_own = functools.partial(self.owns, slot_id)  # an owner reads each entry again before it acts on it
         while True:
-            rows = await self._select("due", slot_id[0], _encode_slot(slot_id[1]), until, DUE_PAGE_ROWS, *last)
+            rows = await self.continuity.select("due", *slot, until, DUE_PAGE_ROWS, *last, is_own=is_own)
             for row in rows:
                 yield Due(*row)
             if len(rows) < DUE_PAGE_ROWS or rows[-1]["due"] > until:
@@ -238,7 +262,7 @@ class PostgresStore:
             return {}
         components, slots = zip(*slot_ids, strict=True)
         arrays = text_array(components), text_array(map(_encode_slot, slots))
-        [(times,)] = await self.continuity.read(_FIRST_DUE, *arrays)
+        [(times,)] = await self.continuity.read(_FIRST_DUE, *arrays, is_own=lambda: all(map(self.owns, slot_ids)))
         return dict(zip(slot_ids, times, strict=True))
 
     # Indexes
@@ -329,7 +353,11 @@ class PostgresStore:
             numbers = map(bigint_array, (self._fenced(components, slots, epochs), versions, new_versions))
             return text_array(components), text_array(slots), bytea_array(keys), *numbers, values, *entry_columns
 
-        accepted = await self.continuity.write("commit", writer_name, arguments, _HEAD_ARRAYS + entry_arrays)
+        self._commits_in_flight[writer_name] = commits
+        try:
+            accepted = await self.continuity.write("commit", writer_name, arguments, _HEAD_ARRAYS + entry_arrays)
+        finally:
+            del self._commits_in_flight[writer_name]
         if b"" in values:
             self._purged_at = -math.inf  # a test's clock may be hours ahead of the time of this tombstone
         for index, is_accepted in zip(indexes, accepted, strict=True):
