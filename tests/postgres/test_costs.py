@@ -6,6 +6,7 @@ import re
 import pytest
 
 import quorate.app as q
+from app.support.apps.outbox_app import create_shop
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, until
 from postgres.teams import open_team
@@ -128,3 +129,21 @@ async def test_transactional_step_adds_three_statements_and_one_commit(name, req
     assert statements.count("timeouts of 77000 ms") == STEPS  # deletions of marks have other timeouts
     assert "SELECT quorate_marks" not in statements
     assert counts["commit Transactional"] == counts["commit Plain"] + STEPS
+
+
+@in_event_loop
+async def test_relay_has_no_statement_for_a_standby_that_does_not_exist(request, monkeypatch):
+    shop = create_shop()
+    async with (
+        open_team("asyncpg on postgres", request.getfixturevalue) as team,
+        run_app(shop.app, provide={"db": team.pool}) as rig,
+    ):
+        relay, statements = shop.database.definition.cls.at(timeout=PATIENCE), tap_statements(monkeypatch)
+        async with team.transaction() as transaction:
+            await transaction.send(shop.database, shop.Account.at("anna").add, "entry")
+        await rig.settle()
+        assert (await relay.has_rows([(1, 1)]), await relay.last_rows(), await relay.count_rows({})) == ([False], {}, 0)
+        assert await rig.running.databases.measure_outbox("db") == {}
+    assert [name for name in statements if name != "SELECT quorate_outbox"] == [
+        "INSERT quorate_outbox", "settings", "settings", "DELETE quorate_outbox", *["settings"] * 4
+    ]  # fmt: skip

@@ -1,7 +1,8 @@
 """Random calls on a real primary, whose synchronous standby pauses and takes over. Our checker judges the answers.
 
 A seed fixes the calls and the faults, but not how the threads interleave. Each *outage* uses new keys, which bounds the
-operations with unknown outcomes that the checker has to try.
+operations with unknown outcomes that the checker has to try. ``app_outages.py`` does the same to an outbox and to
+transactional steps.
 """
 
 import collections
@@ -12,6 +13,8 @@ from functools import partial
 
 import pytest
 
+from app.support.event_loop import in_event_loop
+from postgres.app_outages import play_app_outages
 from postgres.setups import connect, role_of, vanish
 from postgres.standbys import patient_url
 from quorate.errors import Compacted, NotHappened, QuorateError
@@ -167,3 +170,16 @@ def test_answers_are_linearizable_across_a_pause_and_a_promotion(synchronous):
 @pytest.mark.parametrize("seed", range(1, 21))
 def test_answers_are_linearizable_across_many_outages(synchronous, seed):
     play_outages(synchronous, seed, [*random.Random(seed).choices(["return", "crash", "promotion"], k=4), "promotion"])
+
+
+@in_event_loop
+async def test_rows_and_steps_take_effect_once_across_a_promotion(synchronous, url):
+    await play_app_outages(synchronous, url, 0, ["promotion"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 21))
+@in_event_loop
+async def test_rows_and_steps_take_effect_once_across_many_outages(synchronous, url, seed):
+    endings = random.Random(seed).choices(["return", "crash", "promotion"], k=2)
+    await play_app_outages(synchronous, url, seed, [*endings, "promotion"])

@@ -20,14 +20,14 @@ SERVER_START: Final = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000
 
 _INSPECT: Final = f"SELECT {SERVER_START}, {HAS_STANDBY}, has_table_privilege($1::text, 'UPDATE')"
 # Taking a row lock counts as a write, so it waits for the standby. FOR KEY SHARE is the weakest lock, so other
-# transactions are not blocked.
+# transactions are not blocked. If there is no row that the role may lock, an empty message is logged instead.
 _CONFIRM: Final = f"SELECT {SERVER_START}, {HAS_STANDBY}, {COMMIT_OPTIONS}, %s"
-_LOCK_ROW: Final = "coalesce((SELECT 0 FROM %s LIMIT 1 FOR KEY SHARE), " + f"({LOG_NOTHING} IS NULL)::integer)"
+_LOCK_ROW: Final = f"coalesce((SELECT true FROM %s LIMIT 1 FOR KEY SHARE), {LOG_NOTHING} IS NULL)"
 
 
 @final
 class Standby:
-    """The synchronous standby of a database, if it has one. ``table`` has a row that may be locked."""
+    """The synchronous standby of a database, if it has one. The rows of ``table`` may be locked."""
 
     def __init__(self, database: Database, table: str) -> None:
         self.exists = False
@@ -56,7 +56,7 @@ class Standby:
                 return self.server
         try:
             [(self.server, self.exists, *_)] = await self._database.fetch(self._confirm_statement, timeout=timeout)
-        except Unreachable:
+        except Unreachable as error:
             self._confirm_statement = ""  # the server may have become read-only
-            raise
+            raise Unreachable(f"{error}, while a read waited for its synchronous standby") from None
         return self.server
