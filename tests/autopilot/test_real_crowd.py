@@ -44,13 +44,7 @@ def test_two_of_66_nodes_wait_and_the_full_cluster_replaces_a_voter(many_descrip
 
     fleet.run(names[:3])
     fleet.put(names[0], b"kept")
-    # The nodes share one GIL, which is too little for 63 newcomers that all ask each other at once.
-    fleet.settings["peers"] = [fleet.address(name) for name in names[:3]]
-    for first in range(3, 59, 4):
-        fleet.start(names[first : first + 4])
-        for name in names[first : first + 4]:
-            fleet.nodes[name].wait_ready(PATIENCE)
-    fleet.start(names[59:])
+    fleet.start(names[3:])
     before = until(lambda: settled(waiting=2), PATIENCE)
     fleet.kill(before[:1])
     after = until(lambda: settled(waiting=1), PATIENCE)

@@ -109,7 +109,7 @@ def flap_briefly(world: World) -> Script:
     for _ in range(3):
         absence = world.random.uniform(0.5, min(world.replace_after - 1.5, 20))
         yield from faults.cut_off(world, [machine], absence)
-        yield absence + world.random.uniform(1.5, 3)
+        yield 2 * absence + world.random.uniform(3, 6)
     require(history.vote_changes == before, "flapping", f"the votes have followed {machine}")
 
 

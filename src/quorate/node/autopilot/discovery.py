@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, final
 from quorate.node.autopilot.documents import Card, Message
 from quorate.node.autopilot.host import Host
 
-__all__ = ["CALM_SECONDS", "EAGER_SECONDS", "Answer", "Discovery"]
+__all__ = ["CALM_SECONDS", "CROWD", "EAGER_SECONDS", "Answer", "Discovery"]
 
 EAGER_SECONDS: Final = 0.1
 """The shortest time between two reads of a card."""
@@ -87,10 +87,19 @@ class Discovery:
         """Read the cards at these addresses, except those that are younger than ``age_max``."""
         others = [address for address in dict.fromkeys(addresses) if address and address != self.own_address]
         age_max = min(age_max * max(len(others) / CROWD, 1.0), FORGET_SECONDS / 2)
-        for address in others:
-            if address not in self._asking and self.age(address, now) >= age_max:
-                self._asking[address] = now, self.knock.serial
-                self._host.ask(address, self.knock)
+        due = [address for address in others if address not in self._asking and self.age(address, now) >= age_max]
+        if age_max and len(others) > CROWD:
+            # If a crowd asked each other at once, all answers would come too late. So each node asks a few at a time,
+            # the oldest first, and begins with those that follow its own address.
+            due.sort(key=lambda address: (-self.age(address, now), address < self.own_address, address))
+            due = due[: max(CROWD - len(self._asking), 0)]
+        for address in due:
+            self._asking[address] = now, self.knock.serial
+            self._host.ask(address, self.knock)
+
+    def ask_leader(self, addresses: Iterable[str], members: int, now: float) -> None:
+        """Read the leader's card while this node waits for it. The more nodes may do that, the less often each does."""
+        self.ask(addresses, now, min(self.pace(now) * max(members / CROWD, len(self.peers) / CROWD, 1.0), 1.0))
 
     def age(self, address: str, now: float) -> float:
         """Return the seconds since the last attempt at an address ended."""

@@ -21,7 +21,7 @@ from typing import Final, final
 from quorate.errors import StorageError
 from quorate.limits import MEMBERS_MAX
 from quorate.node.autopilot import bootstrap, recovery
-from quorate.node.autopilot.discovery import CALM_SECONDS, EAGER_SECONDS, Discovery
+from quorate.node.autopilot.discovery import CALM_SECONDS, CROWD, EAGER_SECONDS, Discovery
 from quorate.node.autopilot.documents import RANDOM_IDS, Card, Message, Record
 from quorate.node.autopilot.governor import FRESH_SECONDS, Governor
 from quorate.node.autopilot.health import Links
@@ -122,7 +122,7 @@ class Pilot:
             self._pass_on_findings(view)
         self._show(view, waits_for, now)
         self._warn(waits_for, now)
-        if waits_for or self._links.is_broken:
+        if waits_for or self._links.is_broken or view.is_disk_full:
             pause = min(pause, EAGER_SECONDS if self.phase is Phase.LEAVING else self.discovery.pace(now))
         return pause if self.record is before else 0.0
 
@@ -140,7 +140,9 @@ class Pilot:
             found = " and ".join(sorted(f"{card.cluster} at {card.name}" for card in clusters))
             return f"a person to choose between the clusters {found}; set `cluster`, or correct `peers`"
         if clusters:
-            if founded or discovery.has_asked(discovery.peers):
+            # In a crowd of newcomers, a sample must do to notice a second cluster.
+            has_sample = clusters[0].has_data and len(cards) >= 2 * CROWD
+            if founded or has_sample or discovery.has_asked(discovery.peers):
                 self._enter(_joined(record, clusters[0]), f"joining the cluster of {clusters[0].name}")
             return "the answers of its peers"
         if self._settings.cluster:
@@ -186,10 +188,12 @@ class Pilot:
         leaders = [card for card in cards if card.leader == card.id != self.record.id]
         age_max = CALM_SECONDS if leaders else discovery.pace(now)
         discovery.resolve(now, age_max)
-        discovery.ask(self._all_addresses(view), now, age_max)
+        # A crowd must not fall upon each other because a busy leader has missed one question.
+        if len(self._all_addresses(view)) <= 4 * CROWD or not any(card.leader for card in cards):
+            discovery.ask(self._all_addresses(view), now, age_max)
         # The recorded address of a leader that has just moved is still the old one.
         leader_addresses = [card.address for card in leaders] + [card.leader_address for card in cards]
-        discovery.ask(leader_addresses, now, discovery.pace(now))
+        discovery.ask_leader(leader_addresses, len(view.membership.members), now)
         if leaders:
             return self._apply_to(leaders[-1])
         silent = recovery.missing_majority(self.card, [card for _, card in discovery.cards()], view.membership)
@@ -272,7 +276,7 @@ class Pilot:
         discovery.resolve(now, CALM_SECONDS)
         answer = discovery.answers.get(self.card.leader_address)
         if self.phase is not Phase.READY or (answer is not None and answer.serial != self.card.serial):
-            discovery.ask([self.card.leader_address], now, discovery.pace(now))
+            discovery.ask_leader([self.card.leader_address], len(view.membership.members), now)
         if self.phase is Phase.JOINING and view.is_settled:
             # While the roster has its last stop, the leader may still give its vote away.
             is_marked = view.roster is not None and self.record.id in dict(view.roster.stopped)

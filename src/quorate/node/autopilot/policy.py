@@ -128,14 +128,14 @@ def _take_vote(situation: Situation) -> Decision | None:
 
 
 def _admit(situation: Situation) -> Decision | None:
-    """Add a running node as a learner."""
-    for card in situation.applicants:
-        refused = refusal(situation, card)
-        if not refused:
-            return Decision(f"{card.name} joins from {card.address}", ((ADD, card.id, card.name, card.address),))
-        if refused == "full":
-            return _make_room(situation)
-    return None
+    """Add running nodes as learners. That changes no majority, so all of them join in one change."""
+    refusals = [refusal(situation, card) for card in situation.applicants]
+    by_name = {card.name: card for card, refused in zip(situation.applicants, refusals, strict=True) if not refused}
+    admitted = list(by_name.values())[: MEMBERS_MAX - len(situation.members)]
+    if not admitted:
+        return _make_room(situation) if "full" in refusals else None
+    reason = ", ".join(f"{card.name} joins from {card.address}" for card in admitted)
+    return Decision(reason, tuple((ADD, card.id, card.name, card.address) for card in admitted))
 
 
 def _forget(situation: Situation) -> Decision | None:

@@ -132,8 +132,12 @@ def _choose(candidates: Sequence[Candidate], count: int) -> list[Candidate]:
 
     chosen = list(range(count))
     while True:
-        # Of several nodes at one place, only the first can be the best.
-        others = {ranked[rank].place: rank for rank in reversed(range(len(ranked))) if rank not in chosen}
+        # All hosts without a vote are alike, and so are all such zones. Of nodes that are alike, the first will do.
+        hosts, zones = {ranked[rank].place.host for rank in chosen}, {"", *(ranked[rank].place.zone for rank in chosen)}
+        others: dict[object, int] = {}
+        for rank, (_, (host, zone, is_durable), _) in enumerate(ranked):
+            if rank not in chosen:
+                others.setdefault((host in hosts and host, zone in zones and zone, is_durable), rank)
         exchanges = [[*chosen[:at], rank, *chosen[at + 1 :]] for at in range(count) for rank in others.values()]
         best = min([chosen, *exchanges], key=cost)
         if best is chosen:
