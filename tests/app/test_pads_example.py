@@ -216,6 +216,9 @@ def test_deployment_loses_no_line_that_an_editor_has_seen(site):
                     while view[-1:] != [line]:
                         view += read(editor, 1)
                 return
+            with suppress(ConnectionClosed):  # a failed send may leave lines of the other editor unread
+                while True:
+                    view += read(editor, 1)
             codes.append(close_code(editor))
 
     def wait_for_more_lines():
