@@ -81,7 +81,7 @@ def test_shared_node_stays_with_its_process_during_a_recovery(fleet, caplog):
             recovery = invoke("recover", "--url", fleet.url("a"), "--force-new-cluster", "--yes", cwd=fleet.folder)
             assert recovery.exit_code == 0
             assert holder.running
-            assert holder._sharing._lock >= 0
+            assert holder._sharing._lock.is_held
             assert "runs the shared node" not in caplog.text
             assert "the node failed" not in caplog.text
         finally:

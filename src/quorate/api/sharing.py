@@ -3,6 +3,9 @@
 The process that holds the lock on the file SHARE runs the node. The others wait for that lock, each in a thread, so
 that one of them takes over when the holder ends, however it ends. All of them use the node through a Unix socket in the
 directory.
+
+A node with ``peers`` hands its vote on only when its last process stops. So each process that has started it also holds
+a shared lock on the file SHARERS, and a process is the last if it can lock this file exclusively.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import fcntl
 import logging
 import os
 import socket
+import struct
 import threading
 import time
 import weakref
@@ -21,12 +25,12 @@ from quorate._forks import after_fork, resume_in_child
 from quorate._inherited import DaemonThread
 from quorate._paths import real_directory, real_socket
 from quorate._system import SOCKET_PATH_BYTES_MAX
+from quorate.api.file_lock import FileLock
 from quorate.client.background import dispatcher_of
 from quorate.engine.interrupts import guarded
 from quorate.errors import ConfigError, QuorateError
-from quorate.node.node import NativeNode
+from quorate.node.node import NativeNode, stop_in_order_at_end
 from quorate.storage import layout
-from quorate.storage.descriptors import above_standard
 from quorate.storage.directory import PRIVATE
 
 __all__ = ["Sharing", "socket_path"]
@@ -35,6 +39,19 @@ START_SECONDS: Final = 2.0
 """How long the new holder tries to start the node: the data may stay locked for an instant after its process ended."""
 RETRY_SECONDS: Final = 1.0
 """Between two attempts to take over, if the node cannot be started."""
+POLL_SECONDS: Final = 0.01
+ARRIVAL_SECONDS: Final = 2.0
+"""How long a node may still be asking its peers after a start. A process that takes over sooner has to ask again."""
+SUCCESSOR_SECONDS: Final = 4.0
+"""How long after another process has stopped the last one waits for a new one.
+
+A server recycles its workers at about the same time, and a new worker first has to import the program.
+"""
+STOP_SECONDS: Final = 9.0
+"""For that wait and for handing the vote on. The rest of ten seconds is for the node's end."""
+STOP_TIME: Final = struct.Struct("<d")
+STOP_SLOTS: Final = 512
+"""SHARERS has the times at which processes have stopped, each in the slot of its process id."""
 
 _log = logging.getLogger("quorate.node")
 _living: Final[weakref.WeakSet[Sharing]] = weakref.WeakSet()
@@ -64,14 +81,13 @@ class Sharing:
         self._directory: Final = real_directory(data_dir)
         self._socket: Final = socket_path(data_dir)
         node.pin_paths()  # its first start in this process may be days away
-        self._lock = -1
-        self._waiting_descriptors: Final[set[int]] = set()
-        """The descriptors on which this process waits for the lock.
-
-        A forked child closes its copies, which would otherwise keep the lock held after the parent has died.
-        """
+        self._lock: Final = FileLock(self._directory / layout.SHARE)
+        self._presence: Final = FileLock(self._directory / layout.SHARERS)
+        self._is_inherited = False  # whether only a parent of this process has called start()
         self._turn = guarded(threading.RLock())
         _living.add(self)
+
+    # Start
 
     def start(self) -> None:
         """Run the node, or wait in the background until it is this process's turn to run it.
@@ -79,6 +95,7 @@ class Sharing:
         Raises ConfigError or StorageError if it is our turn, and the node cannot start.
         """
         self._run_or_wait()
+        stop_in_order_at_end(self)
         self._node.warn_of_secret()
 
     def _run_or_wait(self) -> None:
@@ -86,24 +103,24 @@ class Sharing:
             if self.wanted:
                 return
             self._directory.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
-            self.wanted = True
+            self.wanted, self._is_inherited = True, False
             try:
-                if self._take(fcntl.LOCK_EX | fcntl.LOCK_NB):
-                    self._run()
+                if self._show_presence() and self._lock.take(fcntl.LOCK_EX | fcntl.LOCK_NB):
+                    self._note_arrival()  # this process may be killed during the start
+                    self._run(has_waited=False)
                     return
             except BaseException as error:
-                self._give_back()
+                self._lock.release()
                 if not (isinstance(error, ConfigError) and self._runs_elsewhere()):
-                    self.wanted = False
+                    self._withdraw()
                     raise
             self._wait()
 
-    def stop(self) -> None:
-        """Stop the node if it runs here; another process takes it over."""
+    def _show_presence(self) -> bool:
+        """Let the other processes see this one. Return False if one of them is stopping the node as the last."""
         with self._turn:
-            self.wanted = False
-            self._node.stop()
-            self._give_back()
+            is_needed = self.wanted and self._node.leaves_at_stop and not self._presence.is_held
+            return not is_needed or self._presence.take(fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def _runs_elsewhere(self) -> bool:
         """Return whether a process answers at the socket. It may hold the lock on a SHARE that was deleted."""
@@ -116,84 +133,149 @@ class Sharing:
     def _wait(self) -> None:
         DaemonThread(self._take_over, "quorate-shared").start()
 
-    def _take(self, how: int) -> bool:
-        lock = above_standard(os.open(self._directory / layout.SHARE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
-        self._waiting_descriptors.add(lock)
-        try:
-            fcntl.flock(lock, how)
-        except OSError as error:
-            self._waiting_descriptors.remove(lock)
-            os.close(lock)
-            if isinstance(error, BlockingIOError):
-                return False
-            raise ConfigError(
-                f"the file system of {self._directory} has no locks ({error.strerror}); put data_dir on a local disk"
-            ) from None
-        self._lock = lock
-        self._waiting_descriptors.remove(lock)
-        return True
-
-    def _give_back(self) -> None:
-        lock, self._lock = self._lock, -1
-        if lock >= 0:
-            os.close(lock)
-
-    def _run(self) -> None:
-        deadline = time.monotonic() + START_SECONDS
-        while True:
-            try:
-                self._node.start_without_logging()
-                break
-            except ConfigError:
-                if time.monotonic() >= deadline:
-                    raise
-            time.sleep(0.01)
-        dispatcher_of(self._node._running()).listen(self._hear)
-
-    def _hear(self, notice: tuple[object, ...]) -> None:
-        if notice != ("state", "stopped"):
-            return
-        while self._node.is_live and not self._node.running:  # it restarts by itself, as for a recovery
-            time.sleep(0.01)
-        with self._turn:
-            if self._node.running:
-                dispatcher_of(self._node._running()).listen(self._hear)
-            elif self.wanted:  # it has failed, for example because its disk is full
-                self._give_back()
-                self._wait()
-
     def _take_over(self) -> None:
         while self.wanted:
             try:
-                self._take(fcntl.LOCK_EX)
+                while not self._show_presence():
+                    time.sleep(POLL_SECONDS)
+                self._lock.take(fcntl.LOCK_EX)
                 with self._turn:
                     if not self.wanted:
-                        self._give_back()
+                        self._lock.release()
                         return
-                    self._node.is_taking_over = True
-                    try:
-                        self._run()
-                    finally:
-                        self._node.is_taking_over = False
+                    if not self._lock.is_held:  # the program has called stop() and start() meanwhile
+                        continue
+                    self._run(has_waited=True)
                 # Log without the lock, for which a handler of the program may be waiting.
                 _log.info("process %d runs the shared node %s", os.getpid(), self._node.name)
                 self._node.warn_of_secret()
                 return
-            except (QuorateError, OSError) as error:  # noqa: PERF203
-                self._give_back()
+            except (QuorateError, OSError) as error:
+                with self._turn:
+                    self._lock.release()
                 if not self._runs_elsewhere():
                     _log.warning("cannot take over the shared node %s: %s", self._node.name, error)
                     time.sleep(RETRY_SECONDS)
                 while self.wanted and self._runs_elsewhere():
                     time.sleep(RETRY_SECONDS)
 
+    def _run(self, *, has_waited: bool) -> None:
+        try:
+            self._node.is_taking_over = has_waited and self._seconds_since_arrival() > ARRIVAL_SECONDS
+            self._start_node()
+        finally:
+            self._node.is_taking_over = False
+            if not (has_waited and self._node.running):
+                self._note_arrival()
+        dispatcher_of(self._node._running()).listen(self._hear)
+
+    def _note_arrival(self) -> None:
+        """Give SHARE the time of a start that has failed, or that has followed no other process."""
+        with contextlib.suppress(OSError):
+            os.utime(self._lock.path)
+
+    def _seconds_since_arrival(self) -> float:
+        try:
+            return time.time() - self._lock.path.stat().st_mtime
+        except FileNotFoundError:
+            return 0.0
+
+    def _start_node(self) -> None:
+        deadline = time.monotonic() + START_SECONDS
+        while True:
+            try:
+                self._node.start_without_logging()
+                return
+            except ConfigError:
+                if time.monotonic() >= deadline:
+                    raise
+            time.sleep(POLL_SECONDS)
+
+    def _hear(self, notice: tuple[object, ...]) -> None:
+        if notice != ("state", "stopped"):
+            return
+        while self._node.is_live and not self._node.running:  # it restarts by itself, as for a recovery
+            time.sleep(POLL_SECONDS)
+        with self._turn:
+            if self._node.running:
+                dispatcher_of(self._node._running()).listen(self._hear)
+            elif self.wanted:  # it has failed, for example because its disk is full
+                self._lock.release()
+                self._wait()
+
+    # Stop
+
+    def stop(self) -> None:
+        """Leave the node to the other processes. Without any, stop it in order, even if it has yet to be taken over."""
+        with self._turn:
+            was_wanted, self.wanted = self.wanted, False
+            deadline = time.monotonic() + STOP_SECONDS
+            leave_seconds = 0.0
+            try:
+                if was_wanted and self._node.leaves_at_stop and self._is_last():
+                    leave_seconds = deadline - time.monotonic()
+            finally:
+                try:
+                    self._node.stop(leave_seconds=leave_seconds)
+                finally:
+                    self._withdraw()
+
+    def _withdraw(self) -> None:
+        self.wanted = False
+        self._lock.release()
+        self._presence.release()
+
+    def _is_last(self) -> bool:
+        """Return whether no other process is there or comes in time. Then the node runs here, unless it cannot.
+
+        A process that cannot lock SHARERS leaves the rest to one that has the lock. That one has not stopped yet, or
+        is in this loop too. So one process always remains, also if all stop together.
+        """
+        deadline = time.monotonic() + SUCCESSOR_SECONDS
+        try:
+            with contextlib.suppress(OSError):  # the disk may be full
+                self._note_stop()
+            self._presence.release()
+            while self._presence.take(fcntl.LOCK_EX | fcntl.LOCK_NB):
+                self._fetch_node(deadline)
+                if not self._node.running or time.monotonic() >= deadline or not self._has_other_just_stopped():
+                    return True
+                self._presence.release()
+                time.sleep(POLL_SECONDS)
+        except (QuorateError, OSError, RuntimeError):  # Python 3.12 starts no thread at its end
+            return True
+        return False
+
+    def _fetch_node(self, deadline: float) -> None:
+        """Run the node here, as soon as a process that stops at the same time has let go of it."""
+        while not (self._lock.is_held or self._lock.take(fcntl.LOCK_EX | fcntl.LOCK_NB)):
+            if time.monotonic() >= deadline:
+                return  # a process of an earlier release runs it, and those do not lock SHARERS
+            time.sleep(POLL_SECONDS)
+        if not self._node.is_live and not self._runs_elsewhere():
+            self._run(has_waited=True)
+
+    def _note_stop(self) -> None:
+        # A server that starts the node before it forks does not wait for its own workers to be replaced.
+        if not self._is_inherited:
+            with open(self._presence.path, "r+b") as file:
+                file.seek(os.getpid() % STOP_SLOTS * STOP_TIME.size)
+                file.write(STOP_TIME.pack(time.monotonic()))
+
+    def _has_other_just_stopped(self) -> bool:
+        """Return whether a server may be starting a process in the place of one that has stopped."""
+        slots = self._presence.path.read_bytes().ljust(STOP_SLOTS * STOP_TIME.size, b"\0")
+        times = [STOP_TIME.unpack_from(slots, slot * STOP_TIME.size)[0] for slot in range(STOP_SLOTS)]
+        del times[os.getpid() % STOP_SLOTS]
+        now = time.monotonic()
+        return any(now - SUCCESSOR_SECONDS < stopped_at <= now for stopped_at in times if stopped_at)
+
     def begin_in_child(self) -> None:
-        """In a forked child, which has neither the node nor the lock of its parent."""
+        """In a forked child, which has neither the node nor the locks of its parent."""
         self._turn = guarded(threading.RLock())
-        for lock in self._waiting_descriptors - {self._lock}:
-            os.close(lock)
-        self._waiting_descriptors.clear()
-        self._give_back()
+        self._lock.forget_in_child()
+        self._presence.forget_in_child()
+        self._is_inherited = True
         if self.wanted:
             resume_in_child(self._wait)
 

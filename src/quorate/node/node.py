@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 import os
 import secrets
 import socket
@@ -15,7 +16,7 @@ import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Final, Literal
+from typing import Any, ClassVar, Final, Literal, Protocol
 
 from quorate._forks import after_fork
 from quorate._paths import pin_address, real_directory
@@ -104,6 +105,8 @@ class NativeNode:
     b'hello'
     """
 
+    leaves_at_stop: ClassVar[bool] = False
+    """Whether :meth:`stop` hands the node's vote on."""
     _expected_refusals: tuple[str, ...] = ()
 
     def __init__(
@@ -407,11 +410,12 @@ class NativeNode:
         warn_of_readers(newer.path)
         return bool((newer.lines, newer.refused) != before)
 
-    def stop(self, *, hand_over: float = 1.0) -> None:
+    def stop(self, *, hand_over: float = 1.0, leave_seconds: float = math.inf) -> None:
         """End the thread and close the data. Waiting requests raise NodeFailed. May be called again.
 
         A leader first transfers leadership, if another member takes it within ``hand_over`` seconds. So the others
-        need no election.
+        need no election. ``leave_seconds`` limits how long a node with ``peers`` tries to hand its vote on before
+        that. With 0 it stays a member, as it should if it only moves to another process.
         """
         self._stops += 1
         with self._turn.taken():
@@ -652,7 +656,13 @@ def address_of(listener: socket.socket) -> str:
     return str(Address(name[0], name[1]))
 
 
-def stop_in_order_at_end(node: NativeNode) -> None:
+class Stoppable(Protocol):
+    """A node, or a process's part in a shared node."""
+
+    def stop(self) -> None: ...
+
+
+def stop_in_order_at_end(node: Stoppable) -> None:
     """Call ``node.stop()`` at the end of the interpreter, where a node's thread otherwise just ends."""
     _orderly.add(node)
 
@@ -665,6 +675,6 @@ def _stop_all() -> None:
         _node.stop_all()
 
 
-_orderly: Final[weakref.WeakSet[NativeNode]] = weakref.WeakSet()
+_orderly: Final[weakref.WeakSet[Stoppable]] = weakref.WeakSet()
 at_end(_stop_all)
 after_fork(_node.abandon_all)

@@ -13,6 +13,7 @@ WAITING        node/cluster/unused_directory.py     nothing; it marks a node tha
 PEERS          node/autopilot/files.py              what a node with the setting `peers` has promised or learned
 left-*/        node/autopilot/files.py              the files of a cluster that this node has left
 SHARE          api/sharing.py                       locked with flock by the process that runs a shared node
+SHARERS        api/sharing.py                       locked by all its processes if it has `peers`; when they stopped
 socket         api/sharing.py                       the socket through which the other processes use that node
 """
 
@@ -30,11 +31,12 @@ WAITING: Final = "WAITING"
 PEERS: Final = "PEERS"
 LEFT_PREFIX: Final = "left-"
 SHARE: Final = "SHARE"
+SHARERS: Final = "SHARERS"
 SOCKET: Final = "socket"
 
 NOTES: Final = (HISTORY, ACKNOWLEDGED, OUTVOTED, AGES)
 """Small files without which a node still works."""
 CLUSTER_FILES: Final = (LOG, SNAPSHOTS, *NOTES, WAITING, IDENTITY)
 """What belongs to one cluster. IDENTITY is last, so a node that moves these aside can continue after a crash."""
-FIRST_FILES: Final = frozenset({LOG, SNAPSHOTS, f"{IDENTITY}.new", PEERS, SHARE, SOCKET})
+FIRST_FILES: Final = frozenset({LOG, SNAPSHOTS, f"{IDENTITY}.new", PEERS, SHARE, SHARERS, SOCKET})
 """What may exist without IDENTITY and LOCK, after a power failure during the first start."""

@@ -6,6 +6,7 @@ program's calls wait as they do during an election. When the pilot has a cluster
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import socket
@@ -41,6 +42,7 @@ NO_CLUSTER: Final = bytes(16)
 class PeerNode(NativeNode):
     """A node that founds or joins its cluster by itself. `quorate.Node` and `NativeNode` describe the arguments."""
 
+    leaves_at_stop = True
     # Addresses pass from node to node, so members often call an empty node or a new one in place of a former member.
     _expected_refusals = ("connections.wrong_cluster", "connections.not_member")
 
@@ -153,14 +155,15 @@ class PeerNode(NativeNode):
         self._runner = runner
         super()._start_thread()
         runner.start()
-        stop_in_order_at_end(self)
+        if self._beside is None:  # other processes may still need a shared node
+            stop_in_order_at_end(self)
 
-    def stop(self, *, hand_over: float = 1.0) -> None:
+    def stop(self, *, hand_over: float = 1.0, leave_seconds: float = math.inf) -> None:
         """Hand this node's vote on, which takes at most ten seconds, and stop. ``hand_over=0`` stops at once."""
         try:
-            if hand_over > 0 and self._runner is not None and self.running:
+            if hand_over > 0 and leave_seconds > 0 and self._runner is not None and self.running:
                 self._runner.leave()
-                self._runner.join()
+                self._runner.join(leave_seconds)
         finally:
             with self._turn.taken():
                 super().stop(hand_over=hand_over)

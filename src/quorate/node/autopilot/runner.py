@@ -107,10 +107,10 @@ class Runner:
         """Announce that the node stops. Safe in a signal handler."""
         self._events.put(self.pilot.leave)
 
-    def join(self) -> None:
+    def join(self, seconds_max: float) -> None:
         """Wait until the node may stop, or has run out of time."""
         if self._thread.is_alive() and self._thread is not threading.current_thread():
-            self._thread.join(LEAVE_SECONDS + 2 * GLANCE_SECONDS)
+            self._thread.join(min(LEAVE_SECONDS + 2 * GLANCE_SECONDS, seconds_max))
 
     # The thread
 

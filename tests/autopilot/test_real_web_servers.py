@@ -1,0 +1,162 @@
+"""The programs of the guide "A node in your web server", under the real servers, as the third voter of a cluster."""
+
+import http.client
+import os
+import re
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from app.test_uwsgi import PLUGIN
+from autopilot.fleet import PATIENCE, STEADY
+from autopilot.test_real_sharing import configuration_index, wait_until_left
+from cli.running import invoke
+from polling import until
+
+GUIDE = (Path(__file__).parents[2] / "docs/guide/web-servers.md").read_text(encoding="utf-8")
+PROGRAMS = dict(re.findall(r"^```python\n# (\S+)\n(.*?)^```", GUIDE, re.M | re.S))
+COMMANDS = {command.split()[0]: command for command in re.findall(r"^```sh\n(.*)$", GUIDE, re.M)}
+COMMANDS["uwsgi"] = COMMANDS["uwsgi"].replace("uwsgi", f"uwsgi --plugin={PLUGIN} --virtualenv={sys.prefix}", 1)
+LISTEN = {"gunicorn": "--bind=fd://{}", "uvicorn": "--fd={}", "uwsgi": "--http-socket=fd://{}", "celery": ""}
+PATIENT = f"""
+import quorate.api.sharing
+quorate.api.sharing.SUCCESSOR_SECONDS = {PATIENCE}
+node.wait_ready({PATIENCE})
+"""
+"""For a worker that is recycled. Its successor may take long to start on a busy machine."""
+BROKER = """
+app.conf.broker_url = "filesystem://"
+app.conf.broker_transport_options = {"data_folder_in": "broker", "data_folder_out": "broker"}
+"""
+
+slow = pytest.mark.slow
+
+
+@pytest.fixture
+def site(fleet):
+    """The voters a and b, and the guide's programs with the address of the node w."""
+    assert invoke("secret", "new", "cluster.key", cwd=fleet.folder).exit_code == 0
+    fleet.settings |= {"size": 1, "config": STEADY, "secret": fleet.folder / "cluster.key"}
+    fleet.run("a")
+    fleet.run("b")
+    fleet.hosts["w"] = "127.0.0.200"
+    place = f'"w", peers="{fleet.address("a")}", listen="{fleet.address("w")}", size=1, config=quorate.{STEADY!r}'
+    for name, program in PROGRAMS.items():
+        program = program.replace('peers="shop.internal:7400"', place)
+        (fleet.folder / name).write_text(program.replace('"visits")', f'"visits", timeout={PATIENCE})'))
+    return fleet
+
+
+def extend(site, name, code):
+    with (site.folder / name).open("a") as program:
+        program.write(code)
+
+
+@contextmanager
+def serve(site, name, options=""):
+    """Run a server until its node votes. Yield its process, and a function that counts a visit."""
+    if name == "uwsgi" and not (shutil.which("uwsgi") and PLUGIN.exists() and sys.base_prefix == "/usr"):
+        pytest.skip("uWSGI is not installed for this Python")
+
+    def visit():
+        connection = http.client.HTTPConnection(*listener.getsockname(), timeout=PATIENCE)
+        try:
+            connection.request("GET", "/")
+            return int(connection.getresponse().read())
+        finally:
+            connection.close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = shlex.split(f"{COMMANDS[name]} {options} {LISTEN[name].format(listener.fileno())}")
+        server = subprocess.Popen(
+            command if name == "uwsgi" else [sys.executable, "-m", *command],
+            cwd=site.folder,
+            env=os.environ | {"HOME": str(site.folder)},
+            pass_fds=[listener.fileno()],
+            start_new_session=True,
+        )
+        try:
+            site.settle("abw")
+            yield server, visit
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(server.pid, signal.SIGKILL)
+            server.wait()
+
+
+def check_sigterm_hands_the_vote_on(site, server):
+    server.terminate()
+    assert server.wait(PATIENCE) in (0, -signal.SIGTERM)
+    # Otherwise the node would stay a member for an hour.
+    wait_until_left(site)
+
+
+def workers_of(server):
+    return set(subprocess.run(["ps", "-o", "pid=", "--ppid", str(server.pid)], capture_output=True).stdout.split())
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        pytest.param("gunicorn", "", marks=slow),
+        ("gunicorn", "--preload"),
+        pytest.param("gunicorn", "--worker-class=gthread --threads=2", marks=slow),
+        ("uvicorn", "--workers=1"),
+        pytest.param("uvicorn", "", marks=slow),
+        pytest.param("uwsgi", "", marks=slow),
+    ],
+)
+def test_web_server_hands_the_vote_on_at_sigterm(site, name, options):
+    with serve(site, name, options) as (server, visit):
+        assert [visit() for _ in range(3)] == [1, 2, 3]
+        check_sigterm_hands_the_vote_on(site, server)
+
+
+def test_celery_keeps_the_members_while_it_recycles_and_hands_the_vote_on_at_sigterm(site):
+    (site.folder / "broker").mkdir()
+    extend(site, "tasks.py", BROKER)
+    with serve(site, "celery", "--max-tasks-per-child=1") as (server, _), site.nodes["a"].client() as client:
+        index = configuration_index(site)
+        send = "import tasks; [tasks.count_visit.delay() for _ in range(3)]"
+        subprocess.run([sys.executable, "-c", send], cwd=site.folder, check=True)
+        until(lambda: client.increment("visits", 0, timeout=PATIENCE) == 3, PATIENCE)
+        assert configuration_index(site) == index
+        check_sigterm_hands_the_vote_on(site, server)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("gunicorn", ""),
+        pytest.param("gunicorn", "--preload --workers=1", marks=slow),
+        pytest.param("uwsgi", "", marks=slow),
+    ],
+)
+def test_recycled_workers_change_no_members(site, name, options):
+    extend(site, "web.py", PATIENT)
+    no_minimum_age = "--min-worker-lifetime=0" if name == "uwsgi" else ""
+    with serve(site, name, f"{options} --max-requests=10 {no_minimum_age}") as (server, visit):
+        visit()
+        index, workers = configuration_index(site), workers_of(server)
+        assert [visit() for _ in range(40)] == list(range(2, 42))
+        assert workers_of(server) != workers
+        assert configuration_index(site) == index
+
+
+@slow
+def test_reload_changes_no_members(site):
+    extend(site, "web.py", PATIENT + "import os; os.mkdir(f'loaded-{os.getpid()}')")
+    with serve(site, "gunicorn") as (server, visit):
+        until(lambda: len(list(site.folder.glob("loaded-*"))) == 2, PATIENCE)
+        index, workers = configuration_index(site), workers_of(server)
+        server.send_signal(signal.SIGHUP)
+        until(lambda: visit() and not workers_of(server) & workers, PATIENCE)
+        assert visit()
+        assert configuration_index(site) == index
