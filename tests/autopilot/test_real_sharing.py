@@ -1,9 +1,11 @@
 """A shared node with ``peers`` stays a member while it passes between processes, and the last one hands its vote on."""
 
+import math
 import os
 import signal
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -18,7 +20,7 @@ PROCESS = """
 import sys, quorate
 from quorate.api import sharing
 
-peers, listen, directory, sharing.SUCCESSOR_SECONDS = *sys.argv[1:4], float(sys.argv[4])
+peers, listen, directory, sharing.RESPAWN_SECONDS = *sys.argv[1:4], float(sys.argv[4])
 config = quorate.RaftConfig(election_timeout_min_ms=2500, election_timeout_max_ms=3500)
 node = quorate.Node("w", peers=peers, listen=listen, data_dir=directory, size=1, config=config, shared=True).start()
 node.wait_ready(90)
@@ -39,8 +41,8 @@ def trio(fleet):
 
 @pytest.fixture
 def start_process(trio):
-    def start(successor_seconds=sharing.SUCCESSOR_SECONDS):
-        arguments = [trio.address("a"), trio.address("w"), trio.folder / "w", str(successor_seconds)]
+    def start(respawn_seconds=sharing.RESPAWN_SECONDS):
+        arguments = [trio.address("a"), trio.address("w"), trio.folder / "w", str(respawn_seconds)]
         process = stack.enter_context(
             subprocess.Popen([sys.executable, "-c", PROCESS, *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         )
@@ -111,17 +113,16 @@ def test_only_the_start_that_continues_a_running_node_is_a_takeover(trio, monkey
 
 
 def test_last_process_waits_for_the_one_that_replaces_another(trio, start_process):
-    first, second = start_process(), start_process(successor_seconds=PATIENCE)
+    first, second = start_process(), start_process(respawn_seconds=PATIENCE)
     trio.settle("abw")
     index = configuration_index(trio)
     end(first)
     stop_times = (trio.folder / "w/SHARERS").read_bytes()
     second.stdin.close()
     until(lambda: (trio.folder / "w/SHARERS").read_bytes() != stop_times, PATIENCE)
-    third = start_process(successor_seconds=0.0)
-    end(second)
-    assert configuration_index(trio) == index
-    end(third)
+    with share(trio):
+        end(second)
+        assert configuration_index(trio) == index
     wait_until_left(trio)
 
 
@@ -147,3 +148,29 @@ def test_killed_process_changes_no_members_and_does_not_count_as_a_successor(tri
     assert configuration_index(trio) == index
     end(second)
     wait_until_left(trio)
+
+
+def test_sibling_is_a_living_process_with_the_same_parent_and_command():
+    program = "from quorate.api.siblings import *\nwhile input(): print(youngest_sibling_seconds(), flush=True)"
+
+    def start(*arguments):
+        command = [sys.executable, "-c", program, *arguments]
+        process = stack.enter_context(
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        )
+        stack.callback(process.kill)
+        return process
+
+    def ask(process):
+        process.stdin.write(b"?\n")
+        return float(process.stdout.readline())
+
+    with ExitStack() as stack:
+        first = start("pipe_handle=7")
+        ask(start("another"))
+        assert ask(first) == math.inf
+        before = time.monotonic()
+        ask(second := start("pipe_handle=9"))
+        assert 0 <= ask(first) <= time.monotonic() - before + 0.02  # the system counts in hundredths
+        second.kill()
+        until(lambda: ask(first) == math.inf, PATIENCE)

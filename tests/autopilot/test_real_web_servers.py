@@ -27,10 +27,15 @@ COMMANDS["uwsgi"] = COMMANDS["uwsgi"].replace("uwsgi", f"uwsgi --plugin={PLUGIN}
 LISTEN = {"gunicorn": "--bind=fd://{}", "uvicorn": "--fd={}", "uwsgi": "--http-socket=fd://{}", "celery": ""}
 PATIENT = f"""
 import quorate.api.sharing
-quorate.api.sharing.SUCCESSOR_SECONDS = {PATIENCE}
+quorate.api.sharing.RESPAWN_SECONDS = {PATIENCE}
 node.wait_ready({PATIENCE})
 """
 """For a worker that is recycled. Its successor may take long to start on a busy machine."""
+SLOW_IMPORT = f"""
+import os, time, quorate.api.sharing
+quorate.api.sharing.IMPORT_SECONDS = {PATIENCE}
+time.sleep(2 * quorate.api.sharing.RESPAWN_SECONDS)
+"""
 BROKER = """
 app.conf.broker_url = "filesystem://"
 app.conf.broker_transport_options = {"data_folder_in": "broker", "data_folder_out": "broker"}
@@ -151,8 +156,9 @@ def test_recycled_workers_change_no_members(site, name, options):
 
 
 @slow
-def test_reload_changes_no_members(site):
-    extend(site, "web.py", PATIENT + "import os; os.mkdir(f'loaded-{os.getpid()}')")
+def test_reload_changes_no_members_although_the_import_is_slow(site):
+    program = site.folder / "web.py"
+    program.write_text(f"{SLOW_IMPORT}{program.read_text()}os.mkdir(f'loaded-{{os.getpid()}}')")
     with serve(site, "gunicorn") as (server, visit):
         until(lambda: len(list(site.folder.glob("loaded-*"))) == 2, PATIENCE)
         index, workers = configuration_index(site), workers_of(server)

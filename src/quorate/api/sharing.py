@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import logging
+import math
 import os
 import socket
 import struct
@@ -26,6 +27,7 @@ from quorate._inherited import DaemonThread
 from quorate._paths import real_directory, real_socket
 from quorate._system import SOCKET_PATH_BYTES_MAX
 from quorate.api.file_lock import FileLock
+from quorate.api.siblings import youngest_sibling_seconds
 from quorate.client.background import dispatcher_of
 from quorate.engine.interrupts import guarded
 from quorate.errors import ConfigError, QuorateError
@@ -42,13 +44,12 @@ RETRY_SECONDS: Final = 1.0
 POLL_SECONDS: Final = 0.01
 ARRIVAL_SECONDS: Final = 2.0
 """How long a node may still be asking its peers after a start. A process that takes over sooner has to ask again."""
-SUCCESSOR_SECONDS: Final = 4.0
-"""How long after another process has stopped the last one waits for a new one.
-
-A server recycles its workers at about the same time, and a new worker first has to import the program.
-"""
-STOP_SECONDS: Final = 9.0
-"""For that wait and for handing the vote on. The rest of ten seconds is for the node's end."""
+RESPAWN_SECONDS: Final = 3.0
+"""How long before or after the stop of a worker its server may start the replacement."""
+IMPORT_SECONDS: Final = 20.0
+"""How long that replacement may take to start the node. gunicorn kills a worker that is silent for 30 seconds."""
+LEAVE_SECONDS: Final = 6.0
+"""For handing the vote on. With RESPAWN_SECONDS before it and the node's end after it, a stop takes ten seconds."""
 STOP_TIME: Final = struct.Struct("<d")
 STOP_SLOTS: Final = 512
 """SHARERS has the times at which processes have stopped, each in the slot of its process id."""
@@ -209,14 +210,12 @@ class Sharing:
         """Leave the node to the other processes. Without any, stop it in order, even if it has yet to be taken over."""
         with self._turn:
             was_wanted, self.wanted = self.wanted, False
-            deadline = time.monotonic() + STOP_SECONDS
-            leave_seconds = 0.0
+            is_last = False
             try:
-                if was_wanted and self._node.leaves_at_stop and self._is_last():
-                    leave_seconds = deadline - time.monotonic()
+                is_last = was_wanted and self._node.leaves_at_stop and self._is_last()
             finally:
                 try:
-                    self._node.stop(leave_seconds=leave_seconds)
+                    self._node.stop(leave_seconds=LEAVE_SECONDS if is_last else 0.0)
                 finally:
                     self._withdraw()
 
@@ -231,14 +230,14 @@ class Sharing:
         A process that cannot lock SHARERS leaves the rest to one that has the lock. That one has not stopped yet, or
         is in this loop too. So one process always remains, also if all stop together.
         """
-        deadline = time.monotonic() + SUCCESSOR_SECONDS
+        began_at = time.monotonic()
         try:
             with contextlib.suppress(OSError):  # the disk may be full
                 self._note_stop()
             self._presence.release()
             while self._presence.take(fcntl.LOCK_EX | fcntl.LOCK_NB):
-                self._fetch_node(deadline)
-                if not self._node.running or time.monotonic() >= deadline or not self._has_other_just_stopped():
+                self._fetch_node(began_at + RESPAWN_SECONDS)
+                if not self._node.running or not self._expects_successor(began_at):
                     return True
                 self._presence.release()
                 time.sleep(POLL_SECONDS)
@@ -262,13 +261,19 @@ class Sharing:
                 file.seek(os.getpid() % STOP_SLOTS * STOP_TIME.size)
                 file.write(STOP_TIME.pack(time.monotonic()))
 
-    def _has_other_just_stopped(self) -> bool:
-        """Return whether a server may be starting a process in the place of one that has stopped."""
+    def _expects_successor(self, began_at: float) -> bool:
+        """Return whether a server may be replacing another process that has stopped.
+
+        A server recycles its workers at about the same time, so the last one often stops before a new one is there.
+        """
         slots = self._presence.path.read_bytes().ljust(STOP_SLOTS * STOP_TIME.size, b"\0")
         times = [STOP_TIME.unpack_from(slots, slot * STOP_TIME.size)[0] for slot in range(STOP_SLOTS)]
         del times[os.getpid() % STOP_SLOTS]
         now = time.monotonic()
-        return any(now - SUCCESSOR_SECONDS < stopped_at <= now for stopped_at in times if stopped_at)
+        stopped_at = max((moment for moment in times if 0 < moment <= now), default=-math.inf)  # or before a reboot
+        if now < min(stopped_at, began_at) + RESPAWN_SECONDS:
+            return True
+        return now < stopped_at + IMPORT_SECONDS and now - youngest_sibling_seconds() > stopped_at - RESPAWN_SECONDS
 
     def begin_in_child(self) -> None:
         """In a forked child, which has neither the node nor the locks of its parent."""
