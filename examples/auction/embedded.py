@@ -26,6 +26,7 @@ node = quorate.aio.Node(  # it takes the host's name, and the secret in QUORATE_
     peers=os.environ["QUORATE_PEERS"],
     size=int(os.environ["QUORATE_SIZE"]),
     cluster=os.environ.get("QUORATE_CLUSTER"),
+    zone=os.environ.get("QUORATE_ZONE"),
     listen=os.environ["QUORATE_LISTEN"],
     data_dir=os.environ["QUORATE_DATA_DIR"],
     config=quorate.RaftConfig(heartbeat_ms=100, election_timeout_min_ms=1000, election_timeout_max_ms=2000),

@@ -1,6 +1,6 @@
 """A shared node with ``peers`` stays a member while it passes between processes, and the last one hands its vote on."""
 
-import math
+import json
 import os
 import signal
 import subprocess
@@ -151,7 +151,9 @@ def test_killed_process_changes_no_members_and_does_not_count_as_a_successor(tri
 
 
 def test_sibling_is_a_living_process_with_the_same_parent_and_command():
-    program = "from quorate.api.siblings import *\nwhile input(): print(youngest_sibling_seconds(), flush=True)"
+    program = (
+        "from quorate.api.siblings import *\nwhile input(): print([*map(list, find_siblings().items())], flush=True)"
+    )
 
     def start(*arguments):
         command = [sys.executable, "-c", program, *arguments]
@@ -163,14 +165,14 @@ def test_sibling_is_a_living_process_with_the_same_parent_and_command():
 
     def ask(process):
         process.stdin.write(b"?\n")
-        return float(process.stdout.readline())
+        return dict(json.loads(process.stdout.readline()))
 
     with ExitStack() as stack:
         first = start("pipe_handle=7")
         ask(start("another"))
-        assert ask(first) == math.inf
+        assert ask(first) == {}
         before = time.monotonic()
         ask(second := start("pipe_handle=9"))
-        assert 0 <= ask(first) <= time.monotonic() - before + 0.02  # the system counts in hundredths
+        assert 0 <= ask(first)[second.pid] <= time.monotonic() - before + 0.02  # the system counts in hundredths
         second.kill()
-        until(lambda: ask(first) == math.inf, PATIENCE)
+        until(lambda: ask(first) == {}, PATIENCE)

@@ -27,7 +27,7 @@ from quorate._inherited import DaemonThread
 from quorate._paths import real_directory, real_socket
 from quorate._system import SOCKET_PATH_BYTES_MAX
 from quorate.api.file_lock import FileLock
-from quorate.api.siblings import youngest_sibling_seconds
+from quorate.api.siblings import find_siblings
 from quorate.client.background import dispatcher_of
 from quorate.engine.interrupts import guarded
 from quorate.errors import ConfigError, QuorateError
@@ -268,12 +268,19 @@ class Sharing:
         """
         slots = self._presence.path.read_bytes().ljust(STOP_SLOTS * STOP_TIME.size, b"\0")
         times = [STOP_TIME.unpack_from(slots, slot * STOP_TIME.size)[0] for slot in range(STOP_SLOTS)]
-        del times[os.getpid() % STOP_SLOTS]
+        times[os.getpid() % STOP_SLOTS] = 0.0
         now = time.monotonic()
-        stopped_at = max((moment for moment in times if 0 < moment <= now), default=-math.inf)  # or before a reboot
+        # An unused slot has 0, and a time in the future is from before a reboot.
+        stopped_at = max((moment for moment in times if 0 < moment <= now), default=-math.inf)
         if now < min(stopped_at, began_at) + RESPAWN_SECONDS:
             return True
-        return now < stopped_at + IMPORT_SECONDS and now - youngest_sibling_seconds() > stopped_at - RESPAWN_SECONDS
+        if now >= stopped_at + IMPORT_SECONDS:
+            return False
+        # A sibling that has noted its own stop is on its way out.
+        return any(
+            now - age > stopped_at - RESPAWN_SECONDS and not now - age <= times[sibling % STOP_SLOTS] <= now
+            for sibling, age in find_siblings().items()
+        )
 
     def begin_in_child(self) -> None:
         """In a forked child, which has neither the node nor the locks of its parent."""

@@ -3,26 +3,25 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import re
 import time
 from pathlib import Path
 
-__all__ = ["youngest_sibling_seconds"]
+__all__ = ["find_siblings"]
 
 
-def youngest_sibling_seconds() -> float:
-    """Return the age of the youngest other process with this parent and this command, or infinity if none is seen."""
-    ages = [math.inf]
+def find_siblings() -> dict[int, float]:
+    """Return the ages in seconds of the other processes with this parent and this command, by their ids."""
+    ages = {}
     with contextlib.suppress(OSError):
         own_command = _command_of(os.getpid())
         lists = Path(f"/proc/{os.getppid()}/task").glob("*/children")
         for sibling in {int(word) for children in lists for word in children.read_bytes().split()} - {os.getpid()}:
             with contextlib.suppress(OSError):  # it has just ended
                 if _command_of(sibling) == own_command:
-                    ages.append(_age_of(sibling))
-    return min(ages)
+                    ages[sibling] = _age_of(sibling)
+    return ages
 
 
 def _command_of(process: int) -> bytes:
