@@ -48,7 +48,7 @@ SERVERS = ("-w2 --max-requests=10", "-w2 --max-requests=10 --preload")
 def visit(listener: socket.socket) -> tuple[float, float, int, float]:
     """Return the seconds of a request and of its call to the node, the worker, and its seconds in `wait_ready()`."""
     start = time.perf_counter()
-    connection = http.client.HTTPConnection(*listener.getsockname(), timeout=TIMEOUT)
+    connection = http.client.HTTPConnection("127.0.0.1", listener.getsockname()[1], timeout=TIMEOUT)
     try:
         connection.request("GET", "/")
         call, worker, until_ready = json.load(connection.getresponse())
