@@ -18,6 +18,8 @@ from postgres.standbys import interrupt, next_waiter, paused, promote_paused, wa
 from postgres.teams import DRIVERS, open_team_on_pair
 from postgres.test_transactional_steps import declare, ledger_of, marks_of, status_of
 from quorate.app.database import rows
+from quorate.app.database.offline import measure_outbox_at
+from quorate.app.django.outages import wait_for_database
 from quorate.errors import Indeterminate
 from quorate.testing import run_app
 
@@ -103,7 +105,7 @@ async def test_row_that_a_failover_loses_has_no_effect(synchronous):
         assert await anna.entries() == ["kept"]
 
 
-@pytest.mark.parametrize("request_name", ["has_rows", "last_rows", "count_rows", "measure"])
+@pytest.mark.parametrize("request_name", ["has_rows", "last_rows", "count_rows", "measure", "offline"])
 @in_event_loop
 async def test_nobody_is_told_that_a_row_is_gone_before_the_standby_knows(synchronous, request_name):
     """The owner of a run would erase it, and an operator would remove its workflow."""
@@ -116,6 +118,7 @@ async def test_nobody_is_told_that_a_row_is_gone_before_the_standby_knows(synchr
             "last_rows": (relay.last_rows, {}),
             "count_rows": (lambda: relay.count_rows({"Account": 1}), 0),
             "measure": (lambda: rig.running.databases.measure_outbox("db"), {}),
+            "offline": (lambda: measure_outbox_at(synchronous.primary.store_url(team.schema), "shop", "db"), {}),
         }[request_name]
         with paused(synchronous.standby):
             asking = asyncio.ensure_future(ask())
@@ -179,6 +182,27 @@ async def test_django_does_not_run_the_callbacks_of_an_unconfirmed_commit(synchr
                 await next_waiter(synchronous)
             await run.result(timeout=PATIENCE)
     assert called == ["confirmed"]
+
+
+@in_event_loop
+async def test_task_of_django_enqueues_again_after_an_unconfirmed_commit(synchronous, url):
+    shop = create_shop()
+    async with DRIVERS["django"](synchronous.primary.limited_url().partition("?")[0], False) as team:
+        await team.create_tables()
+
+        @shop.app.task(retry=q.Retry(attempts=1))
+        def enqueue() -> None:
+            with contextlib.closing(connections[team.pool]) as connection:
+                wait_for_database(connection, lambda: shop.database.send_sync(connection, checkout.start, 5))
+
+        checkout = shop.Checkout.at("o1", timeout=PATIENCE)
+        async with shop.app.run(url, provide={"db": team.pool}, ttl=PATIENCE):
+            with paused(synchronous.standby):
+                run = await enqueue.start()
+                await interrupt(synchronous, await next_waiter(synchronous))
+                await until(lambda: len(waiters(synchronous)), 2)  # the second insert, and the relay
+            await run.result(timeout=PATIENCE)
+            assert await checkout.result(missing="wait", timeout=PATIENCE) == 5
 
 
 async def send_without_transaction(driver, team, database, *call):

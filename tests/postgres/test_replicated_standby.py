@@ -1,4 +1,4 @@
-"""A replica acknowledges only what the synchronous standby has, although its watch may report more."""
+"""A replica acknowledges only what the synchronous standby has, and its reads show no more than that."""
 
 import pytest
 
@@ -24,6 +24,9 @@ def test_command_and_upgrade_that_the_standby_lacks_are_not_acknowledged(synchro
         try:
             with pytest.raises(quorate.Indeterminate):
                 one.call(Stock.add, "pen", 50)
+            for replica in (one, other):
+                with replica.read() as stock:
+                    assert stock.counts == {"pen": 100}
             for _ in range(2):  # the second attempt may find the unconfirmed version
                 with pytest.raises((quorate.Indeterminate, quorate.NotHappened)):
                     other.upgrade(2)

@@ -59,4 +59,4 @@ class Standby:
         except Unreachable as error:
             self._confirm_statement = ""  # the server may have become read-only
             raise Unreachable(f"{error}, while a read waited for its synchronous standby") from None
-        return self.server
+        return str(self.server)
