@@ -55,6 +55,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has found a second cluster, so a lock can have two holders. See `quorate status`."
 
+      - alert: QuorateCopiedNode
+        expr: quorate_duplicate_nodes > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has found two nodes that run from copies of one directory. See `quorate status`."
+
       - alert: QuorateFrequentElections
         expr: increase(quorate_elections_total[1h]) > 5
         labels: {severity: warning}

@@ -45,8 +45,10 @@ class Fleet:
         return self
 
     def __exit__(self, *exception):
+        errors = [node._native.bulletin.topics.get("pilot_errors", {}).get("report") for node in self.nodes.values()]
         self.kill(list(self.nodes))
         self._reserved.close()
+        assert not any(errors)
 
     def start(self, names, **settings):
         """Start nodes, whose addresses the name yields from the beginning. Return the last one."""

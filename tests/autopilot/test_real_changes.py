@@ -108,7 +108,8 @@ def test_node_without_its_log_gets_a_new_id_although_its_record_is_left(fleet):
     shutil.rmtree(fleet.folder / "a" / "log")
     (fleet.folder / "a" / "IDENTITY").unlink()
     fleet.start("a", size=1)
-    fleet.waits("a", f"a leader of the cluster {before['cluster']}")
+    fleet.waits("a", "no node that answers has any")
+    assert fleet.card("a")["cluster"] == before["cluster"]
     assert fleet.card("a")["id"] != before["id"]
 
 

@@ -156,9 +156,10 @@ def test_restored_cluster_grows_from_one_voter(fleet):
 def test_two_clusters_report_each_other_and_an_empty_node_joins_neither(fleet):
     fleet.settings["size"] = 1
     fleet.run("a")
-    hidden = fleet.hosts.pop("a")
+    fleet.kill("a")
+    del fleet.hosts["a"]
     fleet.run("b")
-    fleet.hosts["a"] = hidden
+    fleet.run("a")
     fleet.start("c")
     fleet.waits("c", "a person to choose between the clusters")
     until(lambda: all(fleet.nodes[name].status()["other_cluster"]["nodes"] for name in "ab"))

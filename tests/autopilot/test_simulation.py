@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from autopilot.simulator import faults, losses, routines, stories
+from autopilot.simulator import faults, losses, routines, split_brains, stories
 from autopilot.simulator.clock import Script
 from autopilot.simulator.laws import Violation, require
 from autopilot.simulator.world import World
 from quorate.cli.data import survival
-from quorate.node.autopilot import bootstrap, governor, health, policy, recovery
+from quorate.node.autopilot import bootstrap, duplicates, governor, health, pilot, policy, recovery
 from quorate.node.autopilot.documents import Ballot
 
 Story = Callable[[World, int], Script]
@@ -31,6 +31,11 @@ def play(story: Story, seed: int, *, skips: bool = True) -> World:
 
 def contested_founding(world: World, seed: int) -> Script:
     yield from stories.found_in_contest(world, 4)
+
+
+def too_few(world: World, seed: int) -> Script:
+    yield from faults.start_all(world, [world.add(), world.add()])
+    yield 10.0
 
 
 def alone(episode: stories.Episode, nodes: int) -> Story:
@@ -94,6 +99,7 @@ def lose_majority(world: World) -> Script:
 GATE: dict[str, tuple[Story, int]] = {
     "whole stories": (stories.story, 20),
     "founding": (contested_founding, 40),
+    "too few": (too_few, 1),
     "scale in": (alone(routines.scale_in, 9), 4),
     "most voters stop": (alone(stop_most_voters, 7), 8),
     "rollout of five": (alone(routines.roll_out, 5), 2),
@@ -117,6 +123,7 @@ GATE: dict[str, tuple[Story, int]] = {
     "lasting lag": (alone(losses.keep_lagging, 3), 3),
     "one-way link": (alone(losses.keep_link_blocked, 4), 4),
     "crash loop": (alone(losses.keep_crashing, 4), 2),
+    **{event.__name__: (alone(event, 3), 4) for event in split_brains.ALL},
 }
 
 
@@ -232,9 +239,16 @@ def ignore_newer_logs(real: Any, own: Any, cards: Any) -> Any:
     return real(own, [card._replace(last_entry=(0, 0)) for card in cards])
 
 
+def hear_no_data(real: Any, self: Any, message: Any, now: float) -> Any:
+    return real(self, message._replace(address="", has_data=False) if message.has_data else message, now)
+
+
 BUGS = {
+    "ignores a member's call": (pilot.Pilot, "hear", hear_no_data, "grow_behind_stale_resolver", "reached founder"),
+    "follows no successor": (pilot.Pilot, "_successors", lambda *_: [], "return_after_recovery", "recovered cluster"),
+    "uses both copies": (duplicates, "choose_unused", lambda *_: (), "copy_voter", "copies"),
     "founds without a silent peer": (bootstrap, "find_obstacle", ignore_silent_peers, "founding", "founding"),
-    "founds with too few": (bootstrap, "find_obstacle", ignore_size, "founding", "founding"),
+    "founds with too few": (bootstrap, "find_obstacle", ignore_size, "too few", "founding"),
     "adopts no proposal": (bootstrap.Proposer, "_propose", ignore_accepted_proposals, "founding", "one cluster"),
     "breaks a promise": (bootstrap, "accept", forget_promise, "founding", "founding"),
     "awaits no acceptance": (bootstrap.Proposer, "advance", skip_second_phase, "founding", "founding"),

@@ -140,6 +140,14 @@ def test_second_cluster_raises_an_alert():
         check_alerts("quorate", before, scrape(nodes), "QuorateTwoClusters")
 
 
+@needs_promtool
+def test_copied_node_raises_an_alert():
+    with Cluster(1) as nodes:
+        node, before = nodes.leader(), scrape(nodes)
+        node.bulletin.post("duplicates", {"count": 2})  # tests/autopilot/test_real_split_brains.py has real copies
+        check_alerts("quorate", before, scrape(nodes), "QuorateCopiedNode")
+
+
 # Workers
 
 

@@ -123,6 +123,8 @@ def listen_on(address: Address, *, insecure: bool = False) -> socket.socket:
     try:
         if address.path is None:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if address.host == "::":  # systems differ in whether this includes IPv4
+            listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listener.bind(where)
         listener.listen(BACKLOG)
         listener.setblocking(False)

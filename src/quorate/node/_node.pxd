@@ -171,6 +171,8 @@ cdef cppclass Peers:
 
 cdef cppclass Foundings:
     uint8_t is_held                        # atomic: an empty node may not help to found a cluster
+    uint8_t is_withdrawing                 # atomic: Python has found that this node must take no further part in Raft
+    uint64_t votes_held_until              # atomic: until then, or until it hears a leader, the node neither votes nor campaigns
     ordered_map[string, uint64_t] callers  # of other clusters: by address, the id that they asked for; under the loop's lock
 
 # clients.pxi: connections of clients
@@ -712,7 +714,7 @@ cdef struct HistoryStats:
 cdef cppclass LoopStats:
     uint8_t role
     cbool disk_full
-    cbool withdrawn
+    cbool has_lost_files
     uint64_t term
     uint64_t leader
     uint64_t commit

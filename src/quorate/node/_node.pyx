@@ -304,7 +304,7 @@ include "native/clients/rights.pxi"              # what a client may do
 include "native/clients/clients.pxi"             # accepting clients, and receiving their requests
 include "native/clients/backups.pxi"             # a snapshot that a client reads piece by piece
 include "native/clients/client_digests.pxi"      # the hash of such a snapshot, at an index that the client chooses
-include "native/clients/withdrawal.pxi"          # what a node still does when its files are lost
+include "native/clients/withdrawal.pxi"          # what a node still does after it has left its cluster
 
 include "native/members/members.pxi"             # the members, according to the configuration in the log
 include "native/members/store_version.pxi"       # upgrades of the replicated store

@@ -12,6 +12,7 @@ AGES           node/native/snapshots/notes.pxi      how long ago the revisions w
 WAITING        node/cluster/unused_directory.py     nothing; it marks a node that has only waited
 PEERS          node/autopilot/files.py              what a node with the setting `peers` has promised or learned
 left-*/        node/autopilot/files.py              the files of a cluster that this node has left
+before-*/      storage/offline.py                   the files from before a recovery in place
 SHARE          api/sharing.py                       locked with flock by the process that runs a shared node
 SHARERS        api/sharing.py                       locked by all its processes if it has `peers`; when they stopped
 socket         api/sharing.py                       the socket through which the other processes use that node
@@ -30,6 +31,7 @@ AGES: Final = "AGES"
 WAITING: Final = "WAITING"
 PEERS: Final = "PEERS"
 LEFT_PREFIX: Final = "left-"
+BEFORE_PREFIX: Final = "before-"
 SHARE: Final = "SHARE"
 SHARERS: Final = "SHARERS"
 SOCKET: Final = "socket"

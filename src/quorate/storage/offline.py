@@ -310,7 +310,7 @@ def clock_index(seconds: float | None = None) -> int:
     return int((time.time() if seconds is None else seconds) * 1_000_000)
 
 
-def _new_index(last_index: int, base: int, gap: int) -> int:
+def new_index(last_index: int, base: int, gap: int = INDEX_GAP) -> int:
     """Return ``base``, unless it is not above the old data, as with a clock that was never set."""
     return base if base > last_index else last_index + gap
 
@@ -384,7 +384,7 @@ def restore_snapshot(
         reader.prove()
         meta: SnapshotMeta = reader.meta
         identity = Identity.new(cluster=cluster or secrets.token_bytes(16), node=node, name=name)
-        term, index = meta.term + 1, _new_index(meta.index, base, gap)
+        term, index = meta.term + 1, new_index(meta.index, base, gap)
         try:
             _begin(
                 goal,
@@ -483,7 +483,7 @@ def abandon_recovery(path: Path) -> None:
 
 
 def _kept_in_volume(volume: Path, identity: Identity) -> Path:
-    return volume / f"before-{identity.incarnation:016x}"
+    return volume / f"{layout.BEFORE_PREFIX}{identity.incarnation:016x}"
 
 
 def _recovered(path: Path, kept: Path) -> NewCluster:
@@ -528,7 +528,7 @@ def recover(
         entries = [entry for entry in storage.entries() if entry[0] > from_index]
         last_index = max(restart.last[1], from_index)
         term = max(restart.hard_state[0], restart.last[0]) + 1
-        index = _new_index(last_index, base, gap)
+        index = new_index(last_index, base, gap)
         identity = Identity.new(node=old_identity.node, name=old_identity.name)
         _put_aside(old, fresh)
         _begin(

@@ -7,7 +7,7 @@ on Raft or the store.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Literal
@@ -165,6 +165,15 @@ class Storage:
         recovered = self.log.recovered
         assert recovered is not None
         return Restart(recovered.hard_state, snapshot, recovered.base, recovered.last)
+
+    def begin_in_memory(self, *, term: int, index: int, configuration: bytes, content: Iterable[bytes]) -> None:
+        """Let a new storage without files begin with a snapshot, as that of a recovered cluster does."""
+        writer = self.snapshots.create(term=term, index=index, configuration=configuration, configuration_index=index)
+        for part in content:
+            writer.write(part)
+        writer.finish()
+        self.log.wait(self.log.append(reset=(term, index), hard_state=(term, 0, index)))
+        self.restart = Restart((term, 0, index), writer.meta, (term, index), (term, index))
 
     def entries(self) -> list[tuple[int, int, int, bytes]]:
         """Return the entries that the log had when it was opened: (index, term, kind, bytes)."""

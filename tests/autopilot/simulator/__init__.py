@@ -10,6 +10,7 @@
     faults.py     what goes wrong, several things at a time
     routines.py   what people do to a healthy cluster, and what they are promised
     losses.py     trouble that lasts, and the losses that `quorate status` calls survivable
+    split_brains.py  ordinary events after which a lock could have two holders
     stories.py    the ten minutes of a seed; start reading here
 
 `tests/nightly/autopilot SEED --trace` prints a story. Logs are durable at once and have no snapshots here, because

@@ -192,11 +192,13 @@ def change_setting(world: World) -> Script:
 
 
 def disturb_dns(world: World) -> Script:
-    """DNS is late, fails, or shows each machine another part of the addresses."""
-    old, kind = world.network.listed(), world.random.choice(("late", "late", "partial", "partial", "down"))
+    """DNS is late, fails, returns three addresses at random, or shows each machine another part of them."""
+    old, kind = world.network.listed(), world.random.choice(("late", "late", "partial", "partial", "random", "down"))
     hidden = {machine: world.random.sample(old, world.random.randint(0, len(old) // 2)) for machine in world.machines}
 
     def answer(caller: Machine, addresses: list[str]) -> list[str]:
+        if kind == "random":
+            return world.random.sample(addresses, min(3, len(addresses)))
         if kind == "partial":
             return [address for address in addresses if address not in hidden.get(caller, old[::2])]
         return old if kind == "late" else []

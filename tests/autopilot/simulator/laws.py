@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 NOTICE_SECONDS = 2.1
 """How long a leader may miss that a node leaves: a read of its card can time out, and the result counts as fresh."""
+LEARN_SECONDS = 4.5
+"""How long a member may go on after it has read of a recovery. A leader may first wait for two requests to end."""
 LAG_SECONDS = 4.0
 """A new voter has all entries of this age. The leader compares logs with the older of two samples of its own."""
 
@@ -67,6 +69,8 @@ class Laws:
         self.removed: set[int] = set()
         self.leavers: set[int] = set()
         """The nodes that were told to stop since the cluster was last settled."""
+        self.copied: set[int] = set()
+        """The ids with which two machines have started since the cluster last settled."""
         self._foundings: dict[str, set[int]] = {}  # the ids in the founder's view
         self._proposals: list[tuple[str, set[int]]] = []
         self._acceptors: defaultdict[str, set[int]] = defaultdict(set)
@@ -76,6 +80,7 @@ class Laws:
         self.removals -= set(leader.configuration.members)
         self.lost_clusters.discard(leader.cluster)
         self.leavers.clear()
+        self.copied.clear()
 
     # At most one cluster is founded
 
@@ -102,7 +107,8 @@ class Laws:
         require(is_allowed, "founding", f"{process.machine} enters a cluster against its setting `cluster`")
 
     def _view_of(self, process: Process) -> set[int]:
-        others = [address for address in process.peers if address != process.machine.address]
+        """Return the ids at the addresses of the last lookup, and at those that the node has learned in other ways."""
+        others = {*process.peers, *process.pilot.discovery.peers} - {process.machine.address}
         return {process.machine.id, *(process.answered_by.get(address, 0) for address in others)}
 
     def _founded(self, process: Process, cluster: str) -> None:
@@ -112,15 +118,37 @@ class Laws:
         require(
             len(view - unwilling) >= process.settings.size, "founding", f"{machine} founds with fewer nodes than `size`"
         )
+        self._check_unreached(process, view)
         self._foundings[cluster], self.histories[cluster] = view, History()
         for other in self._foundings.keys() - {cluster}:
             is_excused = self._was_unseen(other, by=cluster) or self._was_unseen(cluster, by=other)
             require(is_excused, "one cluster", f"{machine} founds a second cluster, although the views share a disk")
         self.counts["foundings" if len(self._foundings) == 1 else "foundings from disjoint views"] += 1
 
+    def _check_unreached(self, proposer: Process, view: set[int]) -> None:
+        """No founding completes after a member has reached a founder, unless the call crosses its last answer."""
+        for machine in self.network.machines.values():
+            if machine.id in view and (founder := machine.process):
+                read_at = proposer.answered_at.get(machine.address, 0.0) - 3 * self.network.latency
+                known_at = self.clock.now if founder is proposer else max(read_at, self.clock.now - NOTICE_SECONDS)
+                require(founder.reached_at > known_at, "reached founder", f"a member has called {machine} before")
+
     def _was_unseen(self, cluster: str, *, by: str) -> bool:
         """Return whether ``by`` was proposed from a view that shares no disk with the founding of ``cluster``."""
         return any(proposed == by and not view & self._foundings[cluster] for proposed, view in self._proposals)
+
+    # A member stops only if its cluster was recovered, or if it is a copy
+
+    def goes_on(self, process: Process) -> None:
+        is_late = process.replica and process.replica.is_running and self.clock.now - process.learned_at > LEARN_SECONDS
+        require(not is_late, "recovered cluster", f"{process.machine} goes on, although it has read of the recovery")
+
+    def withdrew(self, process: Process) -> None:
+        is_right = process.learned_at <= self.clock.now or process.machine.id in self.copied
+        require(is_right, "copies", f"{process.machine} withdraws without a reason")
+
+    def reported_duplicates(self, process: Process, count: int) -> None:
+        require(not count or self.copied, "copies", f"{process.machine} takes a restart for a copy")
 
     # No acknowledged write is lost
 

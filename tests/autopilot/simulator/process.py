@@ -40,7 +40,14 @@ class Process:
         self.peers: list[str] = []
         self.answered_by: dict[str, int] = {}
         """The id in the last answer from each address, or 0."""
+        self.answered_at: dict[str, float] = {}
+        """When the last card from each address was read there."""
+        self.reached_at = math.inf
+        """When a node with data first called this one while it was empty."""
+        self.learned_at = math.inf
+        """When this node first read that its cluster was recovered."""
         self.rivals: Sequence[str] = ()
+        self.duplicates = 0
         self._card: Card | None = None
         self._step_at, self._pause = math.inf, 0.0
         self._is_deciding = False
@@ -79,6 +86,7 @@ class Process:
     def watch(self) -> None:
         """Look for news from Raft."""
         if replica := self.replica:
+            self.world.laws.goes_on(self)
             replica.connect()
             seen = replica.leader, replica.standing, replica.configuration, replica.is_settled, replica.roster
             if seen != self._seen:
@@ -126,14 +134,19 @@ class Process:
 
     def _resolved(self, peers: list[str]) -> None:
         self.peers = peers
-        self.pilot.discovery.resolved(peers, () if peers else self.settings.peers, self.machine.address, self.clock.now)
+        # A node finds its own address by the route to another one.
+        own_address = self.machine.address if peers or self.pilot.discovery.stored else ""
+        self.pilot.discovery.resolved(peers, () if peers else self.settings.peers, own_address, self.clock.now)
         self.notify()
 
     def ask(self, address: str, knock: Message) -> None:
-        self.clock.after(self.network.delay(), self._read_card, address, knock)
+        self.clock.after(self.network.delay(), self._read_card, address, knock, bool(self.machine.disk.entries))
 
-    def _read_card(self, address: str, knock: Message) -> None:
+    def _read_card(self, address: str, knock: Message, has_data: bool) -> None:
         if other := self.network.reach(self.machine, address):
+            self.answered_at[address] = self.clock.now
+            if has_data and not other.machine.disk.record.cluster:
+                other.reached_at = min(other.reached_at, self.clock.now)
             self.clock.after(self.network.delay(), self._answered, address, other.hear(knock))
             return
         machine = self.network.machines.get(address)
@@ -142,6 +155,8 @@ class Process:
 
     def _answered(self, address: str, card: Card | None) -> None:
         self.answered_by[address] = card.id if card else 0
+        if card and self.machine.disk.record.cluster in card.predecessors:
+            self.learned_at = min(self.learned_at, self.clock.now)
         self.pilot.discovery.answered(address, card, "" if card else "no answer", self.clock.now)
         self.notify()
 
@@ -183,6 +198,16 @@ class Process:
         self.world.kill(machine, "restarts itself")
         machine.disk = disk
         self.clock.after(0.1, self.world.start, machine)
+
+    def allow_votes(self) -> None:
+        assert self.replica
+        self.replica.allow_votes()
+
+    def withdraw(self) -> None:
+        assert self.replica
+        self.world.laws.withdrew(self)
+        self.world.disturb(f"{self.machine} withdraws")
+        self.world.end(self.replica)
 
     def hint(self, places: Mapping[int, tuple[str, str]]) -> None:
         assert self.replica
@@ -229,6 +254,10 @@ class Process:
 
     def report_rivals(self, addresses: Sequence[str]) -> None:
         self.rivals = addresses
+
+    def report_duplicates(self, count: int, report: str) -> None:
+        self.world.laws.reported_duplicates(self, count)
+        self.duplicates = count
 
     def log(self, level: int, text: str) -> None:
         self.world.note(f"{self.machine} {text}")

@@ -38,7 +38,8 @@ class Replica:
         self.world, self.clock, self.network = world, world.clock, world.network
         self.machine, self.disk = machine, machine.disk
         self.id, self.cluster = machine.id, self.disk.record.cluster
-        self.is_running = True
+        self.is_running = not self.disk.record.withdrawal
+        self._holds_votes = False
         self.core = raft.Raft(
             self.id,
             voters=[founder.id for founder in self.disk.founders],
@@ -47,6 +48,7 @@ class Replica:
             seed=world.random.getrandbits(32),
             now=self._now_us(),
             config=CONFIG,
+            history=b"",
             hard_state=self.disk.hard_state,
             log=raft.RaftLog(entries=self.disk.entries),
         )
@@ -69,8 +71,12 @@ class Replica:
         self._latency = self.network.delay()
         self._follow_configuration()
 
-    def start(self) -> None:
-        self.step(raft.Tick(self._now_us()))
+    def start(self, hold_seconds: float = 0.0) -> None:
+        self._holds_votes = True
+        if hold_seconds:
+            self.clock.after(hold_seconds, self.allow_votes)
+        else:
+            self.allow_votes()
         if self.machine.is_disk_full:
             self.report_disk()
         self.connect()
@@ -78,6 +84,12 @@ class Replica:
     def report_disk(self) -> None:
         self.clock.stir()
         self.step(raft.DiskStalled(False, full=self.machine.is_disk_full, now=self._now_us()))
+
+    def allow_votes(self) -> None:
+        if self._holds_votes and self.is_running:
+            self.clock.stir()
+            self._holds_votes, self._tick_us = False, math.inf
+            self.step(raft.Tick(self._now_us()))
 
     # Raft
 
@@ -111,7 +123,7 @@ class Replica:
         return update
 
     def _tick(self, deadline: int) -> None:
-        if self.is_running and deadline == self._tick_us:
+        if self.is_running and deadline == self._tick_us and not self._holds_votes:
             self._tick_us = math.inf
             self.step(raft.Tick(self._now_us()))
 
@@ -155,7 +167,10 @@ class Replica:
         if self.is_running and not (is_lagging and message.type == "AppendEntries"):
             if message.type != "RequestVote":
                 self._heard[message.sender] = self.clock.now
-            self.step(raft.Receive(message, self._now_us()))
+            elif self._holds_votes:
+                return
+            if self.step(raft.Receive(message, self._now_us())).leader:
+                self.allow_votes()
 
     # Connections
 
@@ -168,7 +183,7 @@ class Replica:
 
     def connect(self) -> None:
         """Call each peer to which this node has no connection."""
-        if self._network_version != self.network.version:
+        if self.is_running and self._network_version != self.network.version:
             self._network_version = self.network.version
             for id in sorted({*self._peers, *self._callers}):
                 self._call(id)
@@ -196,7 +211,7 @@ class Replica:
         for address in addresses:
             process = self.network.reach(self.machine, address)
             other = process.replica if process else None
-            if other is None or (other.cluster, other.id) != (self.cluster, id):
+            if other is None or not other.is_running or (other.cluster, other.id) != (self.cluster, id):
                 continue
             if not other._accepts(self):
                 self._refusals[id] = other._committed_index
@@ -260,7 +275,7 @@ class Replica:
     @property
     def leader(self) -> int:
         leader = self.core.leader
-        return leader if self.silence(leader) < self.machine.settings.quiet_seconds else 0
+        return leader if self.is_running and self.silence(leader) < self.machine.settings.quiet_seconds else 0
 
     @property
     def standing(self) -> str:

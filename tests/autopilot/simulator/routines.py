@@ -16,7 +16,7 @@ STEADY_SECONDS = 80.0
 """How long a node that has often been absent may wait for a vote."""
 
 
-def _members(world: World) -> list[Machine]:
+def members_alone(world: World) -> list[Machine]:
     """Return the machines of the members in a random order, and discard those that wait for a place."""
     members = world.history.configuration.members
     for machine in world.machines:
@@ -39,7 +39,7 @@ def await_ready(world: World, machines: list[Machine], seconds: float) -> Script
 
 
 def scale_out(world: World) -> Script:
-    _members(world)
+    members_alone(world)
     machines = [world.add() for _ in range(min(world.random.randint(1, 4), 9 - len(world.machines)))]
     yield from faults.start_all(world, machines)
     yield from await_ready(world, machines, STEADY_SECONDS)
@@ -47,7 +47,7 @@ def scale_out(world: World) -> Script:
 
 def scale_in(world: World) -> Script:
     """Any nodes stop at once. A majority runs all the time, and they take no vote with them."""
-    members = sorted(_members(world), key=lambda machine: not machine.settings.voter)
+    members = sorted(members_alone(world), key=lambda machine: not machine.settings.voter)
     yield from stop_together(world, members[max(world.sizes) + world.random.choice((0, 0, 1, 2)) :])
 
 
@@ -66,7 +66,7 @@ def stop_together(world: World, leaving: list[Machine]) -> Script:
 
 def roll_out(world: World) -> Script:
     """Each node is restarted or replaced as soon as the one before is ready."""
-    history, members = world.history, _members(world)
+    history, members = world.history, members_alone(world)
     voters = len(history.configuration.incoming)
     kind = world.random.choice(("restart", "move", "replace", "surge") if voters > 2 else ("restart", "move"))
     for machine in members[:4]:
@@ -95,7 +95,7 @@ def roll_out(world: World) -> Script:
 
 def lose_volume(world: World) -> Script:
     """A node that returns with an empty disk is ready within ten seconds."""
-    history, (machine, *_) = world.history, _members(world)
+    history, (machine, *_) = world.history, members_alone(world)
     if len(history.configuration.incoming) > 2:
         world.discard(machine)
         world.start(successor := world.add_voter(machine.name, machine.address))
@@ -104,7 +104,7 @@ def lose_volume(world: World) -> Script:
 
 def flap_briefly(world: World) -> Script:
     """Absences that are shorter than ``replace_after`` move no vote, if the node is there for most of the time."""
-    history, (machine, *_) = world.history, _members(world)
+    history, (machine, *_) = world.history, members_alone(world)
     before = history.vote_changes
     for _ in range(3):
         absence = world.random.uniform(0.5, min(world.replace_after - 1.5, 20))
@@ -115,7 +115,7 @@ def flap_briefly(world: World) -> Script:
 
 def flap_slowly(world: World) -> Script:
     """A node that keeps returning for only three seconds soon gets no vote any more."""
-    history, (machine, *_) = world.history, _members(world)
+    history, (machine, *_) = world.history, members_alone(world)
     if world.replace_after > 10:
         return
     for absence in range(4):
@@ -128,7 +128,7 @@ def flap_slowly(world: World) -> Script:
 
 def recycle_often(world: World) -> Script:
     """A shared node changes its process again and again. It is soon ready each time, and the members stay."""
-    history, (machine, *_) = world.history, _members(world)
+    history, (machine, *_) = world.history, members_alone(world)
     before = history.configuration.index
     for _ in range(8):
         yield from faults.change_process(world, machine)
@@ -139,7 +139,7 @@ def recycle_often(world: World) -> Script:
 
 def restart_often(world: World) -> Script:
     """A node is stopped in order again and again. That is no flapping, so its vote is back when it is ready."""
-    history, (machine, *_) = world.history, _members(world)
+    history, (machine, *_) = world.history, members_alone(world)
     must_vote = len(history.configuration.incoming) == len(world.machines) > 2 and len(world.sizes) == 1
     for _ in range(5):
         yield from world.stop(machine)
@@ -153,7 +153,7 @@ def restart_often(world: World) -> Script:
 
 def replace_all(world: World) -> Script:
     """An autoscaling group ends each machine without a word, as soon as the successor of the one before is ready."""
-    history, members = world.history, _members(world)
+    history, members = world.history, members_alone(world)
     if min(world.sizes) < 3:
         return
     for machine in members[:6]:
@@ -166,7 +166,7 @@ def replace_all(world: World) -> Script:
 
 def visit_with_larger_size(world: World) -> Script:
     """A node with a larger ``size`` comes, may lead, and is stopped. It takes no vote with it."""
-    history, _ = world.history, _members(world)
+    history, _ = world.history, members_alone(world)
     visitor = world.add_voter()
     visitor.settings = replace(visitor.settings, size=len(history.configuration.incoming) + 1)
     world.start(visitor)
@@ -181,7 +181,7 @@ def visit_with_larger_size(world: World) -> Script:
 
 def start_namesake(world: World) -> Script:
     """A newcomer waits while the member of its name answers."""
-    history, (machine, *_) = world.history, _members(world)
+    history, (machine, *_) = world.history, members_alone(world)
     world.start(namesake := world.add(machine.name))
     yield 6.0
     members = history.configuration.members

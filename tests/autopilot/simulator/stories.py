@@ -9,12 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from autopilot.simulator import faults, losses, routines
+from autopilot.simulator import faults, losses, routines, split_brains
 from autopilot.simulator.clock import Script
 from autopilot.simulator.laws import has_majority, require
 from autopilot.simulator.machines import Disk, Machine
 from autopilot.simulator.world import World
 from quorate.limits import MEMBERS_MAX
+from quorate.node.autopilot.discovery import FORGET_SECONDS
 from quorate.node.autopilot.documents import Founder, Message, Record
 
 Episode = Callable[[World], Script]
@@ -45,8 +46,8 @@ def story(world: World, seed: int) -> Script:
     for _ in range(EPISODES):
         yield random.uniform(0, random.choice((1, 100)))
         world.write()
-        if random.random() < 0.4:
-            yield from _counted(world, random.choice((*routines.ALL, *losses.ALL)))
+        if random.random() < 0.5:
+            yield from _counted(world, random.choice((*routines.ALL, *losses.ALL, *split_brains.ALL)))
         else:
             yield from storm(world, faults.ALL)
         yield from settle(world)
@@ -113,7 +114,10 @@ def found_in_storm(world: World, count: int) -> Script:
 
 
 def found_in_contest(world: World, count: int) -> Script:
-    """Each node has another view, power often fails, and the first founder is cut off before anybody has seen it."""
+    """Each node has another view, power often fails, and the first founder is cut off before anybody has seen it.
+
+    That lasts until the others have forgotten its address.
+    """
     random, machines = world.random, [world.add() for _ in range(count)]
     unseen = {machine: random.choice(machines).address for machine in machines}
 
@@ -125,7 +129,9 @@ def found_in_contest(world: World, count: int) -> Script:
     world.clock.spawn(faults.start_all(world, machines))
     while not world.laws.histories and world.clock.now < 15:
         yield world.network.latency
-    yield from faults.cut_off(world, [machine for machine in machines if machine.disk.record.cluster], 8.0)
+    founders = [machine for machine in machines if machine.disk.record.cluster]
+    unseen |= {machine: founder.address for founder in founders[:1] for machine in machines}
+    yield from faults.cut_off(world, founders, 50.0)
     world.network.dns_faults.remove(answer)
     world.power_failure_rate = 0.0
 
@@ -170,6 +176,8 @@ def settle(world: World) -> Script:
     world.note("--- settle")
     for machine in world.machines:
         world.start(machine)
+    if not world.replicas:  # empty nodes wait until they have forgotten the addresses of lost ones
+        yield from world.wait(2 * FORGET_SECONDS, world.unsettled)
     for help in (_add_machines, _choose_cluster, _recover, _add_machines):
         help(world)
         yield from world.wait(15.0, world.unsettled)
@@ -214,6 +222,9 @@ def _choose_cluster(world: World) -> None:
             world.note(f"a person replaces {machine}")
             world.discard(machine)
             world.start(world.add_voter())
+        elif not chosen and machine.process and machine.process.pilot.card.caller:  # as its message advises
+            world.kill(machine, "is restarted by a person")
+            world.start(machine)
 
 
 def _recover(world: World) -> None:

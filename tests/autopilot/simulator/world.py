@@ -15,7 +15,7 @@ from autopilot.simulator.process import Process
 from autopilot.simulator.replica import Replica, RosterWrite
 from quorate import raft
 from quorate.limits import MEMBERS_MAX
-from quorate.node.autopilot.pilot import new_record
+from quorate.node.autopilot.pilot import HOLD_SECONDS, new_record
 from quorate.node.autopilot.settings import Settings
 
 WATCH_SECONDS = 0.2
@@ -73,7 +73,7 @@ class World:
 
     @property
     def replicas(self) -> list[Replica]:
-        return [process.replica for process in self.processes if process.replica]
+        return [process.replica for process in self.processes if process.replica and process.replica.is_running]
 
     def add(self, name: str = "", address: str = "") -> Machine:
         """Return a new machine with an empty disk, which does not run yet."""
@@ -105,8 +105,8 @@ class World:
         if self.exists(machine) and not machine.process:
             self.disturb(f"{machine} starts with size {machine.settings.size if machine.has_peers else None}")
             machine.process = process = Process(self, machine, is_continued=is_continued)
-            if process.replica:
-                process.replica.start()
+            if process.replica and process.replica.is_running:
+                process.replica.start(HOLD_SECONDS if machine.has_peers and not is_continued else 0.0)
             process.notify()
 
     def kill(self, machine: Machine, why: str = "crashes", *, is_silent: bool = False) -> None:
@@ -115,8 +115,11 @@ class World:
             self.disturb(f"{machine} {why}")
             machine.process = None
             if process.replica:
-                process.replica.is_running = False
-                self.clock.after_raft(1.0 if is_silent else 2 * self.network.latency, self._close, process.replica)
+                self.end(process.replica, is_silent=is_silent)
+
+    def end(self, replica: Replica, *, is_silent: bool = False) -> None:
+        replica.is_running = False
+        self.clock.after_raft(1.0 if is_silent else 2 * self.network.latency, self._close, replica)
 
     def _close(self, ended: Replica) -> None:
         for replica in self.replicas:
@@ -193,7 +196,12 @@ class World:
             if process is None or not (machine.disk.record.cluster == leader.cluster or machine.disk.record.is_removed):
                 return f"{machine} does not run in the cluster"
             if machine.id in members:
-                if not process.is_ready or process.rivals or members[machine.id].address != machine.address:
+                if (
+                    not process.is_ready
+                    or process.rivals
+                    or process.duplicates
+                    or members[machine.id].address != machine.address
+                ):
                     return f"{machine} is not ready at its recorded address: {process.pilot.card.waits_for}"
             elif process.is_ready or not process.pilot.card.waits_for:
                 return f"{machine} is not a member, but does not say so"

@@ -24,6 +24,7 @@ from quorate.errors import NoQuorum, Unsupported
 from quorate.node.cluster.split_brain import WAITING, second_cluster_reports
 from quorate.node.reports.lost_files import describe_loss
 from quorate.node.reports.metrics import metrics_text
+from quorate.node.reports.notices import describe_notices, has_alarm
 from quorate.node.reports.rollbacks import history_alarms, past_rollbacks
 from quorate.node.reports.standing import PAUSED, describe_role, describe_waits, is_policy_paused, needed_members
 
@@ -58,8 +59,9 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
     """Show the role, term, progress and disk latency of every member.
 
     Exit codes: 0 all members are healthy and one leads; 1 there is no leader, there are two clusters, or a node waits,
-    does not answer, has lost its data, has another history, has a full disk, is cut off from the leader, or
-    votes but is not healthy. With --verify: also 1 if a member could not be compared, and 3 if members differ.
+    does not answer, has lost its data, has another history, has a full disk, is cut off from the leader, runs from a
+    copy of another's directory, or votes but is not healthy. With --verify: also 1 if a member could not be compared,
+    and 3 if members differ.
     """
     if verify and prometheus:
         raise click.UsageError("--verify has no metrics; omit --prometheus")
@@ -90,8 +92,8 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
     if is_split:
         raise SystemExit(DIFFERENT_EXIT_CODE if verify else 1)
     needed = needed_members(members)
-    has_alarm = cut_off(needed) or troubles(needed) or any(history_alarms(members))
-    raise SystemExit(0 if find_leader(members) and all(map(is_healthy, needed)) and not has_alarm else 1)
+    needs_person = cut_off(needed) or troubles(needed) or any(history_alarms(members)) or has_alarm(members)
+    raise SystemExit(0 if find_leader(members) and all(map(is_healthy, needed)) and not needs_person else 1)
 
 
 def _summarize_errors(members: list[dict[str, Any]]) -> str:
@@ -164,7 +166,8 @@ def _show(members: list[dict[str, Any]]) -> None:
             out.print(f"{visible(member['name'])}: no disk space")
         if member.get("disk", {}).get("lost"):
             click.echo(visible(f"{member['name']}: {describe_loss(member['disk']['loss'], member['address'])}"))
-    for line in (*history_alarms(members), *past_rollbacks(members), *second_cluster_reports(members)):
+    reports = *second_cluster_reports(members), *describe_notices(members)
+    for line in (*history_alarms(members), *past_rollbacks(members), *reports):
         click.echo(visible(line))
     clusters = {member["cluster"] for member in members if "cluster" in member}
     for cluster in sorted(clusters):

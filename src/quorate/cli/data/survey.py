@@ -158,9 +158,14 @@ def _group(sightings: list[Sighting]) -> list[list[Sighting]]:
 def _describe_members(cluster: list[Sighting], statuses: dict[str, dict[str, Any]]) -> None:
     """Leave one status for each node of a cluster, and add what the others know about it."""
     by_id: dict[int, dict[str, Any]] = {}
+    copies = []  # further nodes that run with one of those ids
     for node in cluster:
-        if by_id.setdefault(node.welcome.node, statuses[node.address]) is not statuses[node.address]:
+        status = statuses[node.address]
+        first = by_id.setdefault(node.welcome.node, status)
+        if first is not status and first.get("peers", {}).get("run") == status.get("peers", {}).get("run"):
             del statuses[node.address]  # a member may be reached at several addresses
+        elif first is not status:
+            copies.append(status)
     views = sorted((node.membership for node in cluster), key=lambda membership: -membership.index)
     members = [member for view in views for member in view.members]
     for member in members:
@@ -181,6 +186,9 @@ def _describe_members(cluster: list[Sighting], statuses: dict[str, dict[str, Any
         if "term" in status:
             status["voters"] = list(roles.values()).count("voter")
             _normalize(status, names)
+    for status in copies:
+        status.update(voter=False, learner=False, voters=list(roles.values()).count("voter"))
+        _normalize(status, names)
 
 
 def _normalize(status: dict[str, Any], names: dict[int, str]) -> None:

@@ -15,6 +15,7 @@ These files have no clock, socket, disk or thread, and run unchanged in the simu
     situation.py   what the policy is told, and what it answers
     policy.py      the next change of the members, as a function of their health
     governor.py    the leader's part: it measures that health, and carries the change out
+    duplicates.py  two running nodes with one id, and which of them the leader uses
     recovery.py    when a survivor may begin a new cluster
     pilot.py       the life of one node; start reading here
 

@@ -3,6 +3,9 @@
 A majority would not do. Two of three nodes may have lost their disks, and the silent third may have the data. So two
 clusters need two views that share no node with an intact disk.
 
+A view can still miss all nodes with data. So members call every address that might be an empty node's, a founding
+first waits long enough to be called, and a node that was called takes no part in one.
+
 The cards are the messages. A promise on any card acts as the proposer's request for promises, and a proposal on any
 card as its request to accept, because only the proposer of a ballot can have begun either.
 """
@@ -13,12 +16,14 @@ from collections.abc import Iterable, Sequence
 from random import Random
 from typing import Final, final
 
-from quorate.node.autopilot.discovery import Discovery
+from quorate.node.autopilot.discovery import LOOK_SECONDS, Discovery
 from quorate.node.autopilot.documents import Ballot, Card, Founder, Proposal, Record
 from quorate.node.autopilot.spread import Candidate, Place, choose_voters, host_of
 
-__all__ = ["Proposer", "accept", "find_obstacle", "find_quorum", "first_voters"]
+__all__ = ["SEARCH_SECONDS", "Proposer", "accept", "find_obstacle", "find_quorum", "first_voters"]
 
+SEARCH_SECONDS: Final = 1.5 * LOOK_SECONDS
+"""How long the same empty nodes must have answered before one of them proposes a cluster."""
 TAKEOVER_SECONDS: Final = 1.0
 """How long a node lets another one's ballot stand still, for each node with a lower id, before it begins its own."""
 
@@ -36,9 +41,8 @@ def accept(record: Record, cards: Iterable[Card]) -> Record:
 
 def find_quorum(own: Card, discovery: Discovery) -> list[Card]:
     """Return the cards of this node and its peers, by id. A node with several addresses counts once."""
-    cards = {card.id: card for card in map(discovery.card_at, discovery.other_peers()) if card is not None} | {
-        own.id: own
-    }
+    answers = filter(None, map(discovery.card_at, discovery.other_peers()))
+    cards = {card.id: card for card in (*answers, own)}
     return [cards[id] for id in sorted(cards)]
 
 
@@ -55,6 +59,8 @@ def find_obstacle(quorum: Sequence[Card], discovery: Discovery) -> str:
     for card in quorum:
         if not card.size:
             return f"{card.name} to have the setting `peers` too"
+        if card.caller:
+            return f"the cluster of the node at {card.caller}, which has called {card.name}"
         if not card.may_found:
             return f"the cluster that {card.name} expects"
         if not card.address:

@@ -83,6 +83,8 @@ class Record(NamedTuple):
     format: int = FORMAT
     former_id: int = 0
     """The id that the node had before its cluster was recovered."""
+    withdrawal: str = ""
+    """Why the node takes no part in Raft: "copy" or "recovered". Only another id or another cluster ends that."""
 
 
 class Card(NamedTuple):
@@ -122,6 +124,16 @@ class Card(NamedTuple):
     """Of the leader: the learners to which no vote is due."""
     refused: tuple[tuple[int, str], ...] = ()
     """Of the leader: nodes that it does not admit, each with "removed", "namesake", "small" or "full"."""
+    peers_hash: str = ""
+    """Equal for nodes with the same setting ``peers``."""
+    known: tuple[str, ...] = ()
+    """Of an empty node: the addresses of the peers that it knows at first hand."""
+    caller: str = ""
+    """Of an empty node: the address of a node with data, because of which it founds no cluster."""
+    withdrawal: str = ""
+    """As in `Record`."""
+    unused: tuple[tuple[int, int], ...] = ()
+    """Of the leader: the id and the run of each copy of a member that it does not use."""
     zone: str = ""
     may_vote: bool = True
     """The setting ``voter``."""
@@ -151,6 +163,9 @@ class Message(NamedTuple):
     serial: int = 0
     recovery: int = 0
     """The ticket of the order, a random number."""
+    peers_hash: str = ""
+    has_data: bool = False
+    """These two repeat the card of the node that knocks, which may be impossible to read."""
 
 
 class Traits(NamedTuple):

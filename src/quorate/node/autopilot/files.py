@@ -5,6 +5,7 @@ A node first stores what it is about to do, and then restarts. So the next start
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from pathlib import Path
@@ -20,7 +21,7 @@ from quorate.storage._storage import checksum, replay, sync_directory, write_fil
 from quorate.storage.directory import DataDirectory, Identity
 from quorate.storage.offline import abandon_recovery, clock_index, is_recovering, recover
 
-__all__ = ["finish_recovery", "load_record", "prepare", "save_record"]
+__all__ = ["finish_recovery", "kept_folders", "load_record", "prepare", "recovered", "save_record"]
 
 PREDECESSORS_MAX: Final = 64
 
@@ -64,10 +65,15 @@ def finish_recovery(directory: Path) -> str:
             abandon_recovery(directory)
             failure = f"the node keeps its old data, because it could not write the new: {error}"
     if not failure:
-        predecessors = (*record.predecessors, record.cluster)[-PREDECESSORS_MAX:]
-        record = Record(record.id, record.name, cluster=_cluster_of(directory), predecessors=predecessors, has_log=True)
+        record = recovered(record, _cluster_of(directory))
     save_record(directory, record._replace(recovers=False))
     return failure
+
+
+def recovered(record: Record, cluster: str) -> Record:
+    """Return the record of a survivor that has begun this new cluster."""
+    predecessors = (*record.predecessors, record.cluster)[-PREDECESSORS_MAX:]
+    return Record(record.id, record.name, cluster=cluster, predecessors=predecessors, has_log=True)
 
 
 def prepare(directory: DataDirectory, name: str, generator: Random) -> Record:
@@ -92,6 +98,16 @@ def prepare(directory: DataDirectory, name: str, generator: Random) -> Record:
     if record != stored:
         save_record(path, record)
     return record
+
+
+def kept_folders(directory: Path) -> dict[str, int]:
+    """Return the path and the size of each folder with the files of a former cluster."""
+    sizes = {}
+    for folder in sorted(directory.glob("*-*")):
+        if folder.name.startswith((layout.LEFT_PREFIX, layout.BEFORE_PREFIX)):
+            with contextlib.suppress(FileNotFoundError):  # a person is deleting it
+                sizes[str(folder)] = sum(file.stat().st_size for file in folder.rglob("*"))
+    return sizes
 
 
 def _cluster_of(directory: Path) -> str:

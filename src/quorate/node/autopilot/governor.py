@@ -129,6 +129,7 @@ class Governor:
         """Return this term's cards by id. An announced address counts only once the node has answered there."""
         discovery = self._discovery
         read = [item for item in discovery.cards(self._elected_at) if item[1].cluster == own.cluster]
+        read = [(address, card) for address, card in read if not card.withdrawal]
         announced = [card.address for address, card in read if address != card.address]
         addresses = [*discovery.peers, *(member.address for member in members.values()), *announced]
         discovery.ask(addresses, now, CALM_SECONDS)
@@ -141,6 +142,10 @@ class Governor:
                 resident = discovery.card_at(member.address)
                 if resident is not None and resident.id == card.id and resident.run != card.run:
                     discovery.ask([member.address], now, FRESH_SECONDS)
+                    continue
+                # Raft may be talking to a node there that has started since the last attempt.
+                if member.connected and not discovery.has_asked([member.address], discovery.answers[address].since):
+                    discovery.ask([member.address], now, 0.0)
                     continue
             if address == card.address or not card.size:
                 cards[card.id] = card

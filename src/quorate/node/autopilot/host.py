@@ -57,6 +57,15 @@ class Host(Protocol):
     def restart(self, record: Record) -> None:
         """Store the record, stop, do what its fields ``abandons`` and ``recovers`` say, and start a new pilot."""
 
+    def allow_votes(self) -> None:
+        """End the wait in which a node that starts with data neither votes nor campaigns.
+
+        That wait also ends by itself: when the node hears a leader, or after `pilot.HOLD_SECONDS`.
+        """
+
+    def withdraw(self) -> None:
+        """Take no further part in Raft. A run that starts with the record's ``withdrawal`` never takes part."""
+
     def hint(self, places: Mapping[int, tuple[str, str]]) -> None:
         """Let Raft look for these members, by id, at this name and address first."""
 
@@ -68,6 +77,9 @@ class Host(Protocol):
 
     def report_rivals(self, addresses: Sequence[str]) -> None:
         """Raise the alarm that these peers belong to a second cluster. An empty list ends it."""
+
+    def report_duplicates(self, count: int, report: str) -> None:
+        """Raise the alarm that so many running nodes share their ids. A count of 0 ends it."""
 
     def log(self, level: int, text: str) -> None:
         """Write a line to the node's log."""

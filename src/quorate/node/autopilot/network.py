@@ -6,7 +6,7 @@ import contextlib
 import ipaddress
 import json
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from quorate.engine.addresses import Address, parse_address
@@ -18,7 +18,7 @@ from quorate.node.cluster.membership import encode_endpoint
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret
 
-__all__ = ["ASK_SECONDS", "find_own_address", "read_card", "resolve"]
+__all__ = ["ASK_SECONDS", "find_own_address", "has_only_ipv6", "read_card", "resolve"]
 
 ASK_SECONDS: Final = 2.0
 
@@ -36,7 +36,7 @@ def resolve(peers: Iterable[str], *, prefers_ipv6: bool = False) -> tuple[list[s
             continue
         try:
             hosts = [str(info[4][0]) for info in socket.getaddrinfo(peer.host, peer.port, type=socket.SOCK_STREAM)]
-        except OSError:
+        except (OSError, UnicodeError):  # the latter for a label that is empty or too long
             unknown_names.append(peer.host)
             continue
         preferred = [host for host in hosts if (":" in host) == prefers_ipv6]
@@ -44,16 +44,25 @@ def resolve(peers: Iterable[str], *, prefers_ipv6: bool = False) -> tuple[list[s
     return sorted(set(addresses)), unknown_names
 
 
-def find_own_address(peers: Iterable[str], port: int) -> str:
-    """Return the address from which this host reaches these numeric addresses, or nothing if it has no route."""
+def has_only_ipv6(addresses: Sequence[str]) -> bool:
+    """Return whether there are addresses, and all of them are IPv6 ones."""
+    return bool(addresses) and all(address.startswith("[") for address in addresses)
+
+
+def find_own_address(peers: Iterable[str], listening: Address) -> str:
+    """Return the address from which this host reaches these numeric addresses, or nothing if it has no route.
+
+    ``listening`` is a wildcard. That of IPv6 accepts both kinds of addresses.
+    """
     remote = [peer for peer in map(parse_address, peers) if peer.path is None]
+    remote = [peer for peer in remote if ":" in listening.host or ":" not in peer.host]
     # The host's own name may be among them, and may stand for a loopback address.
     remote = [peer for peer in remote if not ipaddress.ip_address(peer.host).is_loopback] or remote
     for peer in remote:
         family = socket.AF_INET6 if ":" in peer.host else socket.AF_INET
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as route:
             route.connect((peer.host, peer.port))  # this only chooses the route, and sends nothing
-            return str(Address(route.getsockname()[0], port))
+            return str(Address(route.getsockname()[0], listening.port))
     return ""
 
 
@@ -79,6 +88,7 @@ def read_card(
     try:
         card = from_json(Card, topics[TOPIC])
         encode_endpoint(card.name, card.address and str(parse_address(card.address)))
+        card = card._replace(known=tuple(str(parse_address(address)) for address in card.known))
         if card.id != welcome.node or len(bytes.fromhex(card.cluster)) not in (0, len(welcome.cluster)):
             raise ValueError("its ids are wrong")
     except ValueError as error:

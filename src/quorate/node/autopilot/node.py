@@ -6,30 +6,35 @@ program's calls wait as they do during an election. When the pilot has a cluster
 
 from __future__ import annotations
 
+import logging
 import math
 import os
 import re
+import secrets
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from random import SystemRandom
 from typing import Any, Final, final
 
 from quorate.config import RaftConfig
+from quorate.engine.addresses import parse_address
 from quorate.engine.secret import read_secret
 from quorate.errors import ConfigError, NodeFailed, NoQuorum, QuorateError
 from quorate.node.autopilot import files
 from quorate.node.autopilot.bootstrap import first_voters
 from quorate.node.autopilot.documents import RANDOM_IDS, TOPIC, Card, Record
-from quorate.node.autopilot.network import read_card
-from quorate.node.autopilot.pilot import Phase, new_record
+from quorate.node.autopilot.network import has_only_ipv6, read_card, resolve
+from quorate.node.autopilot.pilot import HOLD_SECONDS, Phase, new_record
 from quorate.node.autopilot.runner import Runner
 from quorate.node.autopilot.settings import PORT, parse_settings
 from quorate.node.cluster.membership import encode_endpoint
+from quorate.node.cluster.restore import recover_in_memory
 from quorate.node.cluster.split_brain import SplitBrainGuard
 from quorate.node.node import RETRY_SECONDS, NativeNode, address_of, stop_in_order_at_end
+from quorate.raft import Entry
 from quorate.storage import Storage
 from quorate.storage.directory import DataDirectory, Identity
 
@@ -80,6 +85,7 @@ class PeerNode(NativeNode):
             election_seconds=(config or RaftConfig()).election_timeout_max_ms / 1000,
         )
         has_ipv6 = any(address.startswith("[") for address in (*self.settings.peers, self.settings.advertise))
+        self._may_choose_ipv6 = not (listen or listed_address or has_ipv6)  # once the names in `peers` have resolved
         listen = listen or listed_address or (f"[::]:{PORT}" if has_ipv6 else f"0.0.0.0:{PORT}")
         own = {RANDOM_IDS.start: (name, listen if isinstance(listen, str) else address_of(listen))}
         self._guard: Final = SplitBrainGuard(guards_founding=False)
@@ -91,8 +97,19 @@ class PeerNode(NativeNode):
         self._is_restarting = False
         self._failure: NodeFailed | None = None
         self._recovery_failure = ""
+        self._remains: tuple[int, int, list[bytes], list[Entry]] | None = None  # during a recovery without files
 
     # Start and stop
+
+    def wait_for_own_name(self, is_canceled: Callable[[], bool]) -> bool:
+        """See `NativeNode`. The default address to listen on depends on what ``peers`` yields."""
+        if self._may_choose_ipv6 and not self.running and has_only_ipv6(resolve(self.settings.peers)[0]):
+            self._choose_ipv6()
+        return super().wait_for_own_name(is_canceled)
+
+    def _choose_ipv6(self) -> None:
+        self._may_choose_ipv6, self._listen = False, f"[::]:{PORT}"
+        self.first_members[self.id] = self.name, parse_address(self._listen)
 
     def _open_storage(self, notify_fd: int) -> Storage:
         self._failure = None
@@ -116,7 +133,12 @@ class PeerNode(NativeNode):
     def _prepare(self) -> Record:
         self._release_directory()
         if self.data_dir is None:
-            return self._record._replace(abandons="") if self._is_restarting else new_record(self.name, SystemRandom())
+            if not self._is_restarting:
+                return new_record(self.name, SystemRandom())
+            if self._record.recovers:
+                self._remains = self._run.remains()
+                return files.recovered(self._record, secrets.token_hex(len(NO_CLUSTER)))
+            return self._record._replace(abandons="")
         self._recovery_failure = files.finish_recovery(Path(self.data_dir))
         self._reserved = DataDirectory(self.data_dir, node=None if self._is_old() else self.id, name=self.name)
         return files.prepare(self._reserved, self.name, SystemRandom())
@@ -124,7 +146,10 @@ class PeerNode(NativeNode):
     def _open_log(self, record: Record, notify_fd: int) -> Storage:
         self._release_directory()
         storage = self._storage_of(bytes.fromhex(record.cluster), notify_fd)
+        remains, self._remains = self._remains, None
         try:
+            if remains is not None:
+                recover_in_memory(storage, *remains)
             if not record.has_log:
                 self.save(record._replace(has_log=True))
         except BaseException:
@@ -153,6 +178,10 @@ class PeerNode(NativeNode):
         if self._recovery_failure:
             runner.pilot.refuse_recovery(ticket, self._recovery_failure)
         self._runner = runner
+        if self._record.withdrawal:
+            self._run.withdraw()
+        elif self._record.cluster and not (self.is_taking_over or self._is_restarting):
+            self._run.hold_votes(HOLD_SECONDS)
         super()._start_thread()
         runner.start()
         if self._beside is None:  # other processes may still need a shared node
@@ -200,8 +229,6 @@ class PeerNode(NativeNode):
                 return
             pilot = self._runner.pilot
             try:
-                if record.recovers and self.data_dir is None:
-                    raise ConfigError("a node with durability=memory has no files to recover; restart all nodes")
                 self.save(record)
             except (QuorateError, OSError) as error:
                 pilot.phase = Phase.JOINING
@@ -219,6 +246,25 @@ class PeerNode(NativeNode):
     def report_rivals(self, addresses: Sequence[str]) -> None:
         """See `Host`."""
         self._guard.watch(addresses)
+
+    def hear_of_rival(self, message: bytes) -> None:
+        """Pass a message of another node on to the guard against split brains."""
+        self._guard.hear(message)
+
+    def listen_on_ipv6(self) -> bool:
+        """Restart with a listener for IPv6, unless a person has chosen the address. Return whether the node did."""
+        # A node that has found its own address may be a member there already.
+        if not self._may_choose_ipv6 or self._runner is None or self._runner.pilot.discovery.own_address:
+            return False
+        self._runner.log(logging.INFO, "listening on IPv6, because `peers` yields no other addresses")
+        self._runner.pilot.phase = Phase.ENDED
+        self._choose_ipv6()
+        self.restart(self._record)
+        return True
+
+    def kept_folders(self) -> dict[str, int]:
+        """Return the path and the size of each folder with the files of a former cluster."""
+        return {} if self.data_dir is None else files.kept_folders(Path(self.data_dir))
 
     def _fail(self, error: Exception) -> None:
         self._failure = error if isinstance(error, NodeFailed) else NodeFailed(f"the node stopped: {error}")

@@ -7,7 +7,8 @@
     any of them ── leave() ──► LEAVING ── has handed its vote on, or cannot ──► ENDED
 
 A node with data begins at JOINING. A node that recovers its cluster, or follows a recovered one, ends and is started
-again by its host.
+again by its host. A node that must not go on, and has no cluster to follow, *withdraws*: it stays at JOINING, and
+takes no part in Raft until a person acts.
 """
 
 from __future__ import annotations
@@ -20,16 +21,18 @@ from typing import Final, final
 
 from quorate.errors import StorageError
 from quorate.limits import MEMBERS_MAX
-from quorate.node.autopilot import bootstrap, recovery
-from quorate.node.autopilot.discovery import CALM_SECONDS, CROWD, EAGER_SECONDS, Discovery
+from quorate.node.autopilot import bootstrap, duplicates, recovery
+from quorate.node.autopilot.discovery import CALM_SECONDS, CROWD, EAGER_SECONDS, FORGET_SECONDS, LOOK_SECONDS, Discovery
 from quorate.node.autopilot.documents import RANDOM_IDS, Card, Message, Record
 from quorate.node.autopilot.governor import FRESH_SECONDS, Governor
 from quorate.node.autopilot.health import Links
 from quorate.node.autopilot.host import Host, View
 from quorate.node.autopilot.settings import Settings
 
-__all__ = ["LEAVE_SECONDS", "Phase", "Pilot", "new_record"]
+__all__ = ["HOLD_SECONDS", "LEAVE_SECONDS", "Phase", "Pilot", "new_record"]
 
+HOLD_SECONDS: Final = 2.0
+"""How long a node that starts with data may ask its peers before it votes or campaigns."""
 LEAVE_SECONDS: Final = 7.5
 """How long a node tries to hand its vote on. The rest of ten seconds is for a last request and the node's end."""
 WARN_SECONDS: Final = 5.0
@@ -38,6 +41,7 @@ REFUSALS: Final = {
     "removed": "a new data directory, because a person has removed it from the cluster; empty the directory to rejoin",
     "namesake": "the member with the same name to fall silent; if both nodes should run, set `name` on each",
     "small": "a store that fits into its memory limit; give it as much memory as the members need, or delete data",
+    "copy": f"a person, because its data directory is a copy of that of another running node; {duplicates.ADVICE}",
     "full": f"one of the {MEMBERS_MAX} places in the cluster; further processes should be clients",
 }
 
@@ -65,7 +69,7 @@ class Pilot:
         self.phase = Phase.JOINING if record.cluster else Phase.EMPTY
         self.record = record
         self.card = Card(record.id, record.name, size=settings.size, run=generator.getrandbits(48))
-        self.discovery: Final = Discovery(host, now)
+        self.discovery: Final = Discovery(host, now, settings.peers_hash)
         self._settings, self._host, self._generator = settings, host, generator
         self._proposer = bootstrap.Proposer(generator)
         self._governor: Governor | None = None
@@ -74,15 +78,31 @@ class Pilot:
         self._knocks: dict[str, Message] = {}
         self._hints: dict[int, tuple[str, str]] = {}
         self._rivals: list[str] = []
+        self._duplicates = 0, ""  # as last reported
+        self._unused: tuple[tuple[int, int], ...] = ()
+        self._occupants: dict[str, tuple[int, str]] = {}  # the id and recorded address of the member at an address
+        self._caller, self._caller_until = "", -math.inf  # a node with data that has called this empty one
+        self._quorum: list[int] = []  # the empty nodes that could found a cluster
+        self._quorum_since = now
+        self._holds_votes = bool(record.cluster)
         self._leaderless_since: float | None = now
         self._left_at = math.inf
         self._ticket, self._objection, self._ordered_at = 0, "", math.inf  # the last order to recover
         self._warning, self._warn_at = "", now + WARN_SECONDS
+        for founder in record.accepted.founders if record.accepted and not record.cluster else ():
+            self.discovery.remember(founder.address, now)
 
     def hear(self, message: Message, now: float) -> None:
         """Take a message that the reader of this node's card has left."""
         if message.address:
             self._knocks[message.address] = message
+            if self.discovery.has_same_peers(message):
+                self.discovery.remember(message.address, now)
+        if message.has_data and self.phase is Phase.EMPTY:
+            # A cluster with other peers may only be looking for a member that once had this address.
+            until = math.inf if self.discovery.has_same_peers(message) else now + FORGET_SECONDS
+            if until >= self._caller_until:
+                self._caller, self._caller_until = message.address or "an unknown address", until
         if message.recovery not in (0, self._ticket) and self._ordered_at == math.inf:
             self._ticket, self._objection, self._ordered_at = message.recovery, "", now
 
@@ -97,11 +117,12 @@ class Pilot:
 
     def step(self, view: View, now: float) -> float:
         """Do what is due, and return the seconds until the next step if no news comes before."""
-        if view.leader and _is_member(view):
+        if view.leader and _is_member(view) and not self.record.withdrawal:
             self._leaderless_since = None
         elif self._leaderless_since is None:
             self._leaderless_since = now
         self._standings = self._standings | {view.standing} if self.phase is Phase.JOINING else set()
+        self.discovery.stored = [member.address for member in view.membership.members if member.id != self.record.id]
         self._show(view, self.card.waits_for, now)
         self._answer_knocks(now)
         self._consider_recovery(view, now)
@@ -118,8 +139,12 @@ class Pilot:
             except (OSError, StorageError) as error:
                 waits_for = f"its disk to accept a write ({error})"
         else:
+            self._watch_for_duplicates(view, now)
             waits_for = self._follow(view, now) if self._leaderless_since is None else self._search(view, now)
+            pause = min(pause, self._look_for_empty_nodes(view, now))
             self._pass_on_findings(view)
+        if waits_for and (self.phase is Phase.EMPTY or not self.card.address):
+            waits_for = self.discovery.listen_advice or waits_for
         self._show(view, waits_for, now)
         self._warn(waits_for, now)
         if waits_for or self._links.is_broken or view.is_disk_full:
@@ -133,9 +158,12 @@ class Pilot:
         discovery.resolve(now, discovery.pace(now))
         discovery.ask(discovery.peers, now, discovery.pace(now))
         cards = [card for _, card in discovery.cards() if card.id != record.id]
-        # A node that only knocks may be of any cluster that once had this address, so it counts only as a co-founder.
+        # A node with other peers that only knocks may be of any cluster that once had this address. So it counts only
+        # as a co-founder, and only while no other cluster is in sight.
         founded = [card for card in cards if record.accepted and card.cluster == record.accepted.cluster]
-        clusters = founded[:1] or self._clusters_of_peers()
+        clusters = self._clusters_of_peers()
+        if founded and all(card.cluster == founded[0].cluster or not card.has_data for card in clusters):
+            clusters = founded[:1]
         if len(clusters) > 1:
             found = " and ".join(sorted(f"{card.cluster} at {card.name}" for card in clusters))
             return f"a person to choose between the clusters {found}; set `cluster`, or correct `peers`"
@@ -146,17 +174,42 @@ class Pilot:
                 self._enter(_joined(record, clusters[0]), f"joining the cluster of {clusters[0].name}")
             return "the answers of its peers"
         if self._settings.cluster:
-            return f"a peer that belongs to the cluster {self._settings.cluster} (the setting `cluster`)"
+            awaited = f"a peer that belongs to the cluster {self._settings.cluster} (the setting `cluster`)"
+            answers = [discovery.card_at(address) for address in discovery.other_peers()]
+            if answers and all(card is not None and not card.has_data for card in answers):
+                return f"{awaited}, but no peer has any data; to begin again with an empty store, remove that setting"
+            return awaited
+        if caller := self._find_caller(now):
+            self._quorum = []
+            return (
+                f"the cluster of the node at {caller}, which has called it; to join that cluster, use its `peers`, and "
+                "let this node reach it; to found another one, stop those calls, and restart this node"
+            )
         quorum = bootstrap.find_quorum(self.card, discovery)
         obstacle = bootstrap.find_obstacle(quorum, discovery)
+        ids = [] if obstacle else [card.id for card in quorum]
+        if ids != self._quorum:
+            self._quorum, self._quorum_since = ids, now
         record = bootstrap.accept(record, [card for card in cards if card.may_found])
         if not obstacle and record == self.record:  # so that its own card in the quorum is up to date
             record = self._proposer.advance(record, quorum, now)
+            if record.accepted != self.record.accepted and now - self._quorum_since < bootstrap.SEARCH_SECONDS:
+                discovery.note_news(now)  # so the cards stay fresh, and would show a call
+                return "a call from an existing cluster, before it founds one"
         if record.cluster:
             self._enter(record, f"founding a cluster of {', '.join(sorted(card.name for card in quorum))}")
         else:
             self._save(record)
         return obstacle or "its peers to agree to a new cluster"
+
+    def _find_caller(self, now: float) -> str:
+        """Return the address of a node with data that has called this empty one, or nothing."""
+        if self.phase is not Phase.EMPTY:
+            return ""
+        if now < self._caller_until:
+            return self._caller
+        # The knock of release 0.9 does not say whether its node has data.
+        return next((address for address, card in self.discovery.cards() if card.has_data), "")
 
     def _clusters_of_peers(self) -> list[Card]:
         cards = [card for card in map(self.discovery.card_at, self.discovery.peers) if card is not None]
@@ -179,11 +232,11 @@ class Pilot:
 
     def _search(self, view: View, now: float) -> str:
         discovery = self.discovery
-        if self.phase is Phase.READY and not _is_member(view):
+        if self.phase is Phase.READY and (not _is_member(view) or self.record.withdrawal):
             self.phase = Phase.JOINING
-        if self.record.is_removed:
+        if self.record.is_removed or self.record.withdrawal == "copy":
             discovery.resolve(now, CALM_SECONDS)  # which also forgets old answers
-            return REFUSALS["removed"]
+            return REFUSALS["removed" if self.record.is_removed else "copy"]
         cards = [card for _, card in discovery.cards() if card.cluster == self.record.cluster]
         leaders = [card for card in cards if card.leader == card.id != self.record.id]
         age_max = CALM_SECONDS if leaders else discovery.pace(now)
@@ -194,17 +247,27 @@ class Pilot:
         # The recorded address of a leader that has just moved is still the old one.
         leader_addresses = [card.address for card in leaders] + [card.leader_address for card in cards]
         discovery.ask_leader(leader_addresses, len(view.membership.members), now)
+        if self.record.withdrawal:
+            return self._describe_successors()
+        has_asked = discovery.resolved_at > -math.inf and discovery.has_asked(self._all_addresses(view))
+        if has_asked and self._holds_votes:  # and `_follow_successor` has seen every answer
+            self._holds_votes = False
+            self._host.allow_votes()
         if leaders:
             return self._apply_to(leaders[-1])
-        silent = recovery.missing_majority(self.card, [card for _, card in discovery.cards()], view.membership)
-        if silent and _is_member(view) and discovery.has_asked(self._all_addresses(view)):
-            address = discovery.own_address
-            url = address if address.startswith("unix:") else f"quorate://{address}"
-            return (
-                f"a majority of the voters, but finds no node with the data of {', '.join(silent)}; start them, or if "
-                f"they are gone for good, run `quorate recover --url {url} --force-new-cluster`"
-            )
-        return f"a leader of the cluster {self.record.cluster}, which needs a majority of its voters"
+        others = [card for _, card in discovery.cards()]
+        advice = recovery.advise(self.card, others, view.membership) if has_asked else ""
+        return advice or f"a leader of the cluster {self.record.cluster}, which needs a majority of its voters"
+
+    def _describe_successors(self) -> str:
+        clusters = [card for card in self._successors() if card.has_data]
+        if len(clusters) > 1:
+            found = " and ".join(sorted(f"{card.cluster} at {card.name}" for card in clusters))
+            return f"a person to choose between the clusters {found}, which both replace its own; stop one of them"
+        return (
+            "a node with the data of the cluster that has replaced its own; start one, or if they are gone for good, "
+            f"run {recovery.recover_command(self.card)}"
+        )
 
     def _apply_to(self, leader: Card) -> str:
         refusal = dict(leader.refused).get(self.record.id, "")
@@ -214,24 +277,38 @@ class Pilot:
             return REFUSALS[refusal]
         if leader.is_paused or not leader.size:
             return f"the leader {leader.name}, which adds nodes only once all members have the setting `peers`"
-        return (
-            f"the leader {leader.name} to reach it at {self.discovery.own_address}; if that is wrong, set `advertise`"
-        )
+        if not (address := self.discovery.own_address):
+            return "its own address, because it has no route to any peer; if that lasts, set `advertise`"
+        return f"the leader {leader.name} to reach it at {address}; if that is wrong, set `advertise`"
 
     def _follow_successor(self, view: View, now: float) -> None:
         """Leave a cluster that a person has replaced by a recovery, or, if this node has no data, by a restore."""
-        if self.phase not in (Phase.JOINING, Phase.READY) or self.record.is_removed or not self._has_lost_leader(now):
+        if not self.record.cluster or self.phase is Phase.ENDED:
             return
-        old, cards = self.record.cluster, [card for _, card in self.discovery.cards()]
-        if any(card.cluster == old and card.leader == card.id != self.record.id for card in cards):
+        old, successors = self.record.cluster, self._successors()
+        if successors and not self.record.withdrawal:  # even with a leader: a person has decided which cluster counts
+            self._withdraw("recovered", f"the cluster {old} has been replaced by {successors[0].cluster}")
+        if self.phase is Phase.LEAVING or self.record.is_removed or self.record.withdrawal == "copy":
             return
-        successors = recovery.living_clusters([card for card in cards if old in card.predecessors])
-        if not successors and not self.card.has_data and not _is_member(view):
-            successors = self._clusters_of_peers() if self.discovery.has_asked(self.discovery.peers) else []
+        if not successors and not self.card.has_data and not _is_member(view) and self._has_lost_leader(now):
+            leads = any(card.cluster == old and card.leader == card.id for _, card in self.discovery.cards())
+            if not leads and self.discovery.has_asked(self.discovery.peers):
+                successors = self._clusters_of_peers()
         if len(successors) == 1 and successors[0].cluster != old and successors[0].has_data:
             record = _joined(new_record(self.record.name, self._generator), successors[0])
             record = record._replace(abandons=old, former_id=self.record.former_id or self.record.id)
             self._restart(record, f"leaving the cluster {old} for {record.cluster}")
+
+    def _successors(self) -> list[Card]:
+        """Return one card of each cluster that has replaced this node's."""
+        cards = (answer.card for answer in self.discovery.answers.values())
+        return recovery.living_clusters([card for card in cards if card and self.record.cluster in card.predecessors])
+
+    def _withdraw(self, cause: str, reason: str) -> None:
+        self._host.withdraw()  # first, because the disk may refuse the record
+        self.record = self.record._replace(withdrawal=cause)
+        self._host.log(logging.ERROR if cause == "copy" else logging.WARNING, f"this node stops voting: {reason}")
+        self._host.save(self.record)
 
     def _consider_recovery(self, view: View, now: float) -> None:
         """Carry out an order to recover, if cards that were read well after it show no reason against it."""
@@ -273,7 +350,8 @@ class Pilot:
         discovery = self.discovery
         if self.record.is_removed:  # a person has added it again
             self._save(self.record._replace(is_removed=False))
-        discovery.resolve(now, CALM_SECONDS)
+        # The leader notices a new address before an empty node there could found a cluster.
+        discovery.resolve(now, LOOK_SECONDS / 2 if view.leader == self.record.id else CALM_SECONDS)
         answer = discovery.answers.get(self.card.leader_address)
         if self.phase is not Phase.READY or (answer is not None and answer.serial != self.card.serial):
             discovery.ask_leader([self.card.leader_address], len(view.membership.members), now)
@@ -298,7 +376,7 @@ class Pilot:
         return self.record.id in leader.spares or not leader.size
 
     def _govern(self, view: View, now: float) -> float:
-        if view.leader != self.record.id:
+        if view.leader != self.record.id or self.record.withdrawal:
             self._governor = None
             return CALM_SECONDS
         if self._governor is None or self._governor.term != view.term:
@@ -309,7 +387,7 @@ class Pilot:
         is_released = view.roster is not None and (self.record.id, self.card.run) in view.roster.stopped
         # A ready node does not read the leader's card, so the last one may be from before the policy began.
         is_paused = self._is_policy_paused(view) and self.discovery.has_asked([self.card.leader_address], self._left_at)
-        if is_released or is_paused or not _is_member(view) or self._has_lost_leader(now):
+        if is_released or is_paused or self.record.withdrawal or not _is_member(view) or self._has_lost_leader(now):
             return True
         if now - self._left_at < LEAVE_SECONDS:
             return False
@@ -335,11 +413,56 @@ class Pilot:
             elif self._governor is not None:  # it admits only nodes that have just answered
                 self.discovery.ask([address], now, FRESH_SECONDS)
 
+    def _look_for_empty_nodes(self, view: View, now: float) -> float:
+        """Call each address at which no connected member is, and return the seconds until that is due again."""
+        if self.record.is_removed or self.record.withdrawal:
+            return math.inf
+        discovery, own = self.discovery, self.card
+        absent = view.unconnected | {own.id}  # a copy of this node may be at its recorded address
+        members = {(member.id, member.address) for member in view.membership.members if member.id not in absent}
+        members.add((own.id, own.address))
+        recorded = dict(members)
+        # A member may have recorded a name, while `peers` yields its number. Its card tells that once.
+        for address in discovery.peers:
+            card = discovery.card_at(address)
+            if card is not None and card.cluster == own.cluster and card.id in recorded:
+                self._occupants[address] = card.id, card.address
+        self._occupants = {at: who for at, who in self._occupants.items() if who in members and at in discovery.peers}
+        vacant = set(self._all_addresses(view)) - self._occupants.keys() - {address for _, address in members} - {""}
+        discovery.look(vacant, now)
+        return LOOK_SECONDS if vacant else math.inf
+
+    def _watch_for_duplicates(self, view: View, now: float) -> None:
+        """Report nodes that share an id, and withdraw if this is the one that the leader does not use."""
+        discovery, own = self.discovery, self.card
+        discovery.ask(duplicates.find_suspects(own, discovery), now, discovery.pace(now))
+        proven = duplicates.find_duplicates(own, discovery)
+        leads = own.leader == own.id
+        self._unused = duplicates.choose_unused(own, proven, view.membership) if leads and view.is_settled else ()
+        verdicts = [run for _, card in discovery.cards() if card.cluster == own.cluster for run in card.unused]
+        # Two copies of a sole voter both lead. They are two clusters, and neither stops.
+        if (own.id, own.run) in verdicts and not leads and not self.record.withdrawal:
+            self._withdraw("copy", "its data directory is a copy of that of a running member")
+        alarm = len(proven), duplicates.describe_duplicates(proven)
+        if not proven and self.record.withdrawal == "copy":
+            alarm = 1, f"the data directory of {own.name} at {own.address} is a copy; {duplicates.ADVICE}"
+        elif not proven and own.id in dict(verdicts):  # only the leader reaches the other one
+            alarm = 2, f"another node runs from a copy of the data directory of {own.name}; the leader's log names it"
+        if alarm != self._duplicates:
+            self._duplicates = alarm
+            self._host.report_duplicates(*alarm)
+
     def _pass_on_findings(self, view: View) -> None:
         """Tell the host where members have answered, and which peers belong to a second cluster."""
-        own, members = self.card, {member.id for member in view.membership.members}
+        own, members = self.card, {member.id: member.address for member in view.membership.members}
         cards = self.discovery.cards()
-        hints = {card.id: (card.name, at) for at, card in cards if card.cluster == own.cluster and card.id in members}
+        ours = [(at, card) for at, card in cards if card.cluster == own.cluster and card.id in members]
+        # If a member answers at its recorded address, any other node with its id is a copy, or has stopped.
+        ours.sort(key=lambda item: item[0] == members[item[1].id])
+        # Until the log has a configuration, only the hints have the names of the founders.
+        founders = () if view.membership.index else bootstrap.first_voters(self.record)
+        hints = {founder.id: (founder.name, founder.address) for founder in founders}
+        hints |= {card.id: (card.name, at) for at, card in ours if not card.withdrawal}
         if own.address:
             hints[own.id] = own.name, own.address
         if hints != self._hints:
@@ -353,7 +476,7 @@ class Pilot:
             self._host.report_rivals(rivals)
 
     def _show(self, view: View, waits_for: str, now: float) -> None:
-        record, governor = self.record, self._governor
+        record, governor, caller = self.record, self._governor, self._find_caller(now)
         leader = view.membership.find(view.leader) if self._leaderless_since is None else None
         card = self.card._replace(
             address=self.discovery.own_address,
@@ -366,7 +489,12 @@ class Pilot:
             unreached=self._links.unreached(view, now, is_ready=self.phase is not Phase.JOINING),
             is_new=not self._standings <= {"voter", "learner"},
             former_id=record.former_id,
-            may_found=not record.cluster and not self._settings.cluster,
+            may_found=not record.cluster and not self._settings.cluster and not caller,
+            peers_hash=self._settings.peers_hash,
+            known=() if record.cluster else self.discovery.first_hand(),
+            caller=caller,
+            withdrawal=record.withdrawal,
+            unused=self._unused,
             promised=record.promised,
             # Founders that did not see the proposal need it until the log has a configuration.
             accepted=None if view.membership.index else record.accepted,
@@ -388,9 +516,12 @@ class Pilot:
         )
         if card != self.card or not card.serial:
             self.card = card._replace(serial=card.serial + 1)
-            self.discovery.knock = Message(card.address, card.run, self.card.serial)
+            self.discovery.knock = Message(
+                card.address, card.run, self.card.serial, peers_hash=card.peers_hash, has_data=card.has_data
+            )
             self.discovery.note_news(now)
-            self._host.show(self.card, serves_clients=_is_member(view) and waits_for not in REFUSALS.values())
+            is_refused = bool(record.withdrawal) or waits_for in REFUSALS.values()
+            self._host.show(self.card, serves_clients=_is_member(view) and not is_refused)
 
     def _warn(self, waits_for: str, now: float) -> None:
         if not waits_for:

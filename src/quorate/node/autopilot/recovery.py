@@ -7,16 +7,42 @@ from collections.abc import Sequence
 from quorate.node.autopilot.documents import Card
 from quorate.node.cluster.membership import Membership
 
-__all__ = ["find_objection", "living_clusters", "missing_majority"]
+__all__ = ["advise", "find_objection", "living_clusters", "missing_majority", "recover_command"]
 
 
 def missing_majority(own: Card, cards: Sequence[Card], membership: Membership) -> list[str]:
     """Return the names of the silent voters if the others may be too few for a majority, and otherwise none."""
     # A founder shows no cluster until it has opened its log.
-    running = {card.id for card in (own, *cards) if card.cluster in ("", own.cluster)}
+    running = {card.id for card in (own, *cards) if card.cluster in ("", own.cluster) and not card.withdrawal}
     voters = [member for member in membership.members if member.role != "learner"]
     silent = [voter.name for voter in voters if voter.id not in running]
     return sorted(silent) if 2 * len(silent) >= len(voters) or membership.joint else []
+
+
+def recover_command(own: Card) -> str:
+    """Return the command that recovers this node."""
+    url = own.address if own.address.startswith("unix:") else f"quorate://{own.address or 'ADDRESS'}"
+    return f"`quorate recover --url {url} --force-new-cluster`"
+
+
+def advise(own: Card, cards: Sequence[Card], membership: Membership) -> str:
+    """Return what a node without a leader waits for, if that may need a person. It has asked all of its peers."""
+    ours = [card for card in (own, *cards) if card.cluster == own.cluster]
+    is_member = membership.find(own.id) is not None
+    silent = missing_majority(own, cards, membership) if is_member else []
+    if silent:
+        return (
+            f"a majority of the voters, but finds no node with the data of {', '.join(silent)}; start them, or if "
+            f"they are gone for good, run {recover_command(own)}"
+        )
+    # A founder has no data until the first election, and it advises a recovery itself if that cannot happen.
+    founders = {founder.id for card in ours if card.accepted for founder in card.accepted.founders}
+    if is_member or any(card.has_data or card.id in founders for card in ours):
+        return ""
+    return (
+        "a node with the data of its cluster, but no node that answers has any; start one that has, or if the data is "
+        f"gone for good, begin again with an empty store: {recover_command(own)}"
+    )
 
 
 def find_objection(own: Card, cards: Sequence[Card]) -> str:
@@ -24,7 +50,7 @@ def find_objection(own: Card, cards: Sequence[Card]) -> str:
     if not own.cluster:
         return f"{own.name} belongs to no cluster yet; choose a node with data, or restore a backup"
     for card in cards:
-        if own.cluster in card.predecessors:
+        if own.cluster in card.predecessors and card.has_data:
             return f"{card.name} has recovered the cluster already, and the other nodes follow it by themselves"
     survivors = [card for card in cards if card.cluster == own.cluster and card.id != own.id]
     for card in (own, *survivors):

@@ -18,9 +18,9 @@ from random import SystemRandom
 from typing import TYPE_CHECKING, Final, Protocol, final
 
 from quorate._inherited import DaemonThread
-from quorate.engine.addresses import Address
+from quorate.engine.addresses import Address, parse_address
 from quorate.engine.queues import get_within
-from quorate.errors import ConfigError, LimitExceeded, NodeFailed, QuorateError, Rejected
+from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected
 from quorate.node.autopilot import network
 from quorate.node.autopilot.documents import ROSTER_KEY, TOPIC, Card, Message, Record, Roster, from_json, to_json
 from quorate.node.autopilot.host import View
@@ -39,6 +39,7 @@ from quorate.node.cluster.membership import (
     encode_endpoint,
 )
 from quorate.node.cluster.own_keys import replace_own_key
+from quorate.node.reports.notices import DUPLICATES, KEPT_FOLDERS, PILOT_ERRORS
 from quorate.store.views import Result, Status
 
 if TYPE_CHECKING:
@@ -51,6 +52,8 @@ GLANCE_SECONDS: Final = 0.2
 REQUEST_SECONDS: Final = 2.0
 COMPLAINT_SECONDS: Final = 10.0
 """A failure is logged at most this often."""
+MEASURE_SECONDS: Final = 30.0
+"""How often the folders of former clusters are measured."""
 HINTS: Final = bytes([33])
 """The body of REQUEST_MEMBERS that hints follow."""
 BY_POLICY: Final = bytes([2])
@@ -69,6 +72,9 @@ class Owner(Protocol):
     def enter(self, record: Record) -> None: ...
     def restart(self, record: Record) -> None: ...
     def report_rivals(self, addresses: Sequence[str]) -> None: ...
+    def hear_of_rival(self, message: bytes) -> None: ...
+    def listen_on_ipv6(self) -> bool: ...
+    def kept_folders(self) -> dict[str, int]: ...
 
 
 @final
@@ -79,7 +85,7 @@ class Runner:
         self, owner: Owner, run: NodeRun, settings: Settings, record: Record, *, listening: Address, insecure: bool
     ) -> None:
         self.save, self.enter, self.restart = owner.save, owner.enter, owner.restart
-        self.report_rivals = owner.report_rivals
+        self.report_rivals, self.withdraw, self._owner = owner.report_rivals, run.withdraw, owner
         self.pilot: Final = Pilot(settings, record, self, SystemRandom(), time.monotonic())
         self.pilot.discovery.own_address = settings.advertise or ("" if listening.host in WILDCARDS else str(listening))
         self._bulletin, self._run, self._settings = owner.bulletin, run, settings
@@ -92,11 +98,19 @@ class Runner:
         self._roster_revision = 0
         self._confirmed_term = 0  # in which this node, as the leader, has applied all earlier entries
         self._complain_at = 0.0
+        self._error_count, self._last_error, self._error_at = 0, "", 0.0
+        self._kept: dict[str, int] = {}
+        self._measure_at = 0.0
         self.failure: QuorateError | None = None
         """Why the owner has stopped the run. It holds a lock then, for which a handler of the log may be waiting."""
         self._failures = 0  # of decisions, in a row
+        for topic in (DUPLICATES, PILOT_ERRORS):
+            self._bulletin.post(topic, {"count": 0})
+        self._bulletin.post(KEPT_FOLDERS, {"count": 0, "bytes": 0})
         last_term, last_index, *_ = run.progress()
-        card = self.pilot.card._replace(cluster=record.cluster, predecessors=record.predecessors)
+        card = self.pilot.card._replace(
+            cluster=record.cluster, predecessors=record.predecessors, withdrawal=record.withdrawal
+        )
         self.show(card._replace(has_data=last_index > 0, last_entry=(last_term, last_index)), serves_clients=False)
 
     def start(self) -> None:
@@ -119,12 +133,15 @@ class Runner:
             try:
                 glance = self._glance()
                 pause = self.pilot.step(self._view(), time.monotonic())
+                self._review_notices()
                 self._wait_for_news(glance, time.monotonic() + pause)
-            except Exception as error:  # noqa: PERF203
-                # A busy loop or a full disk may pass. And whatever it is, the node serves its data without this thread.
-                if self._run.alive and not isinstance(error, NodeFailed):
-                    self._complain(f"cannot look after the members for now: {error!r}", error)
-                    self._take_events(GLANCE_SECONDS)
+            except (QuorateError, OSError) as error:  # noqa: PERF203
+                if self._run.alive:  # a busy loop or a full disk may pass
+                    self._complain(f"cannot look after the members for now: {error}")
+                    self._rest()
+            except Exception as error:
+                self._report_error(error)
+                self._rest()
         if self.failure is not None:
             self.log(logging.ERROR, f"the node failed: {self.failure}")
         if self._run.alive and self._run.loss is not None:
@@ -133,13 +150,55 @@ class Runner:
             card = self.pilot.card._replace(leader=0, last_entry=(0, 0), is_leaving=True, waits_for=waits_for)
             self.show(card, serves_clients=True)
 
+    def _rest(self) -> None:
+        """Pause after a failed step."""
+        try:
+            self._take_events(GLANCE_SECONDS)
+        except Exception as error:
+            self._report_error(error)
+
+    def _report_error(self, error: Exception) -> None:
+        """Raise the alarm for a fault of this program. The node goes on, because it serves its data without a pilot."""
+        name, now = self.pilot.record.name, time.monotonic()
+        report = f"{name} cannot look after the members, because of a fault in Quorate; please report it: {error!r}"
+        if report != self._last_error:
+            _log.error(report, exc_info=error, extra={"fields": {"node": name}})
+        self._error_count, self._last_error, self._error_at = self._error_count + 1, report, now
+        self._bulletin.post(PILOT_ERRORS, {"count": self._error_count, "report": report})
+
+    def _review_notices(self) -> None:
+        now = time.monotonic()
+        if self._last_error and now - self._error_at >= COMPLAINT_SECONDS:
+            self._last_error = ""
+            self._bulletin.post(PILOT_ERRORS, {"count": self._error_count})
+        if now < self._measure_at or not self._run.alive:
+            return
+        self._measure_at, kept = now + MEASURE_SECONDS, self._owner.kept_folders()
+        if kept == self._kept:
+            return
+        self._kept, size = kept, sum(kept.values())
+        notice: dict[str, object] = {"count": len(kept), "bytes": size}
+        if kept:
+            notice["report"] = report = (
+                f"{self.pilot.record.name} keeps {size / (1 << 20):,.0f} MiB of former clusters in {', '.join(kept)}; "
+                "delete these folders once you are sure that the cluster lacks none of their writes"
+            )
+            self.log(logging.WARNING, report)
+        self._bulletin.post(KEPT_FOLDERS, notice)
+
     def _wait_for_news(self, glance: object, until: float) -> None:
         while True:
             has_news = self._take_events(min(max(until - time.monotonic(), 0.0), GLANCE_SECONDS))
             messages = self._run.take_messages()
             for message in messages:
-                with contextlib.suppress(ValueError, RecursionError):
-                    self.pilot.hear(from_json(Message, json.loads(message)), time.monotonic())
+                self._owner.hear_of_rival(message)
+                try:
+                    knock = from_json(Message, json.loads(message))
+                    knock = knock._replace(address=knock.address and str(parse_address(knock.address)))
+                except (ValueError, RecursionError, ConfigError) as error:
+                    self._complain(f"ignoring an invalid message of another node: {error}")
+                else:
+                    self.pilot.hear(knock, time.monotonic())
             if has_news or messages or time.monotonic() >= until or not self._run.alive or self._glance() != glance:
                 return
 
@@ -197,23 +256,45 @@ class Runner:
                 self._roster = self._former_roster = from_json(Roster, json.loads(row.value))
         return self._roster if self._roster and self._roster.cluster == self.pilot.record.cluster else None
 
-    def _complain(self, text: str, error: Exception) -> None:
+    def _complain(self, text: str) -> None:
         if time.monotonic() >= self._complain_at:
             self._complain_at = time.monotonic() + COMPLAINT_SECONDS
-            trace = None if isinstance(error, (QuorateError, OSError)) else error
-            _log.warning(text, exc_info=trace, extra={"fields": {"node": self.pilot.record.name}})
+            self.log(logging.WARNING, text)
 
     # The host
 
     def resolve(self) -> None:
         """See `Host`."""
+        discovery, prefers_ipv6 = self.pilot.discovery, ":" in self._listening.host
+        stored = () if discovery.own_address else discovery.stored
 
         def look_up() -> None:
-            peers, unknown_names = network.resolve(self._settings.peers, prefers_ipv6=":" in self._listening.host)
-            own_address = self._fixed_address or network.find_own_address(peers, self._listening.port)
-            self._events.put(partial(self.pilot.discovery.resolved, peers, unknown_names, own_address))
+            peers: list[str] = []
+            unknown_names, own_address = list(self._settings.peers), ""
+            try:
+                if stored:  # first, because a name server may take long to fail
+                    routes, _ = network.resolve(filter(None, stored), prefers_ipv6=prefers_ipv6)
+                    self._events.put(partial(self._use_address, network.find_own_address(routes, self._listening)))
+                peers, unknown_names = network.resolve(self._settings.peers, prefers_ipv6=prefers_ipv6)
+                own_address = self._fixed_address or network.find_own_address(peers, self._listening)
+            finally:
+                self._events.put(partial(self._resolved, peers, unknown_names, own_address))
 
-        _in_thread(look_up)
+        self._in_thread(look_up)
+
+    def _use_address(self, address: str, now: float) -> None:
+        self.pilot.discovery.own_address = self.pilot.discovery.own_address or address
+
+    def _resolved(self, peers: list[str], unknown_names: list[str], own_address: str, now: float) -> None:
+        discovery, listening = self.pilot.discovery, self._listening
+        discovery.resolved(peers, unknown_names, own_address, now)
+        discovery.listen_advice = ""
+        is_unreachable = network.has_only_ipv6(peers) and ":" not in listening.host and not self._settings.advertise
+        if is_unreachable and not self._owner.listen_on_ipv6():
+            discovery.listen_advice = (
+                f"an address at which its peers can reach it, because `peers` yields only IPv6 addresses, but it "
+                f"listens on {listening}; set `listen` to [::]:{listening.port}"
+            )
 
     def ask(self, address: str, knock: Message) -> None:
         """See `Host`."""
@@ -227,7 +308,19 @@ class Runner:
             finally:
                 self._events.put(partial(self.pilot.discovery.answered, address, card, reason))
 
-        _in_thread(read)
+        self._in_thread(read)
+
+    def _in_thread(self, work: Callable[[], None]) -> None:
+        def run() -> None:
+            try:
+                work()
+            except Exception as error:
+                self._events.put(partial(lambda error, now: self._report_error(error), error))
+
+        try:
+            DaemonThread(run, "quorate-peers").start()
+        except RuntimeError:  # Python is ending, and the node still has to leave
+            run()
 
     def _read_card(self, address: str, knock: Message) -> Card:
         try:
@@ -242,6 +335,15 @@ class Runner:
         waits_for = card.waits_for or ("" if self.pilot.phase is Phase.READY else STARTING)
         self._bulletin.post(TOPIC, to_json(card._replace(waits_for=waits_for)))
         self._bulletin.refuse_clients("" if serves_clients else f"{card.name} waits for {waits_for or STARTING}")
+
+    def allow_votes(self) -> None:
+        """See `Host`."""
+        self._run.hold_votes(0)
+
+    def report_duplicates(self, count: int, report: str) -> None:
+        """See `Host`."""
+        self._bulletin.post(DUPLICATES, {"count": count, "report": report} if count else {"count": 0})
+        self.log(logging.ERROR if count else logging.INFO, report or "no two running nodes share an id any more")
 
     def hint(self, places: Mapping[int, tuple[str, str]]) -> None:
         """See `Host`."""
@@ -261,7 +363,7 @@ class Runner:
         except QuorateError as error:
             self._failures += 1
             if self._failures > 3:  # a few are usual around an election
-                self._complain(f"cannot carry out a change ({decision.reason or 'of the roster'}): {error}", error)
+                self._complain(f"cannot carry out a change ({decision.reason or 'of the roster'}): {error}")
         else:
             self._failures = 0
             if decision.reason:
@@ -288,10 +390,3 @@ class Runner:
     def log(self, level: int, text: str) -> None:
         """See `Host`."""
         _log.log(level, text, extra={"fields": {"node": self.pilot.record.name}})
-
-
-def _in_thread(work: Callable[[], None]) -> None:
-    try:
-        DaemonThread(work, "quorate-peers").start()
-    except RuntimeError:  # Python is ending, and the node still has to leave
-        work()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import hashlib
 import logging
 import re
 from collections.abc import Iterable, Mapping
@@ -40,6 +42,11 @@ class Settings:
     """Whether the node stores its log on a disk."""
     is_continued: bool = False
     """See `Card`."""
+
+    @functools.cached_property
+    def peers_hash(self) -> str:
+        """A short text by which nodes with the same ``peers`` recognize each other."""
+        return hashlib.blake2b(",".join(sorted(self.peers)).lower().encode(), digest_size=8).hexdigest()
 
 
 def parse_settings(

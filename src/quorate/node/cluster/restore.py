@@ -5,13 +5,15 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable, Iterator
 
-from quorate.raft import COMMAND
+from quorate.raft import COMMAND, Entry
 from quorate.raft._raft import encode_configuration
 from quorate.raft.types import Configuration
+from quorate.storage import Storage
 from quorate.storage.directory import Identity
+from quorate.storage.offline import clock_index, new_index
 from quorate.store import Store
 
-__all__ = ["first_configuration", "fold", "sole_voter"]
+__all__ = ["first_configuration", "fold", "recover_in_memory", "sole_voter"]
 
 
 def fold(content: Iterator[bytes], entries: Iterable[tuple[int, int, int, bytes]], index: int) -> Iterator[bytes]:
@@ -42,3 +44,10 @@ def first_configuration(
 def sole_voter(identity: Identity) -> bytes:
     """Return the encoded configuration of a recovered cluster."""
     return first_configuration([identity.node], incarnations=[(identity.node, identity.incarnation)])
+
+
+def recover_in_memory(storage: Storage, term: int, last_index: int, content: list[bytes], entries: list[Entry]) -> None:
+    """Let a new storage without files continue what `NodeRun.remains` has returned. All entries count as committed."""
+    index = new_index(last_index, clock_index())
+    folded = fold(iter(content), entries, index)
+    storage.begin_in_memory(term=term + 1, index=index, configuration=sole_voter(storage.identity), content=folded)

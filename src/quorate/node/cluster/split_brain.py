@@ -1,7 +1,8 @@
 """The thread that keeps an empty node from founding a second cluster, and reports one that has arisen anyway.
 
 It asks other nodes as a client does. The loop refuses the messages of another cluster by itself (`split_brain.pxi`), so
-a late report loses no data. A node whose members are all connected asks none of them.
+a late report loses no data. A node whose members are all connected asks none of them. A node that has found a second
+cluster leaves a message there, so that both report it.
 
     asks ──► may found ◄──► waits      while the log is empty; it waits if a listed node has data
                  └─────┬──────┘
@@ -13,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import json
 import logging
 import os
 import queue
@@ -26,8 +28,9 @@ from typing import TYPE_CHECKING, Any, Final, final
 from quorate._inherited import DaemonThread
 from quorate.engine.addresses import parse_address
 from quorate.engine.queues import get_within
-from quorate.errors import NodeFailed, QuorateError
-from quorate.node.cluster.bulletin import Bulletin
+from quorate.errors import ConfigError, NodeFailed, QuorateError
+from quorate.limits import MEMBERS_MAX
+from quorate.node.cluster.bulletin import Bulletin, read_bulletin
 from quorate.node.cluster.joining import Welcome
 from quorate.node.cluster.membership import NO_MAJORITY, OWN_VIEW, REQUEST_MEMBERS, Membership, member_id
 from quorate.node.cluster.split_brain_evidence import Sighting, describe_clusters, sight
@@ -42,6 +45,8 @@ OTHER_CLUSTER: Final = "other_cluster"
 """A topic of the bulletin: how many ``nodes`` of another cluster answer, and the ``report`` about them."""
 WAITING: Final = "waiting"
 """A topic of the bulletin: why this empty node founds nothing, and what to do."""
+RIVAL: Final = "rival"
+"""The field of a message that has the address of a node which reports its receiver as a second cluster."""
 
 ASK_SECONDS: Final = 1.5
 """How long a round waits for silent addresses, including their DNS lookups."""
@@ -76,11 +81,20 @@ class SplitBrainGuard:
     def __init__(self, *, guards_founding: bool = True) -> None:
         self.guards_founding: Final = guards_founding
         self.further_addresses: frozenset[str] = frozenset()
+        self.accusers: dict[str, float] = {}
+        """The addresses of nodes that report this one as a second cluster, each with the time of its last message."""
         self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()  # an Event must not be set in signal handlers
 
     def watch(self, addresses: Iterable[str]) -> None:
         """Replace the further addresses, at which a founded node of another cluster counts whatever its name."""
         self.further_addresses = frozenset(addresses)
+
+    def hear(self, message: bytes) -> None:
+        """Take a message that the reader of the bulletin has left, if it is one of another guard."""
+        with contextlib.suppress(ValueError, RecursionError, KeyError, TypeError, ConfigError):
+            address, now = str(parse_address(str(json.loads(message)[RIVAL]))), time.monotonic()
+            recent = {other: at for other, at in self.accusers.items() if now - at < TRUST_SECONDS}
+            self.accusers = recent | {address: now} if len(recent) < MEMBERS_MAX or address in recent else recent
 
     def begin(self, run: NodeRun, placement: Placement, bulletin: Bulletin) -> None:
         """Start the thread. Call this before the run starts, so that it cannot vote before it has asked."""
@@ -151,7 +165,10 @@ class _Watch:
         applied = run.progress()[2]
         cluster, fingerprint = run.founding()
         welcome = Welcome(cluster, self._placement.id, 0, (), applied, fingerprint)
-        return Sighting(self._placement.address, welcome, Membership.decode(run.member_list()))
+        membership, address = Membership.decode(run.member_list()), self._placement.address
+        if (own := membership.find(self._placement.id)) and parse_address(address).host in ("0.0.0.0", "::"):
+            address = own.address or address
+        return Sighting(address, welcome, membership)
 
     def _ask(self, addresses: Iterable[str]) -> list[Sighting]:
         """Ask all addresses at once. A DNS lookup has no timeout, so an address has at most one thread."""
@@ -261,6 +278,10 @@ class _Watch:
         further = set(self._guard.further_addresses)
         if placement.id != member_id(placement.name) or len(own.membership.members) == 1:
             further.update(placement.join)  # after a node has joined, these addresses may pass to strangers
+        if self._guard.guards_founding:  # otherwise the pilot takes the messages, and passes them on
+            for message in self._running().take_messages():
+                self._guard.hear(message)
+        accusers = {address for address, at in self._guard.accusers.items() if now - at < TRUST_SECONDS}
         self._trusted_until = {address: until for address, until in self._trusted_until.items() if until > now}
 
         def is_in_our_place(other: Sighting) -> bool:
@@ -273,7 +294,7 @@ class _Watch:
             )
 
         others = []
-        addresses = {*further, *unknown}.difference(self._trusted_until).union(callers, dict(missing))
+        addresses = {*further, *unknown}.difference(self._trusted_until).union(callers, dict(missing), accusers)
         for sighting in self._ask(addresses):
             if not sighting.is_founded:
                 continue
@@ -282,8 +303,16 @@ class _Watch:
                 self._trusted_until[sighting.address] = now + TRUST_SECONDS
             elif is_in_our_place(sighting):
                 others.append(sighting)
+                self._accuse(sighting, own)
+            elif sighting.address in accusers:  # not in return, or the two would keep each other's report alive
+                others.append(sighting)
         self._callers = {other.address: callers[other.address] for other in others if other.address in callers}
         self._report_others(list({(other.welcome.cluster, other.welcome.node): other for other in others}.values()))
+
+    def _accuse(self, other: Sighting, own: Sighting) -> None:
+        message = json.dumps({RIVAL: own.address}).encode()
+        with contextlib.suppress(QuorateError, OSError):  # the next round repeats it
+            read_bulletin(parse_address(other.address), self._running().secret, ASK_SECONDS, message)
 
     def _missing_members(self, own: Sighting) -> set[tuple[str, str]]:
         """Return (address, name) for each place at which a member without a connection is expected."""

@@ -280,7 +280,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
         adopt_secret(loop)
     if pointer_get(&loop.thread.new_listener) != NULL:
         replace_local_listener(&loop.peers, <int><size_t>pointer_swap(&loop.thread.new_listener, NULL), clock_microseconds())
-    if loop.disk.lost:
+    if must_withdraw(loop):
         withdraw(loop)
     accept_clients(loop)
     watch_member_processes(loop)
@@ -324,6 +324,10 @@ cdef int loop_run(Loop *loop) except -1 nogil:
     """Run until the node is told to stop, or until something fails permanently. Return 1 for a pause."""
     cdef Event tick
     watch_listeners(&loop.peers)
+    # Before the first tick, at which a sole voter would elect itself.
+    update_standing(loop)
+    if must_withdraw(loop):
+        withdraw(loop)
     tick.type = TICK
     loop_step(loop, &tick)
     report_first_snapshot(loop)

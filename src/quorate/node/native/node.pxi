@@ -499,6 +499,33 @@ cdef class NodeRun:
         atomic_store8(&self.loop.foundings.is_held, holds)
         poller_wake(self.loop.poll)
 
+    def hold_votes(self, double seconds):
+        """Neither vote nor campaign for this long, unless a leader is heard before. 0 ends the wait."""
+        atomic_store64(&self.loop.foundings.votes_held_until, clock_microseconds() + <uint64_t>(seconds * 1e6) if seconds else 0)
+        poller_wake(self.loop.poll)
+
+    def withdraw(self):
+        """Take no further part in Raft."""
+        atomic_store8(&self.loop.foundings.is_withdrawing, True)
+        poller_wake(self.loop.poll)
+
+    def remains(self):
+        """Return a stopped run's term, its last index, the pieces of a snapshot of its store, and the entries after that."""
+        cdef SnapshotWriter *writer
+        cdef char[BACKUP_PIECE_BYTES] piece
+        cdef size_t length
+        if not self.closed:
+            raise InvalidArgument("cannot read the store of a node that runs: stop it first")
+        pieces = []
+        writer = snapshot_begin(self.loop.store)
+        try:
+            while length := <size_t>snapshot_read(writer, <uint8_t *>piece, BACKUP_PIECE_BYTES):
+                pieces.append(piece[:length])
+        finally:
+            snapshot_end(writer)
+        log = self.raft.log
+        return self.raft.term, log.last_index, pieces, log.entries(self.loop.store.applied_index + 1, log.last_index + 1)
+
     def founding(self):
         """Return the id of the cluster, and the fingerprint of its founding."""
         return self.storage.identity.cluster, atomic_load64(&self.loop.peers.fingerprint)
@@ -592,8 +619,8 @@ cdef class NodeRun:
                        "held": stats.deferred, "backlog": stats.backlog, "parked": stats.waiters,
                        "output_bytes": stats.output_bytes},
             "questions": stats.queries,
-            "disk": {"durable": self.log.durable, "full": bool(stats.disk_full), "lost": bool(stats.withdrawn),
-                     **({"loss": self.loss} if stats.withdrawn else {}), **self.log.statistics},
+            "disk": {"durable": self.log.durable, "full": bool(stats.disk_full), "lost": bool(stats.has_lost_files),
+                     **({"loss": self.loss} if stats.has_lost_files else {}), **self.log.statistics},
             "followers": {
                 names.get(stats.followers[follower].id, str(stats.followers[follower].id)): {
                     "match": stats.followers[follower].match_index,

@@ -56,6 +56,9 @@ NODE_METRICS: Final[tuple[tuple[str, str, str, str], ...]] = (
     ),
     ("history.missing", "history_missing_entries", "gauge", "Acknowledged entries that this node still lacks."),
     ("other_cluster.nodes", "other_cluster_nodes", "gauge", "Nodes of a second cluster that this node has found."),
+    ("duplicates.count", "duplicate_nodes", "gauge", "Running nodes that share their id with another one."),
+    ("pilot_errors.count", "pilot_errors", "counter", "Unexpected errors in the thread that looks after the members."),
+    ("kept_folders.bytes", "kept_folders_bytes", "gauge", "Size of the files that the node keeps of former clusters."),
     ("turns", "loop_turns", "counter", "Iterations of the node's native loop."),
 )
 FOLLOWER_METRICS: Final = (

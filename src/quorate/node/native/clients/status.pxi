@@ -177,7 +177,7 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
     status.leader_contact_at = loop.core.last_leader_contact_us
     status.durable_index = loop.core.persisted_index
     status.disk_full = loop.disk.full
-    status.withdrawn = loop.peers.withdrawn
+    status.has_lost_files = loop.peers.withdrawn and loop.disk.lost
     status.pending = loop.requests.pending
     status.writes = loop.core.pending_writes.size()
     status.deferred = loop.disk.deferred.size()

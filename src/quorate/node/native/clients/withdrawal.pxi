@@ -1,12 +1,18 @@
-"""A node whose files are lost withdraws from its cluster (storage/watchdog.pxi finds the loss).
+"""A node withdraws from its cluster for the rest of its run: to the other members it then behaves like a crashed node.
 
-Its votes and acknowledgements would not survive a restart, so to the other members it behaves like a crashed node. The loop
-goes on, because the store in memory may be the last copy: clients can still ask for the status and for a backup.
+It does so if its files are lost (storage/watchdog.pxi finds that), because its votes and acknowledgements would not survive a
+restart. With `peers` it also does so if its directory is a copy, or if its cluster has been recovered without it
+(autopilot/pilot.py). The loop goes on, because the store in memory may be the last copy: clients can still ask for the status
+and for a backup.
 """
 
 
+cdef inline bint must_withdraw(Loop *loop) noexcept nogil:
+    return loop.disk.lost or atomic_load8(&loop.foundings.is_withdrawing)
+
+
 cdef int withdraw(Loop *loop) except -1 nogil:
-    """Step down, and leave the other members. Once a turn after the loss."""
+    """Step down, and leave the other members. Once a turn from then on."""
     cdef Event event
     cdef Client *client
     cdef size_t i
@@ -30,7 +36,9 @@ cdef int send_elsewhere(Loop *loop, Client *client) except -1 nogil:
     """Make a client use another member, if there is one. Here its watches and local reads would never see a change again."""
     if client.closed or loop.peers.known.empty():
         return 0
-    return refuse_client(loop, client, CLIENT_DISMISSED, TURNED_TOO_MANY, b"this node has lost its files; use another one")
+    if loop.disk.lost:
+        return refuse_client(loop, client, CLIENT_DISMISSED, TURNED_TOO_MANY, b"this node has lost its files; use another one")
+    return refuse_client(loop, client, CLIENT_DISMISSED, TURNED_TOO_MANY, b"this node has left its cluster; use another one")
 
 
 cdef int dismiss_reader(Loop *loop, const Request *request) except -1 nogil:

@@ -152,7 +152,7 @@ cdef int update_standing(Loop *loop) except -1 nogil:
         elif loop.peers.known[i].refusal_received == REFUSAL_NOT_MEMBER and standing < STANDING_JOINING:
             standing = STANDING_REMOVED
             removed = True
-    set_removed(loop, removed or founds_nothing(loop))
+    set_removed(loop, removed or founds_nothing(loop) or holds_votes(loop))
     if standing != loop.members.standing:
         pthread_mutex_lock(&loop.shared.lock)
         loop.members.standing = standing

@@ -51,6 +51,9 @@ cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed
         with storage.snapshots.open(term=meta.term, index=meta.index) as reader:
             snapshots.index, snapshots.term, snapshots.id, snapshots.size = meta.index, meta.term, meta.id, reader.size
         newest = snapshot_file(snapshots.directory, snapshots.index, snapshots.term, b"snap")
+        if snapshots.in_memory:
+            with storage.snapshots.file() as file:
+                snapshots.fd = fcntl(file.fileno(), F_DUPFD_CLOEXEC, 3)
     snapshots.base_term, snapshots.base_index = storage.restart.base
     storage.snapshots.clean(snapshots.index)
     if storage.directory is not None:

@@ -12,9 +12,18 @@ cdef inline bint founds_nothing(Loop *loop) noexcept nogil:
     return loop.core.log.last_index == 0 and atomic_load8(&loop.foundings.is_held)
 
 
+cdef inline bint holds_votes(Loop *loop) noexcept nogil:
+    """Return whether this node has just started, and still asks its peers whether its cluster was recovered."""
+    cdef uint64_t until = atomic_load64(&loop.foundings.votes_held_until)
+    if until and (loop.core.leader or clock_microseconds() >= until):
+        atomic_store64(&loop.foundings.votes_held_until, 0)
+        return False
+    return until != 0
+
+
 cdef inline bint is_held_vote(Loop *loop, const Message *message) noexcept nogil:
-    """Return whether a message asks for a vote that would found a cluster, which this node may not give."""
-    return message.type == REQUEST_VOTE and message.index == 0 and founds_nothing(loop)
+    """Return whether a message asks for a vote that this node may not give now."""
+    return message.type == REQUEST_VOTE and (holds_votes(loop) or (message.index == 0 and founds_nothing(loop)))
 
 
 cdef uint64_t own_fingerprint(Loop *loop) noexcept nogil:

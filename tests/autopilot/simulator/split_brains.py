@@ -1,0 +1,188 @@
+"""Ordinary events after which a lock could have two holders. Like routines, they happen to a settled cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from autopilot.simulator import faults, routines
+from autopilot.simulator.clock import Script
+from autopilot.simulator.laws import require
+from autopilot.simulator.machines import Machine
+from autopilot.simulator.world import World
+from quorate.node.autopilot.documents import Message
+
+
+def _voters_and_others(world: World) -> tuple[list[Machine], list[Machine]]:
+    members, voters = routines.members_alone(world), world.history.configuration.incoming
+    return [one for one in members if one.id in voters], [one for one in members if one.id not in voters]
+
+
+@contextmanager
+def _dns(world: World, answer: Callable[[Machine, list[str]], list[str]]) -> Iterator[None]:
+    world.disturb(f"DNS is {answer.__name__}")
+    world.network.dns_faults.append(answer)
+    yield
+    world.disturb(f"DNS is no longer {answer.__name__}")
+    world.network.dns_faults.remove(answer)
+
+
+def _waits_for(machine: Machine) -> str:
+    return machine.process.pilot.card.waits_for if machine.process else "its start"
+
+
+def _recover_as_advised(world: World, machine: Machine, advice: str) -> Script:
+    """Wait for the advice, follow it, and wait until it has worked."""
+    old = machine.disk.record.cluster
+    yield from world.expect(
+        "advice", 15, lambda: "" if advice in _waits_for(machine) else _waits_for(machine) or "none"
+    )
+    assert machine.process
+    world.laws.lost_clusters.add(old)
+    world.disturb(f"{machine} is told to recover")
+    machine.process.hear(Message(recovery=world.random.getrandbits(48)))
+    yield from world.expect("advice", 15, lambda: "" if old in machine.disk.record.predecessors else "it was refused")
+    yield from routines.await_ready(world, [machine], 15.0)
+
+
+def return_after_recovery(world: World) -> Script:
+    """All but one node are taken for lost, and that one is recovered. Then the others start together."""
+    (survivor, *lost), others = _voters_and_others(world)
+    if len(lost) < 2:
+        return
+    old = survivor.disk.record.cluster
+    for machine in lost + others:
+        world.discard(machine)
+    yield from _recover_as_advised(world, survivor, "quorate recover")
+    entries = len(world.laws.histories[old].entries)
+    for machine in lost + others:
+        world.bring_back(machine)
+        world.start(machine)
+    is_cut = world.random.random() < 0.5
+    if is_cut:  # they elect a leader, and meet the survivor later
+        yield from faults.cut_off(world, [survivor], 10.0)
+
+    def complaint() -> str:
+        return ", ".join(f"{one} stays" for one in lost + others if one.disk.record.cluster == old)
+
+    yield from world.expect("recovered cluster", 10, complaint)
+    has_led = len(world.laws.histories[old].entries) > entries
+    require(is_cut or not has_led, "recovered cluster", "its members have voted before they asked")
+
+
+def empty_the_listed_nodes(world: World) -> Script:
+    """``peers`` lists only the first nodes of a cluster that has grown, and they all start with empty directories."""
+    size = max(world.sizes)
+    listed = routines.members_alone(world)[:size]
+    newcomers = [world.add_voter() for _ in range(size + 2 - len(world.machines))]
+    yield from faults.start_all(world, newcomers)
+    yield from routines.await_ready(world, newcomers, routines.STEADY_SECONDS)
+    addresses = [machine.address for machine in listed]
+
+    def a_fixed_list(caller: Machine, _: list[str]) -> list[str]:
+        return addresses
+
+    with _dns(world, a_fixed_list):
+        clusters = len(world.laws.histories)
+        for machine in listed:
+            world.discard(machine)
+        yield world.random.choice((0.0, 1.0, 30.0))
+        for machine in [world.add_voter(old.name, old.address) for old in listed]:
+            world.start(machine)
+        yield 10.0
+        require(len(world.laws.histories) == clusters, "one cluster", "the emptied nodes have founded another")
+
+
+def grow_behind_stale_resolver(world: World) -> Script:
+    """A resolver keeps an answer that has only new nodes."""
+    routines.members_alone(world)
+    newcomers = [world.add_voter() for _ in range(max(world.sizes) + 1)]
+
+    def stale(caller: Machine, addresses: list[str]) -> list[str]:
+        return [machine.address for machine in newcomers[1:]] if caller in newcomers else addresses
+
+    world.network.lists_stopped, lists_stopped = False, world.network.lists_stopped
+    with _dns(world, stale):
+        clusters = len(world.laws.histories)
+        for machine in newcomers:
+            world.start(machine)
+        yield 5.0
+        require(len(world.laws.histories) == clusters, "one cluster", "the new nodes have founded another")
+    world.network.lists_stopped = lists_stopped
+    yield from routines.await_ready(world, newcomers, routines.STEADY_SECONDS)
+
+
+def copy_voter(world: World) -> Script:
+    """Two machines start from the disk of a voter that is gone. Later each is cut off with some of the others."""
+    (gone, *voters), _ = _voters_and_others(world)
+    if len(voters) < 2:
+        return
+    world.discard(gone)
+    yield 2.0
+    world.laws.copied.add(gone.id)
+    copies = [world.add_voter(gone.name) for _ in range(2)]
+    for copy in copies:
+        copy.settings, copy.disk = gone.settings, replace(gone.disk, entries=list(gone.disk.entries))
+        world.start(copy)
+
+    def complaint() -> str:
+        if not all(copy.process and copy.process.duplicates for copy in copies):
+            return "a copy raises no alarm"
+        return "" if sum(bool(copy.disk.record.withdrawal) for copy in copies) == 1 else "not exactly one has withdrawn"
+
+    yield from world.expect("copies", 15, complaint)
+    used, unused = sorted(copies, key=lambda copy: copy.disk.record.withdrawal)
+    if world.random.random() < 0.5:
+        world.kill(unused)
+        world.start(unused)
+    world.clock.spawn(faults.cut_off(world, [unused, *voters[: (len(voters) + 1) // 2]], 5.0))
+    for _ in range(12):
+        yield 0.5
+        world.write()
+    world.discard(unused)
+    yield from world.expect(
+        "copies", 25, lambda: "the alarm goes on" if used.process and used.process.duplicates else ""
+    )
+
+
+def restart_without_dns(world: World) -> Script:
+    """A node restarts at a new address while the name in ``peers`` does not resolve."""
+    voters, _ = _voters_and_others(world)
+    if len(voters) < 3:
+        return
+
+    def down(caller: Machine, addresses: list[str]) -> list[str]:
+        return []
+
+    with _dns(world, down):
+        world.discard(voters[0])
+        world.bring_back(voters[0])
+        world.start(voters[0])
+        yield from routines.await_ready(world, voters[:1], routines.STEADY_SECONDS)
+
+
+def lose_all_data(world: World) -> Script:
+    """Nodes without disks restart one after the other, so the empty ones pass the id of a dead cluster on."""
+    (last, *first), others = _voters_and_others(world)
+    if len(first) < 2:
+        return
+    cluster = last.disk.record.cluster
+    for group in (first + others, [last]):
+        for machine in group:
+            world.discard(machine)
+        for machine in group:
+            world.start(world.add_voter(machine.name, machine.address))
+        yield 10.0
+    require(all(one.disk.record.cluster == cluster for one in world.machines), "one cluster", "another was founded")
+    yield from _recover_as_advised(world, world.random.choice(world.machines), "no node that answers has any")
+
+
+ALL = (
+    return_after_recovery,
+    empty_the_listed_nodes,
+    grow_behind_stale_resolver,
+    copy_voter,
+    restart_without_dns,
+    lose_all_data,
+)
