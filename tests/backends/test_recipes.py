@@ -15,6 +15,7 @@ import pytest
 
 import quorate
 import quorate.aio
+from quorate.app.values.exceptions import is_outage_or_refusal
 from quorate.backends.connect import backend_of
 from quorate.backends.urls import parse_service_url
 from quorate.errors import LockLost, NotHappened, Rejected, Unsupported
@@ -135,8 +136,9 @@ def test_keys_with_a_ttl_are_refused(client: quorate.Client) -> None:
         lambda: client.counter("c").increment(ttl=60),
         client.transaction().then(quorate.op.put("k", b"")).otherwise(put).commit,
     ):
-        with pytest.raises(Unsupported, match="ttl"):
+        with pytest.raises(Unsupported, match="ttl") as caught:
             call()
+        assert not is_outage_or_refusal(caught.value)  # a task would be repeated forever
     assert client.get("k") is None
 
 

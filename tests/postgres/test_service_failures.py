@@ -14,6 +14,7 @@ from polling import until
 from postgres.ledger import PATIENCE
 from postgres.proxy import Firewall, Proxy
 from postgres.setups import connect, dump, restore, role_of, vanish
+from quorate.app.values.exceptions import is_outage_or_refusal
 from quorate.backends.postgres.schema import ROUTINES_VERSION, create_statement
 from quorate.errors import Compacted, Indeterminate, LimitExceeded, NoQuorum, NotHappened, QuorateError, Rejected
 from quorate.recipes import rendezvous
@@ -106,8 +107,9 @@ def test_full_disk_refuses_only_the_writes_that_need_room(postgres, alone):
         kept = large_values.rename(postgres.directory / "kept")
         large_values.symlink_to("/dev/full")
         try:
-            with pytest.raises(LimitExceeded, match=r"is full: .*No space left on device"):
+            with pytest.raises(LimitExceeded, match=r"is full: .*No space left on device") as caught:
                 client.put("large", os.urandom(100_000))
+            assert is_outage_or_refusal(caught.value)
             client.put("small", b"")
         finally:
             kept.replace(large_values)

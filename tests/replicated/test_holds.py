@@ -1,6 +1,9 @@
 """Operators learn which objects get no snapshot, and why."""
 
 import dataclasses
+import json
+import subprocess
+import sys
 from dataclasses import dataclass, field
 
 import pytest
@@ -132,6 +135,17 @@ def test_holds_of_all_namespaces_are_found(cluster):
         ("lab/", "stock"),
         ("shop/", "stock"),
     ]
+
+
+def test_status_names_the_object_and_the_reason(cluster):
+    with quorate.connect(cluster.url) as client:
+        hold_back(client.namespace("shop/"))
+    words = [sys.executable, "-m", "quorate", "status", "--url", cluster.url, "--timeout=60"]
+    text = subprocess.check_output(words, text=True)
+    assert "the replicated object 'stock' in the namespace 'shop/' gets no snapshot" in text
+    assert "counts" in text
+    [hold] = json.loads(subprocess.check_output([*words, "--json"]))["held_snapshots"]
+    assert (hold["namespace"], hold["name"]) == ("shop/", "stock")
 
 
 def test_replica_whose_grant_covers_only_its_namespace_leaves_its_note_there(tmp_path):

@@ -190,7 +190,10 @@ class Database:
                 reason += self.expand(f"; have the owner of the tables run: {grants}")
             if kind is not None and (error.severity_en == "ERROR" or not may_have_committed):
                 verdict = "is full" if code == "53100" else "refused the request"
-                return kind(f"{self._subject} {verdict}: {reason}")
+                refusal = kind(f"{self._subject} {verdict}: {reason}")
+                if isinstance(refusal, LimitExceeded):
+                    refusal._is_temporary = code == "53100"
+                return refusal
         return self._outage_error(reason or type(error).__name__, may_have_committed)
 
     def _outage_error(self, reason: str, may_have_committed: bool) -> QuorateError:

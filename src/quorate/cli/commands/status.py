@@ -13,6 +13,7 @@ from quorate.api.connect import connect
 from quorate.backends.urls import is_service_url
 from quorate.cli import visible
 from quorate.cli.data import digests
+from quorate.cli.data.held_snapshots import describe_hold, find_holds
 from quorate.cli.data.survey import query_members
 from quorate.cli.data.survival import assess, cut_off, describe_settings, find_leader, is_healthy, troubles
 from quorate.cli.inputs.connection import client_options
@@ -77,14 +78,16 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
     comparison = None
     if verify and not is_split:  # its verdict would advise emptying the directories of the smaller cluster
         comparison = digests.verify(members, secret_of(parse_url(url).secret), timeout)
+    holds = find_holds(url, timeout) if find_leader(members) and not (prometheus or is_split) else None
     if prometheus:
         click.echo(metrics_text([member for member in members if "term" in member]), nl=False)
     elif as_json:
         survives, fatal_hosts, fatal_zones = assess(members) or (None, None, None)
         summary = {"members": members, "survives": survives, "fatal_hosts": fatal_hosts, "fatal_zones": fatal_zones}
-        print_json(summary | ({"verify": comparison} if comparison else {}))
+        print_json(summary | {"held_snapshots": holds} | ({"verify": comparison} if comparison else {}))
     else:
         _show(members)
+        _show_holds(holds)
         if comparison:
             _show_comparison(comparison)
     if comparison and comparison["verdict"] != "same":
@@ -116,10 +119,12 @@ def _show_service(url: str | None, timeout: float, *, prometheus: bool, as_json:
             raise Unsupported(f"{service} has its own metrics for Prometheus")
         client.wait_ready(timeout)
         service_status = client.status(timeout=timeout)
+    holds = find_holds(url, timeout)
     if as_json:
-        print_json(service_status)
+        print_json(service_status | {"held_snapshots": holds})
     else:
         click.echo(visible(f"{service} {service_status['version']} at {', '.join(service_status['servers'])}"))
+        _show_holds(holds)
 
 
 def _show(members: list[dict[str, Any]]) -> None:
@@ -185,6 +190,11 @@ def _show(members: list[dict[str, Any]]) -> None:
         click.echo(visible(f"{name}: {trouble}, so its vote does not count as healthy"))
     if survival := assess(members):
         click.echo("\n".join(map(visible, survival.describe())))
+
+
+def _show_holds(holds: list[dict[str, str]] | None) -> None:
+    for hold in holds or ():
+        click.echo(visible(describe_hold(hold)))
 
 
 def _show_comparison(comparison: dict[str, Any]) -> None:
