@@ -276,9 +276,7 @@ class Node:
             core = Core(EmbeddedBackend(self._native))
         else:
             address, secret = f"unix:{self._socket}", self._secret
-            core = Core(
-                RemoteBackend(lambda parent=None: NativeClient([address], secret=secret_of(secret), parent=parent))
-            )
+            core = Core(RemoteBackend(lambda parent: NativeClient([address], secret=secret_of(secret), parent=parent)))
         self._release_queues[id(core.releases)] = core.releases
         return core
 
