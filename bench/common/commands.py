@@ -29,6 +29,7 @@ SUBJECTS = {
         "history": ("components.history:main", "twenty times as many tasks as a store holds, with min_retention"),
         "enqueue": ("components.enqueue:main", "enqueue next to a put, enqueue_many next to a loop, and their relay"),
         "task-life": ("components.task_life:main", "writes, processor time, keys and WAL of a task; waits in a burst"),
+        "drain": ("components.drain:main", "a backlog of tasks with concurrency=8, and a limit that never binds"),
         "sizing": ("components.sizing:main", "memory or disk for the history of tasks, by rate and retention"),
         "app-stores": ("components.app_stores:main", "state in PostgreSQL, next to plain asyncpg, and as it grows"),
         "indexes": ("components.indexes:main", "indexes: their cost in a call, searches and builds"),
