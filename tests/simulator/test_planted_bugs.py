@@ -6,7 +6,7 @@ from simulator.bugs.mutations import applied
 from simulator.bugs.planted_bugs import PLANTED_BUGS
 from simulator.playing.play import judge
 from simulator.stories.story import Event, Node, Story
-from simulator.subjects import chains, enqueuing, stalls
+from simulator.subjects import bursts, chains, enqueuing, stalls
 
 MUTATIONS = {mutation.name: mutation for mutation in PLANTED_BUGS}
 START = Event(0, "start", run="A/r1")
@@ -126,6 +126,36 @@ STORIES = {
             ],
         ),
         {"deputy-overtakes-message": "the first row of an id wins"},
+    ),
+    "one worker gets a slow task, and its share of quick ones": (
+        bursts.story_of_tasks(
+            [Event(3, "start", run=f"{bursts.OTHER}/slow"), Event(3.1, "enqueue", run=f"{bursts.QUICK}/", count=6)],
+            other_seconds=2,
+        ),
+        {"start-is-held-behind-slow-task": "no task waits while a worker has room"},
+    ),
+    "the start of a run that has got its permit directly is lost": (
+        bursts.story_of_runs(
+            [Event(3, "spoil", cue="commit", of="A/r1", fate="refused"), Event(3.1, "start", run="A/r1")]
+        ),
+        {"direct-holder-is-not-checked": "every holder is alive"},
+    ),
+    "a run outlasts the check of its permit, and its worker dies as it ends": (
+        bursts.story_of_runs(
+            [
+                Event(3, "start", run="A/r1"), Event(3.1, "cancel", run="A/r2", cue="running", of="A/r2", delay=2),
+                Event(3.2, "start", run="A/r2"), Event(4, "kill", cue="canceled", down=0.1),
+            ],
+            statements=[Node("step", seconds=12)], workers=1,
+        ),
+        {"checked-run-sends-no-leave": "every holder is alive"},
+    ),
+    "the limit's server dies just after it has granted a permit directly": (
+        bursts.story_of_runs(
+            [Event(3, "start", run="B/r1"), Event(3.1, "kill", down=0.1), Event(3.5, "start", run="A/r2")],
+            workers=1, gate={"concurrency": 1},
+        ),
+        {"direct-holder-is-not-stored": "concurrency holds"},
     ),
 }  # fmt: skip
 """Each story with the bugs that it catches, and the rule that each of them breaks."""

@@ -16,9 +16,11 @@ ERASER = "quorate.app.history.eraser"
 EXECUTION = "quorate.app.tasks.dispatch.execution"
 HANDOVER = "quorate.app.workflows.attempts.handover"
 HAPPENINGS = "quorate.app.workflows.machine.happenings"
+HELD_STARTS = "quorate.app.tasks.dispatch.held_starts"
 INQUIRIES = "quorate.app.workflows.attempts.inquiries"
 INTAKE = "quorate.app.tasks.intake.relay"
 LANES = "quorate.app.tasks.intake.rows"
+LIMIT_SERVER = "quorate.app.limits.server"
 LINK = "quorate.app.tasks.dispatch.link"
 MEMBERSHIP = "quorate.app.placement.membership"
 OLDEST = "quorate.app.history.oldest"
@@ -288,6 +290,26 @@ RELAY_BUGS = (
 )
 
 BUGS_WITH_STORIES = (
+    _plant(
+        "start-is-held-behind-slow-task",
+        "An enqueued task waits in the memory of a busy owner, although another worker has room.",
+        Edit(HELD_STARTS, "if is_passed_over or now > start.held_at + seconds or", "if"),
+    ),
+    _plant(
+        "direct-holder-is-not-checked",
+        "A permit leaks if a worker dies between getting it and storing the start of its run.",
+        Edit(LIMIT_SERVER, "if self._activation.ending is None:  # otherwise the next server does this", "if False:"),
+    ),
+    _plant(
+        "checked-run-sends-no-leave",
+        "A permit leaks if the direct request that returns it is lost, and its run has lasted for over a second.",
+        Edit(REQUESTS, "if run.direct_token == event.token:", "if False:"),
+    ),
+    _plant(
+        "direct-holder-is-not-stored",
+        "A limit is exceeded after its server has died.",
+        Edit(LIMIT_SERVER, "self._write(self._changes_for_run(Waiter(", "bool(self._changes_for_run(Waiter("),
+    ),
     _plant(
         "kept-result-forgets-failure",
         "A step with attempts=1 runs twice if it fails just before its run is unloaded.",

@@ -17,6 +17,7 @@ from simulator.stories.program import SHARED_ID
 from simulator.stories.story import Node, Story
 from simulator.subjects import (
     arrivals,
+    bursts,
     chains,
     coincidences,
     defaults,
@@ -59,6 +60,8 @@ def generate(seed):
 
 
 def generate_with_starts(seed):
+    if seed >= bursts.SEEDS.start:
+        return bursts.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= stalls.SEEDS.start:
         return stalls.draw_story(seed, _draw_settings(Features(seed, {"moves": 1})))
     if seed >= chains.SEEDS.start:

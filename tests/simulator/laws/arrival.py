@@ -10,7 +10,7 @@ import math
 from typing import NamedTuple
 
 from quorate.errors import NoSuchRun
-from simulator.laws import rows
+from simulator.laws import queues, rows
 from simulator.laws.judge import Violation
 from simulator.laws.queues import hand_out_seconds
 from simulator.playing.callers import REQUEST_SECONDS
@@ -19,6 +19,8 @@ from simulator.subjects import enqueuing
 LAW = "arrival"
 PAUSE_SECONDS_MAX = 1.0
 """The longest pause of a relay that knows of waiting rows."""
+HOLD_SECONDS = 0.5
+"""For this long, an owner may hold the start of a quick task while another worker could take it."""
 
 
 class Wait(NamedTuple):
@@ -39,6 +41,7 @@ def check(judge):
         yield from _check_pace(judge, wait, waits)
         yield from _check_order(judge, wait, waits)
         yield from _check_turns(judge, wait, waits)
+    yield from _check_held_starts(judge, waits)
     yield from _check_repeated_ids(judge)
 
 
@@ -159,6 +162,17 @@ def _check_pace(judge, wait, waits):
         if end - begin > PAUSE_SECONDS_MAX + 2 * _relay_seconds(judge.story) and _is_calm(judge, wait.row, begin, end):
             text = f"{wait.row} has waited for {end - begin:.2f} s in which no row was relayed"
             yield Violation(LAW, "a row is relayed without a further request", text)
+
+
+def _check_held_starts(judge, waits):
+    """Judge a task that has never waited as a run by the laws of queues, for the time in which its start was held."""
+    if judge.story.message_seconds or judge.story.knobs.keys() & enqueuing.NARROW_RELAY.keys():
+        return  # its row may have waited for the relay instead
+    executions = queues.find_stays(judge, "executing")
+    for row, run, since, until in waits:
+        if run.writes[0].stage == "executing" and _is_calm(judge, row, since, until):
+            stay = queues.Stay(run, "waiting", since + HOLD_SECONDS, until, row.wall_time, "")
+            yield from queues.check_wait(judge, stay, executions)
 
 
 def _check_order(judge, wait, waits):

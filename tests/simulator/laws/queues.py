@@ -41,9 +41,13 @@ def check(judge):
     yield from _check_bounds(judge)
     executions = find_stays(judge, "executing")
     for wait in find_stays(judge, "waiting"):
-        if not has_limit(judge, wait.task):
-            yield from _check_idle_workers(judge, wait, executions)
-            yield from _check_order(judge, wait, executions)
+        yield from check_wait(judge, wait, executions)
+
+
+def check_wait(judge, wait, executions):
+    if not has_limit(judge, wait.task):
+        yield from _check_idle_workers(judge, wait, executions)
+        yield from _check_order(judge, wait, executions)
 
 
 def find_stays(judge, stage):

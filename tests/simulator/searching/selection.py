@@ -12,6 +12,7 @@ from pathlib import Path
 from simulator.searching import search
 from simulator.subjects import (
     arrivals,
+    bursts,
     chains,
     coincidences,
     defaults,
@@ -28,7 +29,7 @@ from simulator.subjects import (
 
 _EXTENSIONS = (
     schedules, outbox, tasks, policies, queues, enqueuing, arrivals, hosting, coincidences, erasures, defaults, chains,
-    stalls,
+    stalls, bursts,
 )  # fmt: skip
 ALL_SEEDS = sorted({*search.DEFAULT_SEEDS, *(seed for extension in _EXTENSIONS for seed in extension.SEEDS)})
 CATCHING_SEEDS = Path(__file__).with_name("catching_seeds.json")

@@ -183,7 +183,10 @@ class Relay(Component[None]):
     # Starts
 
     def _is_saturated(self, workflow: str) -> bool:
-        return self._starts.counts[workflow] >= OPEN_STARTS_MAX or self._starts.sizes[workflow] >= OPEN_BYTES_MAX
+        count, size = self._starts.counts[workflow], self._starts.sizes[workflow]
+        return (
+            count >= OPEN_STARTS_MAX or size >= OPEN_BYTES_MAX or (count > 0 and self._starts.has_busy_owner(workflow))
+        )
 
     async def _relay(self, rows: Sequence[RelayedRow]) -> None:
         """Send each row as a start or store it as a message, and wait briefly for the answers to the starts.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from typing import Final, NamedTuple, final
@@ -21,6 +22,9 @@ __all__ = ["RelayedRow", "StartSender"]
 
 ANSWER_SECONDS = 5.0
 """A start that has no answer after this long counts as failed."""
+BUSY_STARTS: Final = 32
+BUSY_SECONDS: Final = 0.4
+"""An owner that has not answered a batch of ``BUSY_STARTS`` is *busy*, for at most ``BUSY_SECONDS``."""
 
 
 class RelayedRow(NamedTuple):
@@ -43,7 +47,8 @@ class StartSender:
         self.sizes: Final = Counter[str]()
         """By workflow: the number of rows in ``open``, and the total bytes of their arguments."""
         self._outbox, self._tasks, self._on_answer = outbox, tasks, on_answer
-        self._batches: dict[asyncio.Task[None], None] = {}
+        self._batches: dict[asyncio.Task[None], tuple[str, float]] = {}
+        """The unanswered batches, each with its workflow and the time until which its owner counts as busy."""
         self._started: list[RelayedRow] = []
         self._failed: list[RelayedRow] = []
 
@@ -69,11 +74,19 @@ class StartSender:
                 0, definition.methods[message.method].path, key, slot, claim.epoch, ANSWER_SECONDS, message.arguments,
                 extra=Extra(message.headers, 0.0, row.start, ROW), signature=message.signature,
             ))  # fmt: skip
-        tasks = [self._tasks.start(self._send_batch(worker, *batch)) for (_, worker), batch in batches.items()]
-        for task in tasks:
-            self._batches[task] = None
+        tasks = []
+        for (workflow, worker), (batch_rows, calls) in batches.items():
+            tasks.append(task := self._tasks.start(self._send_batch(worker, batch_rows, calls)))
+            self._batches[task] = workflow, time.monotonic() + BUSY_SECONDS * (len(calls) >= BUSY_STARTS)
             task.add_done_callback(self._batches.pop)
         return tasks
+
+    def has_busy_owner(self, workflow: str) -> bool:
+        """Return whether an owner may be holding many starts of a task. More of them would only wait there longer."""
+        now = time.monotonic()
+        return any(
+            name == workflow and now < until and not task.done() for task, (name, until) in self._batches.items()
+        )
 
     async def _send_batch(self, worker: str, rows: list[RelayedRow], calls: list[Call]) -> None:
         try:

@@ -20,6 +20,7 @@ import msgspec
 
 from quorate.app.calling.caller import Caller
 from quorate.app.health.status import LimitLoad
+from quorate.app.limits.direct import ANSWER_SECONDS, DirectPermits
 from quorate.app.limits.queue import WaitQueue
 from quorate.app.limits.records import GRANTED, RELEASED, STARTED, WAITING, Bounds, LimitStatus, Turns, Waiter
 from quorate.app.model.definition import Definition
@@ -163,6 +164,7 @@ class RemoteClient(PermitClient):
         self.bounds: Final = bounds
         self.joint_clients: Final[list[PermitClient]] = []
         """The clients that request permits through this one: one for each step that also has ``concurrency=``."""
+        self.direct: Final = DirectPermits(clients.host.environment.tasks, self._request_directly)
         self._unsent_asks: dict[int, Waiter] = {}
         self._unsent_starts: list[int] = []
         self._unsent_releases: list[int] = []
@@ -226,6 +228,9 @@ class RemoteClient(PermitClient):
             pause = RETRY_SECONDS if self._is_stream_open else min(2 * pause, RETRY_SECONDS_MAX)
             self._is_stream_open = False
 
+    def _request_directly(self, *changes: object) -> Awaitable[list[bool]]:
+        return self._clients.caller.call(*self._build_call_arguments("grant_directly", ANSWER_SECONDS, *changes))
+
     def _build_call_arguments(self, method: str, seconds: float, *arguments: Any) -> Any:
         reference = self._clients.caller.reference(self._definition, b"", 0, seconds)
         return reference, self._definition.methods[method], arguments, {}
@@ -242,6 +247,7 @@ class RemoteClient(PermitClient):
         )
         asked_at = time.monotonic()
         with contextlib.suppress(QuorateError), contextlib.ExitStack() as stack:
+            stack.callback(setattr, self.direct, "is_offered", False)
             async with contextlib.aclosing(self._clients.caller.stream(*arguments)) as stream:
                 async for turns in stream:
                     if not host.is_alive():
@@ -258,7 +264,7 @@ class RemoteClient(PermitClient):
 
     def _handle_grants(self, turns: Turns) -> None:
         self._received_message_count += 1
-        self._has_rate = turns.has_rate
+        self._has_rate, self.direct.is_offered = turns.has_rate, turns.grants_directly
         # A deployment may have just added a rate to the limit. The starts that are not reported yet count against that
         # rate, so report them now.
         if self._has_rate and self._unsent_starts:

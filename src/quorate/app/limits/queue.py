@@ -139,7 +139,7 @@ class WaitQueue:
             self._order.move(lane.priority, lane.group)
             self._shrink_lane(lane)
         if granted:
-            self._recent_grants.add(now, len(granted), shortest=GRANT_WINDOW_SECONDS / 4, longest=GRANT_WINDOW_SECONDS)
+            self.count_grants(now, len(granted))
         return granted
 
     def _grant_whole_lane(self, lane: _Lane) -> list[Waiter]:
@@ -157,6 +157,15 @@ class WaitQueue:
         del self.lanes[lane.group, lane.priority]
         self._order.remove(lane.priority, lane.group)
         return granted
+
+    def has_free_permit(self, group: str) -> bool:
+        """Return whether a group could get a permit now, without passing a waiter that could use it."""
+        has_room = len(self.holders) < (self.bounds.concurrency or math.inf) and not self.is_full(group)
+        return has_room and self._order.first() is None
+
+    def count_grants(self, now: float, count: int) -> None:
+        """Count permits for :meth:`grants_per_second`."""
+        self._recent_grants.add(now, count, shortest=GRANT_WINDOW_SECONDS / 4, longest=GRANT_WINDOW_SECONDS)
 
     def is_full(self, group: str) -> bool:
         """Return whether a group holds all the permits that ``per_group`` allows."""

@@ -6,7 +6,7 @@ Times are in seconds since 1970, by the app's clock.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -21,6 +21,7 @@ __all__ = [
     "VERSION",
     "WAITING",
     "Bounds",
+    "DirectAsk",
     "Lane",
     "LimitHolder",
     "LimitRecord",
@@ -46,6 +47,9 @@ STARTED: Final = 2
 RELEASED: Final = 3
 """The states of a waiter, in order. ``GRANTED`` means that it has its permit, and ``STARTED`` that its work has begun.
 """
+
+DirectAsk: TypeAlias = tuple[str, str, int]
+"""The name, the group and the priority of a new run that asks for a free permit; see ``direct.py``."""
 
 
 def check_group(group: str | None) -> str:
@@ -144,6 +148,8 @@ class Turns(msgspec.Struct, array_like=True):
     """The numbers of the tickets that will probably be granted soon, so the worker can preload their steps' runs."""
     has_rate: bool = False
     """Whether the limit has a rate, so that the worker must report each start at once."""
+    grants_directly: bool = False
+    """Whether new runs may ask for free permits; see ``direct.py``. A server of Quorate 0.9 leaves this out."""
 
 
 class LimitRecord(msgspec.Struct, omit_defaults=True):

@@ -7,7 +7,8 @@ its session ends.
 
 A permit for a whole workflow run is requested by messages, and the request is stored in the map ``runs``. The run sends
 ``enqueue``, and the server grants the permit with ``admit``. If the limit has a rate, the run then reports its start
-with ``confirm``. The run's last commit sends ``leave``, which frees the permit.
+with ``confirm``. The run's last commit sends ``leave``, which frees the permit. While permits are free, a new run
+needs none of these messages; see ``direct.py``.
 
 The server writes outside of its calls' transactions, so that a grant never waits for a transaction. Still, no
 message is acknowledged before its effect is stored, because the acknowledging commit is queued after the handler's
@@ -45,10 +46,12 @@ from quorate.app.limits.queue import WaitQueue
 from quorate.app.limits.records import (
     GRANTED,
     PREFIX,
+    PRIORITY_MAX,
     STARTED,
     VERSION,
     WAITING,
     Bounds,
+    DirectAsk,
     Lane,
     LimitHolder,
     LimitRecord,
@@ -80,6 +83,13 @@ COUNT_REST_FACTOR: Final = 20
 """The tasks in the backlog are counted every ``COUNT_SECONDS``, but for at most a twentieth of the time."""
 RUN_CHECK_SECONDS: Final = 2.0
 """The timeout of a request that checks whether a run exists, and the pause before a retry."""
+DIRECT_SECONDS: Final = 1.0
+"""A run that has got its permit directly is sent ``admit`` if it has not returned the permit within this time."""
+QUEUING_SECONDS: Final = 1.0
+"""After a run has had to queue, all runs queue for this long, so that none passes its ``enqueue`` message."""
+_DIRECT_PRIORITY: Final = PRIORITY_MAX + 1
+"""Until ``admit`` is sent, a direct holder is stored as a waiter with this priority, and with its own as ``number``. So
+even a server of Quorate 0.9 gives it a permit before any other work, and sends ``admit``."""
 _RUNS_MAP: Final = "runs"
 _RETRY_FOREVER: Final = Retry(attempts=None)
 
@@ -133,6 +143,7 @@ class LimitServer(Component[None]):
         self._knows_all_holders = self._is_grant_scheduled = False
         self._alarm: tuple[float, Alarm] | None = None
         self._seen_placement_changes = -1
+        self._queuing_until = math.inf
         self._stored_tasks = 0
         """How many tasks with this limit waited in the backlog without a ticket when they were last counted."""
         while state.key.queue:  # wait for the last writes of an earlier instance
@@ -143,6 +154,9 @@ class LimitServer(Component[None]):
         runs = []
         async for name, run in state.map(_RUNS_MAP, Waiter).items():
             run.name = name
+            if run.state == WAITING and run.priority == _DIRECT_PRIORITY:
+                run.state, run.priority = STARTED, run.number
+                environment.deadlines.add(time.monotonic() + DIRECT_SECONDS, self._admit_direct_holder, run)
             runs.append(run)
         # Two stable sorts, because one combined key would allocate a tuple for each run.
         for field_name in ("number", "since"):
@@ -245,6 +259,8 @@ class LimitServer(Component[None]):
             while self._links.get(session) is link:
                 turns, link.turns, link.sent = link.turns, Turns(), link.sent + 1
                 turns.has_rate = bool(self._queue.bounds.rates)
+                # A rate needs the report of each start. A test's clock would not wait for DIRECT_SECONDS.
+                turns.grants_directly = not (turns.has_rate or self._clock.is_manual)
                 link.wakeup.clear()
                 yield turns
                 deadlines.add(time.monotonic() + HEARTBEAT_SECONDS, asyncio.Event.set, link.wakeup)
@@ -314,12 +330,42 @@ class LimitServer(Component[None]):
             # worker's client opens a new stream, which repeats the check.
             claim = self._table.claim(self._name, 0)
             if not self._missing_workers and claim is not None and claim.epoch == self._activation.owned.epoch:
-                self._knows_all_holders = True
+                self._knows_all_holders, self._queuing_until = True, time.monotonic() + QUEUING_SECONDS
                 # The former server stored how many holders had not reported their start. Each may have started since,
                 # so count them all against the rate now. A holder that has not started yet thus counts twice, because
                 # its worker has reported it again. That errs on the safe side.
                 self._add_starts(self._record.unstarted)
         self._grant_soon()
+
+    # New runs that ask directly
+
+    @read
+    async def grant_directly(self, asks: list[DirectAsk], releases: list[str]) -> list[bool]:
+        """Free the permits of ended runs, and give free permits to new runs. Return which of those have got one."""
+        for name in releases:
+            if name in self._runs:
+                self._remove_run(name)
+        self._grant_permits()
+        queue, state, now, since = self._queue, self._activation.state, time.monotonic(), self._clock.now()
+        is_open, count = self._may_grant() and since >= self._paused_until and not queue.bounds.rates, len(self._runs)
+        for name, group, priority in [ask for ask in asks if ask[0] not in self._runs]:  # reads may be retried
+            if not (is_open and queue.has_free_permit(group)):
+                self._queuing_until = max(self._queuing_until, now + QUEUING_SECONDS)
+            elif now >= self._queuing_until:
+                self._add_run(run := Waiter(name, group, priority, since, 0, STARTED))
+                self._write(self._changes_for_run(Waiter(name, group, _DIRECT_PRIORITY, since, priority)))
+                self._activation.environment.deadlines.add(now + DIRECT_SECONDS, self._admit_direct_holder, run)
+        queue.count_grants(now, len(self._runs) - count)
+        if any(grants := [name in self._runs for name, _, _ in asks]):
+            if state.refusal is not None or not state.key.is_loaded:
+                raise Refused(state.key.discarded())
+            if state.key.queue:
+                await self._wait_for_commit(state.key.queue[-1])
+        return grants
+
+    def _admit_direct_holder(self, run: Waiter) -> None:
+        if self._activation.ending is None:  # otherwise the next server does this
+            self._admit(run)
 
     # Messages from runs
 
@@ -369,6 +415,7 @@ class LimitServer(Component[None]):
             del self._runs_per_workflow[workflow]
         self._unstarted_holders.discard(run)  # count no start: a run that has started reports that with ``confirm``
         self._queue.remove(run)
+        self._activation.environment.deadlines.remove(run)
         self._write(self._changes_for_run(run))
 
     def _admit(self, run: Waiter) -> None:
@@ -392,10 +439,7 @@ class LimitServer(Component[None]):
         if (batch := self._write(self._add_record_to(Changes()))) is None:
             raise Refused(self._activation.state.key.discarded())
         self._grant_soon()
-        try:
-            await batch.wait()  # this commit is outside the call's transaction, so the reply would not wait for it
-        except QuorateError as error:
-            raise Refused(error) from None
+        await self._wait_for_commit(batch)
 
     @read
     async def look(self) -> LimitStatus:
@@ -586,6 +630,13 @@ class LimitServer(Component[None]):
             return None
         batch.callbacks.append(self._check_commit)
         return batch
+
+    async def _wait_for_commit(self, batch: Batch) -> None:
+        """Wait for a commit. It is outside the call's transaction, so the reply would not wait for it."""
+        try:
+            await batch.wait()
+        except QuorateError as error:
+            raise Refused(error) from None
 
     def _check_commit(self, error: QuorateError | None) -> None:
         if error is not None:

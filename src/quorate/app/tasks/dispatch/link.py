@@ -11,12 +11,14 @@ import contextlib
 import itertools
 import math
 import operator
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, final
 
 from quorate.app.model.retry import backoff
 from quorate.app.placement.table import Worker
+from quorate.app.tasks.dispatch.admission import TaskPermit
 from quorate.app.tasks.dispatch.execution import Execution, ExecutorParts
+from quorate.app.tasks.dispatch.held_starts import TURN_SECONDS, HeldStarts
 from quorate.app.tasks.dispatch.messages import Offers, Poll, TaskRow
 from quorate.app.tasks.dispatch.pings import CHECK_SECONDS
 from quorate.app.tasks.dispatch.roster import Roster
@@ -50,7 +52,11 @@ class QueueLink:
     Otherwise the queue with the nearest dispatcher would get every place that becomes free.
     """
 
-    def __init__(self, queue: str, parts: ExecutorParts, shared_room: asyncio.Lock, stall_marks: StallMarks) -> None:
+    def __init__(
+        self, queue: str, parts: ExecutorParts, shared_room: asyncio.Lock, stall_marks: StallMarks,
+        admit_new: Callable[[str], TaskPermit | None],
+    ) -> None:  # fmt: skip
+        self.starts: Final = HeldStarts(parts.admission, admit_new)
         self.served_at = 0
         """The number of the last poll that has brought a task."""
         self._queue = queue
@@ -88,6 +94,7 @@ class QueueLink:
         """Stop polling, and give the offers up."""
         self._poller.cancel()
         self._end_stall_checks()
+        self.starts.release_all()
         for execution in self._held.values():
             execution.stop()
 
@@ -119,7 +126,8 @@ class QueueLink:
         return any(map(self._admission.has_room, self._waiting))
 
     def note_room(self) -> None:
-        """Poll if a waiting task fits into this worker now."""
+        """Poll if a waiting task fits into this worker now, and otherwise give the room to held starts."""
+        self.starts.note_room()
         may_poll = self._waiting and not self._wake.is_set()
         if may_poll and self.has_room_for_backlog() and self._count_wanted_offers() > 0:
             self._wake.set()
@@ -222,6 +230,10 @@ class QueueLink:
         for row in offers.gone:
             if row in self._held and self._held[row].state == "limited":
                 self._held[row].stop()
+        if not self.starts.note_offers(offers.rows, has_backlog=bool(self._waiting)):
+            self.note_waiting(row.task for row in offers.rows)  # the next poll gives them back, and reports the starts
+            await asyncio.sleep(TURN_SECONDS)
+            return
         if not offers.rows:
             self._refused.clear()
         for row in offers.rows:

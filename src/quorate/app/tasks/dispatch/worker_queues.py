@@ -17,6 +17,7 @@ from quorate.app.core.records.slots import TaskOffer
 from quorate.app.limits.client import LimitClients, PermitClient
 from quorate.app.model.threads import StepThreads
 from quorate.app.placement.watcher import TableWatcher
+from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.store import Entry, IndexStore
@@ -99,6 +100,8 @@ class WorkerQueues:
         self._dispatchers: dict[str, QueueDispatcher] = {}
         self._shared_room = asyncio.Lock()
         self._seen_changes: object = None
+        self._may_hold = {task.name: (-1, False) for task in tasks if _has_only_queue_bounds(task, step_pools[task])}
+        """The tasks whose starts may be held, each with the table's revision and the last result of ``_is_spread``."""
         self._may_advise = any(program.task_step.queue.concurrency is None for program in tasks)
         clients.count_waiting_tasks = self._count_at_limit
         environment.runtime.threads.on_lent = self._admission.note_lent_thread
@@ -181,7 +184,7 @@ class WorkerQueues:
             self._dispatchers[queue].set_roster(roster)
         for queue in roster.tasks:
             if queue not in self._links:
-                self._links[queue] = QueueLink(queue, self._parts, self._shared_room, self._stall_marks)
+                self._links[queue] = QueueLink(queue, self._parts, self._shared_room, self._stall_marks, self.admit_new)
             self._links[queue].set_roster(roster, worker)
 
     def _keep_only(self, linked: Sequence[str], dispatched: Sequence[str]) -> None:
@@ -242,6 +245,23 @@ class WorkerQueues:
                 return None
         return self._admission.admit(task)
 
+    def admit_relayed(
+        self, task: str, priority: int, group: str, due: float, activation: Activation
+    ) -> Awaitable[TaskPermit | None] | None:
+        """See :class:`PermitSource`."""
+        link = self._links.get(self.offers[task].queue)
+        if link is None or task not in self._may_hold or self._parts.clock.is_manual:
+            return None
+        if self._may_hold[task][0] != self._table.revision:
+            self._may_hold[task] = self._table.revision, self._is_spread(task)
+        return link.starts.wait(task, priority, group, due, activation) if self._may_hold[task][1] else None
+
+    def _is_spread(self, task: str) -> bool:
+        """Return whether each worker that may execute a task owns slots of it. Any other would be left idle."""
+        table = self._table
+        owners = {claim.worker for claim in table.claims.get(task, {}).values()}
+        return all(one.name in owners or not may_execute(table, one, task) for one in self._roster.members)
+
     def adopt(self, token: str) -> TaskPermit | None:
         """See :class:`PermitSource`."""
         execution = self._parts.detached.attempts.get(token)
@@ -283,6 +303,13 @@ class WorkerQueues:
         """Return the number of waiting runs of each task that has a limit."""
         tasks = [task for offers in self._roster.tasks.values() for task in offers if offers[task].limit == limit]
         return {task: await self._reader.count([task], WAITING) for task in tasks}
+
+
+def _has_only_queue_bounds(program: Program, pool: StepPool) -> bool:
+    """Return whether a task waits only for room in its queue. Otherwise its held starts would block those of others."""
+    task = program.task_step
+    has_own_bound = task.policy.concurrency or task.policy.limit or isinstance(pool, TaskChildren)
+    return task.queue.concurrency is not None and not has_own_bound
 
 
 def _describe_task(program: Program) -> TaskOffer:

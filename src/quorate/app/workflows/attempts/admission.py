@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -10,6 +10,7 @@ import msgspec
 from quorate.app.calling.arrival import RunWaitResult
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.limits.client import Ticket
+from quorate.app.runtime.activation import Activation
 
 __all__ = ["AttemptPermit", "Lease", "PermitSource", "StepPool"]
 
@@ -22,6 +23,9 @@ class AttemptPermit(Protocol):
     @property
     def is_valid(self) -> bool:
         """Whether the attempt may still begin. The task may have been paused since the permit was given."""
+
+    def begin(self) -> bool:
+        """Note that the attempt begins now, and return True, unless the permit is no longer valid."""
 
     def release(self) -> None:
         """Give the room and the tickets back. Further calls do nothing."""
@@ -62,6 +66,11 @@ class PermitSource(Protocol):
 
     def admit_new(self, task: str) -> AttemptPermit | None:
         """Return a permit for a new run, if this worker has room and knows of no task that has to go first."""
+
+    def admit_relayed(
+        self, task: str, priority: int, group: str, due: float, activation: Activation
+    ) -> Awaitable[AttemptPermit | None] | None:
+        """Return a short wait for the permit of a start from a row, or None if such starts do not wait for room."""
 
     def adopt(self, token: str) -> AttemptPermit | None:
         """Return the permit with which this worker has asked for a run that it owns, unless it has given up."""

@@ -283,7 +283,7 @@ class Attempt(AttemptResult):
                 try:
                     if step.kind != "step":
                         await self._run_call()
-                    elif self._permit is not None and not self._permit.is_valid:
+                    elif self._permit is not None and not self._permit.begin():
                         pass  # the task returns to the backlog
                     elif self._can_start_at_once() or await self._wait_for_start():
                         context = self._open_context()

@@ -18,6 +18,7 @@ from quorate.app.delivery.dispatcher import Dispatcher
 from quorate.app.delivery.poison import PoisonDetector
 from quorate.app.delivery.scheduler import RETRY_SECONDS, RETRY_SECONDS_MAX
 from quorate.app.limits.client import LimitClients
+from quorate.app.limits.direct import DirectPermits
 from quorate.app.model.clock import Clock
 from quorate.app.model.resources import Resources
 from quorate.app.model.threads import StepThreads
@@ -207,6 +208,12 @@ class Engine:
         session = self.table.workers[name].session if name in self.table.workers else 0
         token = random_id(12) if holder is None else token_of(holder, step)
         return AttemptToken(name, session, token, self.process if outlasts_session else "")
+
+    def direct_permits(self, program: Program) -> DirectPermits:
+        """Return the requests with which the new runs of a workflow ask its limit for a free permit."""
+        assert program.limit is not None, "the workflow has a limit"
+        assert self.limit_clients is not None, "the app has declared that limit"
+        return self.limit_clients.by_component[program.limit.definition.name].direct
 
     def has_owner(self, origin: Origin) -> bool:
         """Return whether any worker owns the run of a detached attempt."""

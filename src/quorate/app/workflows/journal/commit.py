@@ -35,7 +35,8 @@ class RunCommit:
     """Changes to a run that become durable together. They are applied in the order of the constructor's parameters."""
 
     __slots__ = (
-        "cleared", "clears_journal", "entries", "erases", "messages", "record", "reminders", "replaced", "rows",
+        "cleared", "clears_journal", "entries", "erases", "freed_permit", "messages", "record", "reminders", "replaced",
+        "rows",
     )  # fmt: skip
 
     def __init__(
@@ -63,6 +64,8 @@ class RunCommit:
         self.reminders = reminders
         """The reminders to set, as (name, due time). The time None deletes the reminder."""
         self.messages = messages
+        self.freed_permit = ""
+        """The run's name at its limit, if the worker has to return the permit once this commit is durable."""
 
 
 class WantedRows(NamedTuple):

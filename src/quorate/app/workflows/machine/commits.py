@@ -479,6 +479,9 @@ def _end_after_run_method(run: RunState, replay: Replay, ending: Ending, rows: R
     error, record = ending.error, run.record
     has_survived_cancel = error is None and (record.cancel == "raised" or record.has_ignored_cancel)
     warning = _status_warning(run, replay) if has_survived_cancel else None
+    if run.direct_token and run.direct_token == record.token:
+        name = join_run_name(run.program.name, record.token, run.id)
+        run.change(limit="", token="", queued_at=0.0).freed_permit = name
     end(run, ending.value, error, rows.parents, warning)
     has_failed = error is not None and error.kind != "declared" and run.phase == "failed"
     run.actions.append(CountEnd(error.message if error is not None and has_failed else ""))

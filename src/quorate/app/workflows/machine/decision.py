@@ -36,6 +36,7 @@ __all__ = [
     "ReleaseLogs",
     "RemoveStepRow",
     "RetractItems",
+    "ReturnPermit",
     "ScheduleTick",
     "StartAttempt",
     "StopAttempt",
@@ -259,6 +260,12 @@ class Warn(Action):
     """Log a warning about a flaw in the workflow's code that does not stop the run, once for each source line."""
 
     flaw: Fault
+
+
+class ReturnPermit(Action):
+    """Tell the workflow's limit that the run with this name has ended; see ``limits/direct.py``."""
+
+    name: str
 
 
 class CountEnd(Action):

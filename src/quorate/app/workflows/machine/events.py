@@ -80,6 +80,8 @@ class Start(Request):
     parent: Parent | None = None
     has_permit: bool = False
     """For a task: whether it may begin here at once."""
+    limit_token: str = ""
+    """For a workflow with a limit: the token under which the run has got its permit already, if it has."""
 
 
 class Take(Request):

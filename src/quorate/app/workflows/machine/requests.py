@@ -221,7 +221,7 @@ def _start(run: RunState, event: Start) -> None:
     if run.is_task and not event.has_permit and surroundings.has_queues:
         _start_in_backlog(run, event.options or StartOptions())
     elif event.options is not None or program.limit is not None:
-        _apply_options(run, event.options or StartOptions())
+        _apply_options(run, event.options or StartOptions(), event.limit_token)
     if run.phase == "starting":
         if event.has_permit:
             note_first_attempt(run, None)
@@ -235,7 +235,7 @@ def _start_in_backlog(run: RunState, options: StartOptions) -> None:
     enter_backlog(run, "waiting" if begins is None else "delayed", options.since or run.now + options.after)
 
 
-def _apply_options(run: RunState, options: StartOptions) -> None:
+def _apply_options(run: RunState, options: StartOptions, limit_token: str) -> None:
     deadline = None if options.deadline is None else run.now + options.deadline
     commit = run.change(group=options.group, priority=options.priority or 0, deadline=deadline)
     if deadline is not None:
@@ -244,6 +244,9 @@ def _apply_options(run: RunState, options: StartOptions) -> None:
         run.phase = "delayed"
         run.change(is_queued=True, is_waiting=True, begins=run.now + options.after, holder=None)
         commit.reminders += ((START, run.record.begins),)
+    elif run.program.limit is not None and limit_token:
+        run.direct_token = limit_token
+        run.change(limit=run.program.limit.name, token=limit_token, queued_at=run.now, admitted=run.now)
     elif run.program.limit is not None:
         enqueue(run, run.now)
 
@@ -280,7 +283,11 @@ def _return_stray_permit(run: RunState, event: Admit) -> None:
 
     The run has already withdrawn its request for the permit. But a late duplicate of that request may have put the run
     into the limit's queue again. The limit would then count the permit as held, so send "leave" once more.
+
+    A run that has got its permit directly keeps it. But the limit checks only once, so the run's end must send "leave".
     """
+    if run.direct_token == event.token:
+        run.direct_token = ""
     is_stray = run.phase == "absent" or run.record.token != event.token
     if is_stray and event.limit:
         name = join_run_name(run.program.name, event.token, run.id)

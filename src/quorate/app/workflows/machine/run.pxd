@@ -10,7 +10,7 @@ from quorate.app.workflows.machine.steps cimport OpenStep, OpenSteps
 cdef class RunState:
     cdef readonly object surroundings, program, id, shown, epoch, entries_max
     cdef readonly Py_ssize_t value_max
-    cdef public str phase
+    cdef public str phase, direct_token
     cdef public RunRecord record
     cdef public BaseReplay replay
     cdef public RunCommit commit

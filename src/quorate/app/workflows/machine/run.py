@@ -196,7 +196,7 @@ class RunState:
     """
 
     __slots__ = (
-        "actions", "alarm", "awaits", "commit", "entries_max", "epoch", "failing_steps", "has_permit",
+        "actions", "alarm", "awaits", "commit", "direct_token", "entries_max", "epoch", "failing_steps", "has_permit",
         "holdings", "id", "is_inherited", "is_past_deadline", "is_task", "loaded_position", "now", "outcomes",
         "permits", "phase", "position", "program", "record", "repair", "replay", "rests_until", "shown", "steps",
         "storing", "surroundings", "value_max", "waits",
@@ -244,6 +244,8 @@ class RunState:
         self.is_task = program.queued is not None
         self.has_permit = False
         """Whether the driver holds a permit of this worker's queues for the task's next attempt."""
+        self.direct_token = ""
+        """The token of a permit that the limit has granted directly, until its ``admit`` arrives; see ``direct.py``."""
         self.is_past_deadline = False
         """Whether the run's deadline has passed. It stays true if the clock goes back."""
         self.rests_until = 0.0

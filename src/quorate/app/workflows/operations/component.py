@@ -6,7 +6,7 @@ Its keys are run ids, and its methods pass requests to each run's state machine.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from typing import Any, ClassVar, Final
 
 import msgspec
@@ -16,7 +16,7 @@ from quorate.app.core.records.runs import INPUT, SCHEMA, Holder, JournalEntry, R
 from quorate.app.core.transient import is_transient
 from quorate.app.delivery.row_starts import ENQUEUE_SOURCE, ROW_HEADER, RowStart
 from quorate.app.delivery.step_calls import StepCall
-from quorate.app.limits.records import PREFIX
+from quorate.app.limits.records import PREFIX, join_run_name
 from quorate.app.model.component import Component
 from quorate.app.model.context import current
 from quorate.app.model.index import Index
@@ -207,6 +207,8 @@ class Runs(Component[str]):
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
             row = context.row if type(context) is RowStart else b""
+            wait = self._wait_for_room(options) if row and queues is not None else None
+            permit = None if wait is None else await wait
             if headers is not None or (options is not None and options.since is not None):
                 options = self._backdate_options(options, headers or {})
                 if headers and (row_header := headers.pop(ROW_HEADER, "")) and not row and _is_message():
@@ -214,8 +216,11 @@ class Runs(Component[str]):
                 headers = headers or None
             if row:
                 options = _with_row(options, row)
-            permit = None if program.queued is None else self._admit_new_task(options)
-            await driver.request(events.Start(data, digest, shape, headers, options, parent, bool(permit)), permit)
+            if wait is None and program.queued is not None:
+                permit = self._admit_new_task(options)
+            token = "" if program.limit is None else await self._ask_limit(options)
+            start = events.Start(data, digest, shape, headers, options, parent, bool(permit), token)
+            await driver.request(start, permit)
         except _REFUSALS as error:
             raise Refused(error) from None
         return True
@@ -230,6 +235,23 @@ class Runs(Component[str]):
         if sent_at is None:
             return options
         return RelayedOptions(**msgspec.structs.asdict(options or StartOptions()), enqueued=sent_at - offset)
+
+    async def _ask_limit(self, options: StartOptions | None) -> str:
+        """Return the token of a free permit of the workflow's limit, or an empty string if the run has to wait."""
+        if options is not None and (options.after or options.deadline == 0):
+            return ""
+        program, token = self.__quorate_program__, self.engine.new_id(4)
+        group, priority = ("", 0) if options is None else (options.group, options.priority or 0)
+        answer = self.engine.direct_permits(program).ask(join_run_name(program.name, token, self.key), group, priority)
+        return token if answer is not None and await answer else ""
+
+    def _wait_for_room(self, options: StartOptions | None) -> Awaitable[AttemptPermit | None] | None:
+        """Return a short wait for the permit of a relayed task, unless it has a delay or a deadline to watch."""
+        queues, options = self.engine.queues, options or StartOptions()
+        if queues is None or options.after or options.deadline is not None:
+            return None
+        task, due = self.__quorate_program__.name, options.since or self.engine.now()
+        return queues.admit_relayed(task, options.priority or 0, options.group, due, self._activation)
 
     def _admit_new_task(self, options: StartOptions | None) -> AttemptPermit | None:
         """Return a permit if a new task can begin here at once, which saves its way through the backlog."""

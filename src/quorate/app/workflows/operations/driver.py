@@ -586,6 +586,9 @@ class Driver:
         if (marks := self._engine.mark_tables_by_database.get(action.database)) is not None:
             marks.remove(action.step_id)
 
+    def _return_permit(self, action: actions.ReturnPermit) -> None:
+        self._engine.direct_permits(self.run.program).release(action.name)
+
     # Logs and counts
 
     def _warn(self, fault: Fault) -> None:
@@ -702,6 +705,7 @@ _ACTION_HANDLERS: Final[dict[type[actions.Action], Callable[[Driver, Any], objec
     actions.Detach: Driver._detach_attempts,
     actions.ForgetAttempt: Driver._forget_attempt,
     actions.RemoveStepRow: Driver._remove_step_row,
+    actions.ReturnPermit: Driver._return_permit,
     actions.ReleaseLogs: Driver._release_logs,
     actions.LogStuck: Driver._log_stuck,
     actions.Warn: lambda driver, action: driver._warn(action.flaw),
