@@ -1,6 +1,7 @@
 """A shared node with ``peers`` stays a member while it passes between processes, and the last one hands its vote on."""
 
 import json
+import math
 import os
 import signal
 import subprocess
@@ -110,6 +111,15 @@ def test_only_the_start_that_continues_a_running_node_is_a_takeover(trio, monkey
             until(lambda new=new: new.running, PATIENCE)
             old.start()
         assert starts == [False, False, True]
+
+
+def test_single_worker_that_is_recycled_waits_for_no_penalty(trio, monkeypatch):
+    monkeypatch.setattr("quorate.node.autopilot.health.STEADY_SECONDS", (0.3, math.inf))
+    for _ in range(3):
+        with share(trio) as node:
+            node.wait_ready(PATIENCE)
+            trio.settle("abw")
+        wait_until_left(trio)
 
 
 def test_last_process_waits_for_the_one_that_replaces_another(trio, start_process):
