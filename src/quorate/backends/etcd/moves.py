@@ -63,7 +63,8 @@ class KeyMover:
 
     def move(self, ask: Ask, lease: int) -> Flow[None]:
         """Move all keys to a lease. Raise SessionLost if etcd has deleted some. After other errors, call it again."""
-        self.idle = idle = Reply()
+        idle: Reply[None] = Reply()
+        self.idle = idle
         try:
             yield from self._move_sentinel(ask, lease)
             for former in list(self._former):
