@@ -4,7 +4,9 @@ from random import Random
 
 import pytest
 
-from quorate.node.autopilot.bootstrap import Proposer, accept, first_voters
+from quorate.node.autopilot import bootstrap
+from quorate.node.autopilot.bootstrap import Proposer, accept, find_obstacle, find_quorum, first_voters
+from quorate.node.autopilot.discovery import LOOK_SECONDS, Answer, Discovery
 from quorate.node.autopilot.documents import Ballot, Card, Founder, Proposal, Record
 
 NAMES = " abcdefg"
@@ -47,6 +49,84 @@ def begin(name, before=""):
         if (begun := proposer.advance(own, quorum(own), now)) != own:
             return proposer, begun
     raise AssertionError("no ballot has begun")
+
+
+# Who must agree
+
+
+def discovery_of(answers, unknown_names=()):
+    """Return what b knows. At each address is a card, an error, or None if the first attempt has not ended."""
+    discovery = Discovery(None, 0.0)
+    discovery.resolved(list(answers), unknown_names, "b:7400", 0.0)
+    for address, answer in answers.items():
+        if answer is not None:
+            read, error = (None, answer) if isinstance(answer, str) else (answer, "")
+            discovery.answers[address] = Answer(read, error, asked_at=0.0, answered_at=0.0, serial=1, since=0.0)
+    return discovery
+
+
+@pytest.mark.parametrize(
+    ("answers", "names"),
+    [
+        pytest.param({}, "b", id="no peer"),
+        pytest.param({"x:1": card("c"), "y:1": card("a")}, "abc", id="sorted by id"),
+        pytest.param({"x:1": card("a"), "y:1": card("a")}, "ab", id="node with two addresses"),
+        pytest.param({"x:1": card("b", "a1")}, "b", id="older card of this node"),
+        pytest.param({"b:7400": card("c")}, "b", id="earlier node at this address"),
+        pytest.param({"x:1": "refused", "y:1": None, "z:1": card("c")}, "bc", id="silent peers"),
+    ],
+)
+def test_quorum_is_this_node_and_each_peer_that_answers(answers, names):
+    assert find_quorum(card("b"), discovery_of(answers)) == list(map(card, names))
+
+
+@pytest.mark.parametrize(
+    ("answers", "unknown_names", "obstacle"),
+    [
+        pytest.param({}, [], "the addresses of its peers", id="no lookup has ended"),
+        pytest.param({"a:1": card("a"), "c:1": card("c")}, ["x", "y"], "an address for x, y", id="unknown names"),
+        pytest.param(
+            {"a:1": card("a"), "c:1": card("c"), "e:1": None, "d:1": "refused"},
+            [],
+            "an answer from d:1 (refused), e:1, because every peer must agree to a new cluster",
+            id="three answers of five are not enough",
+        ),
+        pytest.param({"a:1": card("a"), "b:7400": None, "c:1": card("c")}, [], "", id="own address is not asked"),
+    ],
+)
+def test_founding_waits_for_every_peer(answers, unknown_names, obstacle):
+    discovery = discovery_of(answers, unknown_names)
+    assert find_obstacle(find_quorum(card("b"), discovery), discovery) == obstacle
+
+
+@pytest.mark.parametrize(
+    ("others", "obstacle"),
+    [
+        pytest.param([card("c")], "", id="exactly size"),
+        pytest.param([card("c"), card("d")], "", id="more than size"),
+        pytest.param([], "3 nodes to found a cluster (the setting `size`), but `peers` yields only a, b", id="too few"),
+        pytest.param([card("c", size=4)], "4 nodes to found a cluster (the setting `size`), but", id="largest size"),
+        pytest.param([card("c", size=0)], "c to have the setting `peers` too", id="list of members"),
+        pytest.param([card("c", caller="m:1")], "the cluster of the node at m:1, which has called c", id="called"),
+        pytest.param([card("c", may_found=False)], "the cluster that c expects", id="setting cluster"),
+        pytest.param([card("c", address="")], "c to find its own address", id="no address"),
+        pytest.param([card("c")._replace(name="a")], "distinct names: several nodes are called a", id="namesakes"),
+        pytest.param(
+            [card("c", may_vote=False)],
+            "3 nodes to found a cluster (the setting `size`), besides those with voter=false: c",
+            id="too few may vote",
+        ),
+        pytest.param([card("c", may_vote=False), card("d")], "", id="enough may vote"),
+    ],
+)
+def test_founding_waits_for_enough_nodes_that_are_all_free(others, obstacle):
+    discovery = discovery_of({f"{other.id}:1": other for other in (card("a"), *others)})
+    found = find_obstacle(find_quorum(card("b"), discovery), discovery)
+    assert found.startswith(obstacle) if obstacle else not found
+
+
+def test_founding_outlasts_the_gap_between_two_calls_and_leaves_a_second_of_three_for_the_election():
+    assert LOOK_SECONDS < bootstrap.SEARCH_SECONDS <= 2.0
 
 
 # The acceptor
@@ -186,6 +266,11 @@ def test_new_proposal_has_a_random_id_and_the_first_nodes_as_voters(sizes, voter
     assert (own.cluster, own.accepted.ballot, own.accepted.founders) == ("", ballot("a1"), founders(voters))
     assert len(bytes.fromhex(own.accepted.cluster)) == 16
     assert own.accepted.cluster != propose(2).accepted.cluster
+
+
+def test_node_that_may_not_vote_agrees_to_a_founding_but_is_no_founder():
+    proposer, cards = Proposer(Random(1)), [card(name, "a1", may_vote=name != "b") for name in "abcd"]
+    assert proposer.advance(proposer.advance(record("a"), cards, 0.0), cards, 0.0).accepted.founders == founders("acd")
 
 
 # The proposer founds

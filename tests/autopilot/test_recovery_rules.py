@@ -2,8 +2,8 @@
 
 import pytest
 
-from quorate.node.autopilot.documents import Card
-from quorate.node.autopilot.recovery import find_objection, living_clusters, missing_majority
+from quorate.node.autopilot.documents import Ballot, Card, Founder, Proposal
+from quorate.node.autopilot.recovery import advise, find_objection, living_clusters, missing_majority, recover_command
 from quorate.node.cluster.membership import Membership, MemberStatus
 
 
@@ -13,9 +13,12 @@ def card(name, cluster="M", **fields):
     return usual._replace(**fields)
 
 
-def membership(voters, learners="", leaving=""):
+def membership(voters, learners="", leaving="", addresses=()):
     roles = dict.fromkeys(voters, "voter") | dict.fromkeys(learners, "learner") | dict.fromkeys(leaving, "leaving")
-    members = [MemberStatus(ord(name), name, "", role, False, False, *[None] * 4) for name, role in roles.items()]
+    members = [
+        MemberStatus(ord(name), name, dict(addresses).get(name, ""), role, False, False, *[None] * 4)
+        for name, role in roles.items()
+    ]
     return Membership(index=1, leader=None, last_index=10, joint=bool(leaving), members=tuple(members))
 
 
@@ -36,6 +39,7 @@ def membership(voters, learners="", leaving=""):
         pytest.param(membership("abc", "m"), [card("a")], "bc", id="this node is a learner"),
         pytest.param(membership("mab"), [card("a", "")], "", id="founder that has not opened its log"),
         pytest.param(membership("mab"), [card("a", "X")], "ab", id="voter of another cluster"),
+        pytest.param(membership("mab"), [card("a", withdrawal="a copy")], "ab", id="voter that takes no part"),
         pytest.param(membership("mab"), [card("a", id=7)], "ab", id="namesake with a new disk"),
         pytest.param(membership("mab", leaving="c"), [card("a"), card("b")], "c", id="joint needs two majorities"),
         pytest.param(membership("mab", leaving="c"), list(map(card, "abc")), "", id="joint and complete"),
@@ -43,6 +47,42 @@ def membership(voters, learners="", leaving=""):
 )
 def test_silent_voters_are_named_if_the_others_may_be_no_majority(members, cards, missing):
     assert missing_majority(card("m"), cards, members) == list(missing)
+
+
+@pytest.mark.parametrize(
+    ("address", "url"), [("m:7400", "quorate://m:7400"), ("unix:/m", "unix:/m"), ("", "quorate://ADDRESS")]
+)
+def test_advised_command_has_the_address_of_this_node(address, url):
+    assert recover_command(card("m", address=address)) == f"`quorate recover --url {url} --force-new-cluster`"
+
+
+def empty(name, cluster="M", founders=""):
+    proposal = Proposal(Ballot(1, 1), cluster, tuple(Founder(ord(name), name, "") for name in founders))
+    return card(name, cluster, has_data=False, accepted=proposal if founders else None)
+
+
+START_OR_RECOVER = "a majority of the voters, but finds no node with the data of a, b; start them, or"
+BEGIN_AGAIN = "a node with the data of its cluster, but no node that answers has any"
+
+
+@pytest.mark.parametrize(
+    ("own", "cards", "members", "advice"),
+    [
+        pytest.param(card("m"), [], "mab", START_OR_RECOVER, id="majority is silent"),
+        pytest.param(card("m"), [card("a")], "mab", "", id="election is possible"),
+        pytest.param(card("m"), [], "abc", "", id="former member"),
+        pytest.param(empty("m"), [empty("a")], "mab", "", id="founders before their election"),
+        pytest.param(empty("m"), [card("a")], "", "", id="another node has data"),
+        pytest.param(empty("m"), [empty("a", founders="abc")], "", "", id="a founder runs"),
+        pytest.param(empty("m", founders="abc"), [empty("a")], "", "", id="this node knows that founder"),
+        pytest.param(empty("m"), [], "", BEGIN_AGAIN, id="alone without data"),
+        pytest.param(empty("m"), [empty("x", founders="abc")], "", BEGIN_AGAIN, id="founders are gone"),
+        pytest.param(empty("m"), [card("a", "A"), card("z", "Z")], "", BEGIN_AGAIN, id="data of other clusters"),
+    ],
+)
+def test_advice_for_a_node_without_a_leader(own, cards, members, advice):
+    found = advise(own, cards, membership(members))
+    assert found.startswith(advice) and found.endswith(recover_command(own)) if advice else not found
 
 
 @pytest.mark.parametrize(
@@ -66,6 +106,7 @@ def test_silent_voters_are_named_if_the_others_may_be_no_majority(members, cards
         pytest.param([card("m", recovery=1, last_entry=(6, 1))], "", id="own card at another address"),
         pytest.param([card("a", "X", predecessors=("M",))], "a has recovered the cluster", id="successor"),
         pytest.param([card("a", "X", predecessors=("M", "W"))], "a has recovered the cluster", id="later successor"),
+        pytest.param([card("a", "X", predecessors=("M",), has_data=False)], "", id="successor that has lost its data"),
         pytest.param([card("a", "X", predecessors=("W",))], "", id="successor of another cluster"),
         pytest.param([card("a", "A", leader=7), card("z", "Z", last_entry=(9, 9))], "", id="other clusters"),
         pytest.param([card("a", "", has_data=False, last_entry=(0, 0))], "", id="empty node"),

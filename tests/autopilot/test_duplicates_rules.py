@@ -1,0 +1,71 @@
+"""When two nodes with one id are proven to run side by side, and which of them the leader uses. The node m decides."""
+
+import pytest
+
+from autopilot.test_recovery_rules import membership
+from quorate.node.autopilot.discovery import Answer, Discovery
+from quorate.node.autopilot.documents import Card
+from quorate.node.autopilot.duplicates import ADVICE, choose_unused, describe_duplicates, find_duplicates, find_suspects
+
+
+def card(text, **fields):
+    """Return the card of `c2`, the second run of the node c, which announces that text as its address."""
+    return Card(ord(text[0]), text[0], text, run=int(text[1:]), cluster="M")._replace(**fields)
+
+
+def answer(text, first=1.0, last=9.0, **fields):
+    """Return the answer of a run that was first heard at one time, and last asked at another."""
+    return Answer(card(text, **fields), "", asked_at=last, answered_at=last + 0.1, serial=1, since=first)
+
+
+@pytest.mark.parametrize(
+    ("answers", "is_suspect", "proven"),
+    [
+        pytest.param([answer("a1"), answer("c2")], False, "", id="distinct ids"),
+        pytest.param([answer("c1"), answer("c1")], False, "", id="one run at two addresses"),
+        pytest.param([answer("m1")], False, "", id="this node at another address"),
+        pytest.param([answer("c2"), answer("c1")], True, "c1 c2", id="each answers after the other"),
+        pytest.param([answer("c1", last=4), answer("c2", first=5)], True, "", id="restart at a new address"),
+        pytest.param([answer("c1", last=5), answer("c2", first=5)], True, "", id="asked as the other answered"),
+        pytest.param([answer("c1", last=5.1), answer("c2", first=5)], True, "c1 c2", id="asked just after that"),
+        pytest.param(
+            [answer("c1", last=4), answer("c2", first=5), answer("c2", first=5)], True, "", id="restart, two addresses"
+        ),
+        pytest.param([answer("c1", last=0.5), answer("c2"), answer("c3")], True, "c2 c3", id="two of three runs"),
+        pytest.param([answer("m2", first=1, last=0.9)], True, "m1 m2", id="copy of this node"),
+        pytest.param([answer("c1"), answer("c2", cluster="A")], False, "", id="cluster with a lower id"),
+        pytest.param([answer("c1"), answer("c2", cluster="Z")], False, "", id="cluster with a higher id"),
+        pytest.param([answer("c1"), answer("c0")], False, "", id="node without peers shows no run"),
+        pytest.param([answer("c1"), answer("c2")._replace(card=None)], False, "", id="silent address"),
+    ],
+)
+def test_two_runs_are_proven_only_if_each_answers_after_the_other(answers, is_suspect, proven):
+    discovery = Discovery(None, 0.0)
+    discovery.answers = {f"host{number}:7400": answer for number, answer in enumerate(answers)}
+    assert set(find_suspects(card("m1"), discovery)) - {""} == (set(discovery.answers) if is_suspect else set())
+    assert find_duplicates(card("m1"), discovery) == list(map(card, proven.split()))
+
+
+@pytest.mark.parametrize(
+    ("duplicates", "recorded", "unused"),
+    [
+        pytest.param([card("c1"), card("c2")], {"c": "c1"}, "c2", id="first is at the recorded address"),
+        pytest.param([card("c1"), card("c2")], {"c": "c2"}, "c1", id="second is there"),
+        pytest.param([card("c1"), card("c3")], {"c": "c2"}, "", id="neither is there"),
+        pytest.param([card("c1"), card("c2")], {}, "", id="not a member"),
+        pytest.param([card("c1", withdrawal="copy"), card("c2")], {"c": "c1"}, "", id="that one has withdrawn"),
+        pytest.param([card("m1"), card("m2")], {"m": "m2"}, "m2", id="leader uses itself"),
+        pytest.param(list(map(card, ["a1", "a2", "c1", "c2"])), {"a": "a2", "c": "c1"}, "a1 c2", id="two ids"),
+    ],
+)
+def test_leader_uses_one_node_of_each_id(duplicates, recorded, unused):
+    expected = tuple((one.id, one.run) for one in map(card, unused.split()))
+    assert choose_unused(card("m1"), duplicates, membership("".join(recorded), addresses=recorded)) == expected
+
+
+def test_description_says_which_copy_to_stop():
+    duplicates = [card("a2"), card("a1"), card("c1"), card("c2", withdrawal="copy")]
+    assert describe_duplicates(duplicates) == (
+        f"a runs at a1 and a2, from copies of one data directory. Choose one that the leader does not use; {ADVICE}. "
+        f"c runs at c1 and c2, from copies of one data directory. The node at c2 takes no part in Raft; {ADVICE}"
+    )
