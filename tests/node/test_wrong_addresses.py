@@ -8,7 +8,6 @@ import quorate
 from cli.running import PATIENCE
 from node.served import Served
 from polling import until
-from quorate.errors import Rejected
 from quorate.node.cluster import membership
 from quorate.testing.processes import reserve_port
 
@@ -66,10 +65,11 @@ def test_voter_that_the_majority_needs_gets_only_an_address_at_which_it_answers(
     cluster.put("b has moved")
 
 
-def test_second_wrong_address_is_refused_although_the_first_has_not_ended_a_connection(cluster, caplog):
+def test_moves_can_be_announced_and_taken_back_while_all_voters_run(cluster, caplog):
     cluster.client.change_address("b", wrong := cluster.free_address(), timeout=PATIENCE)
     assert f"does not answer at {wrong}; move it, or give it back {cluster.addresses['b']}" in caplog.text
-    with pytest.raises(Rejected, match="the majority needs this member"):
-        cluster.client.change_address("c", cluster.free_address(), timeout=PATIENCE)
-    cluster.client.change_address("b", cluster.addresses["b"], timeout=PATIENCE)
+    cluster.client.change_address("c", cluster.free_address(), timeout=PATIENCE)
+    assert "c is running, but it does not answer" in caplog.text
+    for name in "bc":
+        cluster.client.change_address(name, cluster.addresses[name], timeout=PATIENCE)
     assert {name: cluster.member(name).address for name in "abc"} == cluster.addresses

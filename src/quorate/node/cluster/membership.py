@@ -12,7 +12,6 @@ import logging
 import struct
 import time
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Literal
 
@@ -403,7 +402,7 @@ class Manager:
     ) -> MemberStatus:
         """Change the address of a member. The member itself may be started there before or after.
 
-        A voter that the majority needs must already answer there, unless ``force`` is true.
+        While another voter is down, one that the majority needs must already answer there, unless ``force`` is true.
         """
         deadline = time.monotonic() + timeout
         current = self._member(member, deadline)
@@ -450,7 +449,7 @@ class Manager:
                 raise Rejected(f"cannot add {name!r}: {describe_shortage(room, used)}")
 
     def _check_move(self, member: MemberStatus, address: str, deadline: float) -> None:
-        """Refuse an address that would cost the running majority.
+        """Warn of an address at which a voter does not answer. Refuse it if another is down, and none is to spare.
 
         A wrong address does no harm until a connection ends. By then, no majority may be left that could correct it.
         """
@@ -459,24 +458,17 @@ class Manager:
         if member.role == "learner" or not member.connected or not others:
             return
         seconds = min(max(deadline - time.monotonic(), 0.1) / 2, ASK_SECONDS)
-        places = [(member, address), *((voter, voter.address) for voter in voters)]
-        with ThreadPoolExecutor(len(places), "quorate-members") as pool:
-            asked = [pool.submit(_answers_at, node, place, self._secret, seconds) for node, place in places]
-        is_there, *answers = (question.result() for question in asked)
+        is_there = _answers_at(member, address, self._secret, seconds)
         # An address such as 127.0.0.1 may lead this process to the member, and the other voters elsewhere.
         if is_there and (not _is_for_one_host(address) or all(_is_for_one_host(voter.address) for voter in others)):
             return
-        # Another voter may have a wrong address already. But if none answers, this process is outside their network.
-        missing = [
-            voter.name
-            for voter, has_answered in zip(voters, answers, strict=True)
-            if voter in others and not (voter.connected and (has_answered or not any(answers)))
-        ]
+        missing = [voter.name for voter in others if not voter.connected]
         problem = f"other hosts cannot use {address}" if is_there else f"it does not answer at {address}"
-        if 2 * (len(others) - len(missing)) > len(voters):
+        # While all voters run, programs announce moves in advance, also those of all members.
+        if not missing or 2 * (len(others) - len(missing)) > len(voters):
             _log.warning(f"{member.name} is running, but {problem}; move it, or give it back {member.address}")
             return
-        repair = f"bring back {', '.join(missing)} first" if missing else "add a voter first"
+        repair = f"bring back {', '.join(missing)} first"
         raise Rejected(
             f"cannot change the address of {member.name!r}: the majority needs this member, and {problem}; correct the "
             f"address, or {repair}. If you are sure that the address is right, pass --force, or force=True"
