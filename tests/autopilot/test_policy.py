@@ -104,6 +104,8 @@ COUNTS = {
     "a silent one goes first": (cluster("abcd", b=silent(2)), "demote b"),
     "then an unsteady one": (cluster("abcd", b=UNSTEADY), "demote b"),
     "the leader stays": (cluster("bcda"), "demote d"),
+    "also if its id is the highest": (cluster("ABCa"), "demote C"),
+    "or among the lowest": (cluster("ABba"), "demote b"),
     "a silent one goes first of two": (cluster("abcdefg", b=silent(2)), "demote b"),
     "four stay for a spare that is almost steady": (cluster("abcd", "e", e=UNSTEADY), ""),
     "but not for one that has flapped": (cluster("abcd", "e", e=FLAPPING), "demote d"),
@@ -130,6 +132,7 @@ SILENCE = {
     "a voter may be silent for a while": (cluster("abc", "d", c=silent(59.9)), ""),
     "then a spare replaces it in one change": (cluster("abc", "d", c=silent(60)), "promote d, demote c"),
     "also much later": (cluster("abc", "d", c=silent(99)), "promote d, demote c"),
+    "not while it answers, whatever the setting": (cluster("abc", "d", c={"silence": 70.0}), ""),
     "it stays without a spare": (cluster("abc", c=silent(9999)), ""),
     "or if the spare is behind": (cluster("abc", "d", c=silent(60), d=BEHIND), ""),
     "or unsteady": (cluster("abc", "d", c=silent(60), d=UNSTEADY), ""),
@@ -153,6 +156,10 @@ STOPS = {
     "nor a learner that has long been behind": (cluster("abc", "d", c=LEAVING, d=BEHIND | FAILING), "let stop c"),
     "nor one that stays cut from a voter": (cluster("abc", "d", c=LEAVING, d=cut_from("b", 5.0)), "let stop c"),
     "unless it is the voter that goes": (cluster("abc", "d", c=LEAVING, d=cut_from("c")), "promote d, demote c"),
+    "nor one that has long been cut": (cluster("abc", "d", c=LEAVING, d=cut_from("b")), "let stop c"),
+    "nor one that is cut from others too": (cluster("abc", "d", c=LEAVING, d=cut_from("bc")), "let stop c"),
+    "nor one that leaves": (cluster("abc", "d", cd=LEAVING), "remove d"),
+    "it waits for a large snapshot": (cluster("abc", "d", c=LEAVING, d=BEHIND | {"trouble_seconds": 30.0}), ""),
     "it waits for a learner that catches up": (cluster("abc", "d", c=LEAVING, d=BEHIND), ""),
     "or that is still connecting": (cluster("abc", "d", c=LEAVING, d=cut_from("b", 4.9)), ""),
     "it waits while it could be demoted later": (cluster("abcd", b=LEAVING, cd=BEHIND), ""),
@@ -160,9 +167,12 @@ STOPS = {
     "the leader hands over to a working voter": (cluster("abc", "d", a=LEAVING, b=BEHIND), "lead c"),
     "preferably to one that reaches all": (cluster("abcde", a=LEAVING, b=cut_from("e"), e=cut_from("b")), "lead c"),
     "after the other leavers": (cluster("abcde", ac=LEAVING), "demote c"),
+    "whatever their ids": (cluster("aBcde", aB=LEAVING), "demote B"),
+    "and only the leader hands over": (cluster("aBcde", B=LEAVING), "demote B"),
     "without such a voter it goes directly": (cluster("a", "b", ab={"size": 1}, a=LEAVING), "promote b, demote a"),
     "silent voters go before a leaver that is needed": (cluster("abcde", b=LEAVING, de=silent(2)), "demote d"),
     "also if fewer than half answer": (cluster("abcd", "e", b=LEAVING, cd=silent(2)), "promote e, demote c"),
+    "those that answer stay": (cluster("abcdefg", "h", b=LEAVING, efg=silent(2)), "demote e"),
     "but not if a majority of the rest answers": (cluster("abcd", b=LEAVING, d=silent(2)), "demote b"),
 }
 
@@ -172,6 +182,7 @@ SIZES = {
     "but not beyond replace_after": (cluster("abcd", d=silent(60) | {"size": 4}), "demote d"),
     "nor does such a learner": (cluster("abcd", "e", e=silent(60) | {"size": 4}), "demote d"),
     "a leader with a larger size steps aside": (cluster("abcd", a=LEAVING | {"size": 4}), "lead b"),
+    "for a voter that works": (cluster("abcd", a=LEAVING | {"size": 4}, b=BEHIND), "lead c"),
     "but not while it stays": (cluster("abcd", a={"size": 4}), ""),
     "the leader's size counts if all stop": (cluster("abc", abc=LEAVING), "let stop abc"),
 }
@@ -196,10 +207,15 @@ ARRIVALS = {
     "it takes the vote": (cluster("abc", "x", c=silent(3), x={"name": "c"}), "promote x, demote c"),
     "but not too early": (cluster("abc", "x", c=silent(2.9), x={"name": "c"}), ""),
     "of two that answer, the voter stays": (cluster("abc", "x", x={"name": "c"}), "remove x"),
+    "and keeps its vote": (cluster("abcde", "x", x={"name": "c"}), "remove x"),
     "or else the higher id": (cluster("abc", "dx", x={"name": "d"}), "remove d"),
     "a new address is recorded": (
         cluster("abc", b={"card": card("b", address="new:1")}, c={"card": card("c", address="a:1")}),
         "move b, move c",
+    ),
+    "that of a node without peers is not": (
+        cluster("abc", c=silent(2) | {"card": card("c", size=0, address="a:1")}),
+        "",
     ),
     "an unknown one is not": (cluster("abc", c={"card": card("c", address="")}), ""),
 }
@@ -212,16 +228,23 @@ FULL = {
         "remove g",
     ),
     "after three seconds": (cluster("abcde", CROWD, f=silent(3), applicants=[card("(")]), "remove f"),
+    "not one that answers": (cluster("abcde", CROWD, f={"silence": 4.0}, applicants=[card("(")]), ""),
     "but not without need": (cluster("abcde", CROWD, f=silent(9)), ""),
     "a swap just fits": (cluster("abcde", CROWD[:55], e=silent(60)), "promote f, demote e"),
     "or is made in two steps": (cluster("abcde", CROWD[:56], e=silent(60)), "promote f"),
     "also in a full cluster": (cluster("abcde", CROWD, e=silent(60)), "promote f"),
+    "also for a better place": (cluster("abcde", CROWD, de=ONE_HOST), "promote f"),
     "unless there is room to make": (cluster("abcde", CROWD, e=silent(60), g=silent(3)), "remove g"),
 }
 
 PLACES = {
     "a vote leaves a host with the majority": (cluster("abc", "d", bc=ONE_HOST), "promote d, demote c"),
     "not while a voter is in trouble": (cluster("abc", "d", bc=ONE_HOST, b=BEHIND), ""),
+    "not to an unsteady learner": (cluster("abc", "d", bc=ONE_HOST, d=UNSTEADY), ""),
+    "the best move comes first": (
+        cluster("abcde", "fg", abd=ONE_HOST, ce={"address": "other:1"}, bef=MEMORY),
+        "promote g, demote b",
+    ),
     "the leader keeps its vote": (cluster("bca", "d", ab=ONE_HOST), "promote d, demote b"),
     "hosts alone never mean fewer voters": (cluster("abcde", cde=ONE_HOST), ""),
     "zones do, and at once": (cluster("abcde", unchanged=0.0, cde=zone("x")), "demote e"),
@@ -244,12 +267,14 @@ PLACES = {
         cluster("abcde", "fg", de=silent(60), abf=zone("x")),
         "promote g, demote d",
     ),
+    "also by its disk": (cluster("abcde", "fg", de=silent(60), f=MEMORY), "promote g, demote d"),
     "a disk takes the vote of a memory node": (cluster("abc", "d", b=MEMORY), "promote d, demote b"),
     "which first hands the leadership on": (cluster("abc", "d", a=MEMORY), "lead b"),
     "three disks carry two memory nodes": (cluster("abc", "def", edf=MEMORY), "promote d"),
     "two disks carry only one": (cluster("abc", "de", cde=MEMORY), ""),
     "one disk cannot, so five vote": (cluster("abc", "de", bcde=MEMORY), "promote d"),
     "a memory node goes before a disk that leaves": (cluster("abcde", c=LEAVING, de=MEMORY), "demote e"),
+    "no disk goes before a memory node": (cluster("abcde", bc=zone("x"), de=MEMORY, e=LEAVING), "demote e"),
     "then the disk goes": (cluster("abcd", c=LEAVING, d=MEMORY), "demote c"),
     "unless the majority needs the memory node": (cluster("abcde", b=BEHIND, c=silent(60), de=MEMORY), "demote c"),
     "a memory node decides between two zones": (
@@ -263,6 +288,7 @@ PLACES = {
 HEALTH = {
     "a voter that is behind stays for now": (cluster("abc", "d", c=BEHIND), ""),
     "a failing one yields": (cluster("abc", "d", c=BEHIND | FAILING), "promote d, demote c"),
+    "also if its card is unknown": (cluster("abc", "d", c=silent(1) | UNREAD | FAILING), "promote d, demote c"),
     "only to a spare": (cluster("abcde", c=BEHIND | FAILING), ""),
     "that is steady": (cluster("abcde", "f", c=BEHIND | FAILING, f=UNSTEADY), ""),
     "and caught up": (cluster("abcde", "f", c=BEHIND | FAILING, f=BEHIND), ""),
@@ -309,11 +335,13 @@ def test_reason(situation: Situation, expected: str) -> None:
     "also to a learner that is not yet steady": (cluster("abc", "de", e=UNSTEADY), "abc"),
     "or still connecting": (cluster("abc", "de", e=cut_from("b", 1.0)), "abc"),
     "or cut only from the voter that goes": (cluster("abc", "d", c=silent(60), d=cut_from("c")), "abc"),
+    "for however long": (cluster("abc", "d", c=silent(60), d=cut_from("c") | FAILING), "abc"),
     "or steady again after it has flapped": (cluster("abc", "de", e={"has_flapped": True}), "abc"),
     "nobody waits for a penalty": (cluster("abc", "de", e=FLAPPING), "abcde"),
     "unless it is waived": (cluster("abc", "d", c=LEAVING, d=FLAPPING), "abc"),
     "nobody waits for a learner that is behind": (cluster("abc", "de", e=BEHIND), "abcd"),
     "more votes are due beside a silent voter": (cluster("abc", "de", c=silent(2)), "abc"),
+    "a vote is due also if the voters become fewer": (cluster("abcde", "f", c=silent(60), bde=zone("x")), "abcde"),
     "a better place is due": (cluster("abc", "d", bc=ONE_HOST), "abc"),
     "but not while it has to wait": (cluster("abc", "d", bc=ONE_HOST, c=silent(2)), "abcd"),
     "a newcomer waits for a silent voter": (cluster("abc", "d", c=silent(2), d=came(2)), "abc"),
@@ -413,6 +441,16 @@ def test_roster_is_written_only_if_it_changes_or_before_a_removal() -> None:
 
 def test_roster_only_shrinks_for_a_removal_so_that_a_full_store_accepts_it() -> None:
     assert roster_after(cluster("abc", "de", d=LEAVING)._replace(roster=THREE.roster)) == THREE.roster
+
+
+def test_first_roster_lacks_a_learner_that_is_forgotten_with_it() -> None:
+    assert roster_after(cluster("abc", "d", d=LEAVING)._replace(roster=None)).sizes == THREE.roster.sizes
+
+
+def test_roster_lists_the_members_without_a_disk() -> None:
+    assert roster_after(cluster("abc", c=MEMORY)._replace(roster=THREE.roster)).traits == (
+        Traits(id_of("c"), "", False),
+    )
 
 
 def test_roster_tells_a_new_leader_the_place_of_a_silent_voter() -> None:

@@ -100,7 +100,7 @@ def _move(situation: Situation) -> Decision | None:
 
 def _step_aside(situation: Situation) -> Decision | None:
     """Pass the leadership on if this leader stops, and only its own ``size`` keeps the number of voters up."""
-    heir = _heir(situation, _staying(situation))
+    heir = _heir(_staying(situation))
     if heir is None or situation._replace(leader=heir.id).size == situation.size:
         return None
     return Decision(f"{heir.name} takes the leadership from a node that was stopped", transfer_to=heir.id)
@@ -169,7 +169,7 @@ def _spread_votes(situation: Situation) -> Decision | None:
 def _drop_vote(situation: Situation) -> Decision | None:
     """Demote a voter that makes the majority larger without letting the cluster survive more failures."""
     plan = _plan(situation, [])
-    if not plan.surplus or len(situation.voters) <= situation.size or is_vote_due(situation):
+    if not plan.surplus or is_vote_due(situation):
         return None
     is_safer = _flaws(situation, plan.voters).risks < _flaws(situation, situation.voters).risks
     if situation.unchanged_seconds < EVEN_SECONDS and not is_safer:
@@ -291,9 +291,9 @@ def _can_vote_now(learner: Member, outgoing: set[int]) -> bool:
     return learner.is_caught_up and learner.cut_from <= outgoing
 
 
-def _heir(situation: Situation, voters: Sequence[Member]) -> Member | None:
-    """Return the one of these voters that should lead instead of this leader, or None."""
-    heirs = [voter for voter in voters if voter.is_voter and voter.is_working and voter.id != situation.leader]
+def _heir(voters: Sequence[Member]) -> Member | None:
+    """Return the one of these voters that should lead next, or None."""
+    heirs = [voter for voter in voters if voter.is_voter and voter.is_working]
     return min(heirs, key=lambda voter: len(voter.cut_from), default=None)
 
 
@@ -346,7 +346,7 @@ def _voters_after(situation: Situation, old: Member | None, new: Member | None) 
 
 def _pass_vote(situation: Situation, plan: _Plan, old: Member, new: Member | None, why: str) -> Decision | None:
     """Return the next step in taking the vote of ``old``, and giving it to ``new`` if there is one."""
-    if old.id == situation.leader and (heir := _heir(situation, plan.voters)):
+    if old.id == situation.leader and (heir := _heir(plan.voters)):
         return Decision(f"{heir.name} takes the leadership, because {old.name} {why}", transfer_to=heir.id)
     if new is None:
         return _change_votes(situation, f"{old.name} loses its vote, because it {why}", old=old)
