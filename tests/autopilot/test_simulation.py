@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -11,6 +12,7 @@ import pytest
 from autopilot.simulator import faults, losses, routines, split_brains, stories
 from autopilot.simulator.clock import Script
 from autopilot.simulator.laws import Violation, require
+from autopilot.simulator.process import Process
 from autopilot.simulator.world import World
 from quorate.cli.data import survival
 from quorate.node.autopilot import bootstrap, duplicates, governor, health, pilot, policy, recovery
@@ -50,6 +52,17 @@ def alone(episode: stories.Episode, nodes: int) -> Story:
     return story
 
 
+def join_from_other_zones(world: World, seed: int) -> Script:
+    """One zone has all five votes when nodes come from two others."""
+    for zones in "xxxxx", "yyzz":
+        for zone in zones:
+            machine = world.add()
+            machine.settings = replace(machine.settings, zone=zone)
+            world.start(machine)
+        yield from stories.settle(world)
+    yield from losses.try_loss(world)
+
+
 def laid_out(episode: stories.Episode, nodes: int, *, hosts: int = 0, zones: int = 0, memory: int = 0) -> Story:
     """Three nodes with disks found the cluster, and the last ``memory`` of the others have none."""
 
@@ -75,6 +88,11 @@ def stop_beside_silent_voters(world: World) -> Script:
     yield from world.stop(third)
     yield 2.0
     require(world.leader, "running majority", "the cluster has no leader")
+
+
+def stop_one_for_good(world: World) -> Script:
+    yield from world.stop(world.machines[0])
+    world.discard(world.machines[0])
 
 
 def stop_most_voters(world: World) -> Script:
@@ -111,10 +129,11 @@ GATE: dict[str, tuple[Story, int]] = {
     "removal": (alone(faults.remove_member, 4), 3),
     "silent voters": (alone(stop_beside_silent_voters, 5), 3),
     "lost majority": (alone(lose_majority, 5), 10),
-    "zones": (laid_out(losses.try_loss, 7, zones=3), 3),
+    "four nodes": (alone(stop_one_for_good, 5), 1),
+    "zones": (join_from_other_zones, 2),
     "hosts": (laid_out(losses.try_loss, 7, hosts=3), 3),
     "one host": (laid_out(losses.try_loss, 3, hosts=1), 8),
-    "memory": (laid_out(losses.lose_memory, 6, memory=3), 6),
+    "memory": (laid_out(losses.lose_memory, 6, memory=3), 3),
     "autoscaling": (alone(routines.replace_all, 3), 2),
     "larger size": (alone(routines.visit_with_larger_size, 3), 4),
     "recycling": (alone(routines.recycle_often, 5), 2),
@@ -141,8 +160,7 @@ def test_laws_hold(name: str) -> None:
 def test_fourth_voter_keeps_its_vote_while_a_fifth_node_catches_up() -> None:
     def episode(world: World) -> Script:
         history = world.history
-        yield from world.stop(world.machines[0])
-        world.discard(world.machines[0])
+        yield from stop_one_for_good(world)
         yield policy.EVEN_SECONDS - 1
         world.network.laggards.append(fifth := world.add())
         world.start(fifth)
@@ -151,6 +169,21 @@ def test_fourth_voter_keeps_its_vote_while_a_fifth_node_catches_up() -> None:
         world.network.laggards.clear()
 
     play(alone(episode, 5), 1)
+
+
+def test_63_newcomers_are_ready_soon_and_ask_few_questions(monkeypatch: pytest.MonkeyPatch) -> None:
+    def story(world: World, seed: int) -> Script:
+        world.sizes = (1,)
+        yield from stories.found(world, 1)
+        yield from stories.settle(world)
+        for machine in (machines := [world.add() for _ in range(63)]):
+            world.start(machine)
+        yield from routines.await_ready(world, machines, 10.0)
+
+    questions, ask = [], Process.ask
+    monkeypatch.setattr(Process, "ask", lambda *arguments: (questions.append(arguments), ask(*arguments)))
+    assert play(story, 1).laws.counts["decisions"] < 32
+    assert len(questions) < 64 * 63, "they have cost more than if each had asked all others once"
 
 
 def test_laws_hold_if_no_time_is_skipped() -> None:
@@ -259,15 +292,15 @@ BUGS = {
         "silent voters",
         "running majority",
     ),
-    "trusts a flapping node": (policy, "decide", partial(assume, is_steady=True), "slow flapping", "flapping"),
+    "trusts a flapping node": (health.History, "is_steady", lambda *_: True, "slow flapping", "flapping"),
     "replaces at once": (policy, "decide", replace_at_once, "brief flapping", "flapping"),
     "shrinks below size": (policy, "_take_vote", shrink_below_size, "rollout", "size"),
     "hands no vote on": (policy, "_take_vote", never, "scale in", "scaling in"),
     "reads no cards first": (governor.Governor, "_has_tried", lambda *_: True, "most voters stop", "scaling in"),
-    "stays even": (policy, "_drop_vote", never, "whole stories", "settling"),
+    "stays even": (policy, "_drop_vote", never, "four nodes", "settling"),
     "is ready before its vote": (policy, "is_vote_due", never, "rollout of five", "readiness"),
     "ignores zones": (policy, "decide", partial(ignore_card, "zone", ""), "zones", "settling"),
-    "moves no vote": (policy, "_spread_votes", never, "whole stories", "settling"),
+    "moves no vote": (policy, "_spread_votes", never, "zones", "settling"),
     "ignores disks": (policy, "decide", partial(ignore_card, "is_durable", True), "memory", "(settling|disks)"),
     "lets a disk go first": (policy, "_plan", remove_disk_first, "memory", "disks"),
     "is ready beside a dead voter": (policy, "may_be_ready", lambda _, it: it.members, "autoscaling", "replacement"),

@@ -153,7 +153,12 @@ def lose_memory(world: World) -> Script:
     if 2 * (len(disks) - 1) <= max(world.sizes) or len(disks) == len(voters):
         return
     world.clock.spawn(world.stop(disks[0]))
-    yield world.random.uniform(0, world.random.choice((0.05, 0.5, 5)))
+    if world.random.random() < 0.3:
+        yield world.random.uniform(0, world.random.choice((0.05, 0.5, 5)))
+    else:  # the worst moment
+        for _ in range(1000):
+            if disks[0].id in history.configuration.incoming:
+                yield world.network.latency
     for machine in world.machines:
         if not machine.settings.is_durable:
             world.discard(machine)

@@ -105,6 +105,7 @@ def lose_volume(world: World) -> Script:
 def flap_briefly(world: World) -> Script:
     """Absences that are shorter than ``replace_after`` move no vote, if the node is there for most of the time."""
     history, (machine, *_) = world.history, members_alone(world)
+    yield world.replace_after  # so that no earlier trouble counts any more
     before = history.vote_changes
     for _ in range(3):
         absence = world.random.uniform(0.5, min(world.replace_after - 1.5, 20))
@@ -115,9 +116,11 @@ def flap_briefly(world: World) -> Script:
 
 def flap_slowly(world: World) -> Script:
     """A node that keeps returning for only three seconds soon gets no vote any more."""
-    history, (machine, *_) = world.history, members_alone(world)
+    history, members = world.history, members_alone(world)
     if world.replace_after > 10:
         return
+    # A new leader would not know of the first absences.
+    machine = min(members, key=lambda member: world.leader is not None and member.id == world.leader.id)
     for absence in range(4):
         yield from faults.cut_off(world, [machine], 2 * world.replace_after + 2)
         had_vote = machine.id in history.configuration.incoming

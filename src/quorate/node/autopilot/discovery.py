@@ -151,6 +151,16 @@ class Discovery:
             self._asking[address] = now, self.knock.serial
             self._host.ask(address, self.knock)
 
+    @property
+    def is_crowded(self) -> bool:
+        """Whether there are so many peers that each must not ask all others."""
+        return len(self.peers) > 2 * CROWD
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether as many questions are in flight as a node in a crowd should have."""
+        return len(self._asking) >= CROWD
+
     def ask_leader(self, addresses: Iterable[str], members: int, now: float) -> None:
         """Read the leader's card while this node waits for it. The more nodes may do that, the less often each does."""
         self.ask(addresses, now, min(self.pace(now) * max(members / CROWD, len(self.peers) / CROWD, 1.0), 1.0))

@@ -242,7 +242,7 @@ class Pilot:
         age_max = CALM_SECONDS if leaders else discovery.pace(now)
         discovery.resolve(now, age_max)
         # A crowd must not fall upon each other because a busy leader has missed one question.
-        if len(self._all_addresses(view)) <= 4 * CROWD or not any(card.leader for card in cards):
+        if not discovery.is_crowded or not any(card.leader for card in cards):
             discovery.ask(self._all_addresses(view), now, age_max)
         # The recorded address of a leader that has just moved is still the old one.
         leader_addresses = [card.address for card in leaders] + [card.leader_address for card in cards]
@@ -407,6 +407,10 @@ class Pilot:
     def _answer_knocks(self, now: float) -> None:
         knocks, self._knocks = self._knocks, {}
         for address, knock in knocks.items():
+            # In a crowd, only the leader needs the card of each newcomer at once.
+            is_optional = self.discovery.is_crowded and self._governor is None and not knock.has_data
+            if is_optional and (self.record.cluster or self.discovery.is_busy):
+                continue
             card = self.discovery.card_at(address)
             if card is None or card.run != knock.run or card.serial < knock.serial:
                 self.discovery.ask([address], now, 0.0 if card else EAGER_SECONDS)
@@ -429,6 +433,11 @@ class Pilot:
                 self._occupants[address] = card.id, card.address
         self._occupants = {at: who for at, who in self._occupants.items() if who in members and at in discovery.peers}
         vacant = set(self._all_addresses(view)) - self._occupants.keys() - {address for _, address in members} - {""}
+        # A crowd of newcomers leaves this to the members that are ready, or each would call all the others.
+        if self.phase is Phase.JOINING and discovery.is_crowded:
+            leaders = [card for _, card in discovery.cards() if card.cluster == own.cluster and card.leader]
+            if leaders and own.leader != own.id:
+                return LOOK_SECONDS
         discovery.look(vacant, now)
         return LOOK_SECONDS if vacant else math.inf
 
