@@ -8,13 +8,13 @@ from __future__ import annotations
 import os
 import struct
 import tempfile
-import time
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from quorate.cli.data.pace import Pace
 from quorate.client._client import NativeClient
 from quorate.client.outcomes import member_error
 from quorate.client.urls import Target
@@ -45,9 +45,6 @@ Progress: TypeAlias = Callable[[int, int], object]
 """Called with the bytes received and the estimated total."""
 
 LABEL: Final = "quorate snapshot save"
-WORK_SECONDS: Final = 0.01
-PAUSE_SECONDS: Final = 0.01
-"""A backup pauses half of the time, which leaves the node and the network to other clients."""
 HEADER: Final = struct.Struct("<13xQQ")
 """Index and term at the start of the content (store/snapshot.pxi)."""
 KEY_OVERHEAD_BYTES: Final = 15
@@ -132,19 +129,21 @@ def _chunks(node: NativeClient, revision: int, timeout: float, progress: Progres
     store = decode_status(node.ask(Kind.STATUS, b"", timeout).wait()[1] or b"").get("store", {})
     estimate = store.get("bytes", 0) - KEY_OVERHEAD_BYTES * store.get("keys", 0)
     offset = 0
-    resumed_at = time.monotonic()
-    while chunk := _chunk(node, offset, revision, timeout):
+    pace = Pace()
+    while True:
+        applied, chunk = _chunk(node, offset, revision, timeout)
+        if not chunk:
+            return
         yield chunk
         offset += len(chunk)
         progress(offset, max(offset, estimate))
-        if time.monotonic() - resumed_at >= WORK_SECONDS:
-            time.sleep(PAUSE_SECONDS)
-            resumed_at = time.monotonic()
+        pace.wait(len(chunk), applied)
 
 
-def _chunk(node: NativeClient, offset: int, revision: int, timeout: float) -> bytes:
+def _chunk(node: NativeClient, offset: int, revision: int, timeout: float) -> tuple[int, bytes | None]:
+    """Return the index that the node has applied by now, and the piece at an offset."""
     try:
-        return node.ask(Kind.QUERY, backup_query(offset, min_revision=revision), timeout).wait()[1] or b""
+        return node.ask(Kind.QUERY, backup_query(offset, min_revision=revision), timeout).wait()
     except InvalidArgument:
         raise Unsupported("it runs an older version; upgrade it, or stop it and save its directory") from None
     except Overloaded:

@@ -17,6 +17,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
+from quorate.cli.data.pace import Pace
 from quorate.client._client import NativeClient
 from quorate.client.outcomes import member_error
 from quorate.engine._engine import Secret
@@ -28,6 +29,8 @@ __all__ = ["verify"]
 Result: TypeAlias = Literal["same", "different", "alone", "behind", "ahead", "busy", "too_old", "no_answer"]
 
 POLL_SECONDS: Final = 0.01
+STEP_BYTES: Final = 256 << 10
+"""What a node hashes for one request."""
 ATTEMPT_SECONDS: Final = 0.5
 """If no member reaches the index in this time, the next attempt chooses a lower one."""
 
@@ -70,6 +73,7 @@ class _Member:
     def finish(self, index: int) -> None:
         """Wait until the member has reached the index, and has hashed its store."""
         deadline = time.monotonic() + self.timeout
+        pace = Pace()
         while self.result is None and self.state is not DigestState.COMPLETE:
             if self.state is DigestState.MISSED:
                 return
@@ -79,6 +83,7 @@ class _Member:
                     return
                 time.sleep(POLL_SECONDS)
             self.poll(index)
+            pace.wait(STEP_BYTES, self.applied)
 
 
 def verify(statuses: list[dict[str, Any]], secret: Secret | None, timeout: float) -> dict[str, Any]:
