@@ -42,6 +42,7 @@ SUBJECTS = {
         "core": ("micro.core:main", "the ring, the log, a local read and a lock, next to uhashring and plain Python"),
         "gil": ("embedding.gil:main", "puts while Python code runs in the leader's process or holds the GIL"),
         "caller": ("embedding.caller:main", "what locks, conditional writes and local reads cost their caller"),
+        "tails": ("tails.day:main", "p99 through snapshots, backups and slow nodes, next to etcd and ZooKeeper"),
         "host-loop": ("embedding.host_loop:main", "the delay that a node adds to its process's event loop"),
     },
     "Operations": {

@@ -1,0 +1,172 @@
+"""The latency of a service through the day of its cluster: `python -m bench tails`.
+
+Three members have a million keys of 100 bytes. A service begins a put every 2 ms, a local read every 10 ms and a lock
+every 20 ms, and times each from the moment it was due. Meanwhile the scenes of `scenes.py` happen one after the other.
+"loop" is how late the service's event loop ran, which an embedded node shares its process with. A bare loop of syncs
+shows what the disk alone does. Prints Markdown, or JSON with --json.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from common.output import machine, pyplot, save_plot, table
+from common.processes import MAIN, child, receive, send
+from tails import service
+from tails.scenes import ERASING, EXCUSED_SECONDS, SCENES, Stage, slow_leader
+from tails.systems import GROUP, SYSTEMS, System
+
+QUANTILES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999, "max": 1.0}
+COLUMNS = [*(("put", name) for name in QUANTILES), ("lock", "p99"), ("read", "p99"), ("loop", "p99"), ("loop", "max")]
+
+
+def quantiles(seconds: Sequence[float]) -> dict[str, float]:
+    """Return milliseconds."""
+    ordered = sorted(seconds)
+    return {name: 1000 * ordered[min(int(share * len(ordered)), len(ordered) - 1)] for name, share in QUANTILES.items()}
+
+
+def bare_syncs(folder: str, seconds: float) -> dict[str, float]:
+    """Write and sync a record with each tick, into a file whose blocks exist, as a log does."""
+    count, times = max(1, int(seconds / service.TICK)), []
+    with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+        file.write(bytes(count * len(service.VALUE)))
+        os.fsync(file.fileno())
+        began = time.perf_counter()
+        for number in range(count):
+            time.sleep(max(0.0, began + number * service.TICK - time.perf_counter()))
+            started = time.perf_counter()
+            os.pwrite(file.fileno(), os.urandom(len(service.VALUE)), number * len(service.VALUE))
+            getattr(os, "fdatasync", os.fsync)(file.fileno())
+            times.append(time.perf_counter() - started)
+    return quantiles(times)
+
+
+def summarize(samples: service.Samples, excused: float) -> dict[str, Any]:
+    by_second = defaultdict(list)
+    for due, took in samples["put"]:
+        by_second[int(due)].append(took)
+    return {
+        **{name: quantiles([took for due, took in own if due >= excused]) for name, own in samples.items()},
+        "put_p99_by_second": [quantiles(by_second[second])["p99"] for second in sorted(by_second)],
+        "seconds": samples["loop"][-1][0],
+    }
+
+
+def live_a_day(kind: type[System], options: argparse.Namespace) -> dict[str, Any]:
+    """Return the summary of each scene."""
+    with tempfile.TemporaryDirectory(prefix="bench-tails-", dir=options.dir) as folder, ExitStack() as stack:
+        system = kind(stack, Path(folder).resolve())
+        for member in system.served:
+            system.start(member)
+        process = stack.enter_context(child([MAIN, "tails", "--service", json.dumps(system.service_settings())]))
+        receive(process)
+        samples: service.Samples = {}
+
+        @contextmanager
+        def measured() -> Iterator[None]:
+            send(process, "begin")
+            yield
+            send(process, "end")
+            samples.update(receive(process))
+
+        stage = Stage(system, max(1, options.keys // GROUP), options.seconds, measured)
+        results, is_filled = {}, False
+        for name in options.scenes:
+            print(f"{kind.title}: {name}", file=sys.stderr)
+            system.arrange(needs_served_leader=False)
+            if not is_filled:
+                for group in range(stage.groups):
+                    system.fill(group)
+                system.leader()
+                with measured():  # warms the service up, and lets the snapshots after the filling end
+                    time.sleep(min(options.seconds, 10.0))
+            SCENES[name](stage)
+            is_filled = SCENES[name] not in ERASING
+            results[name] = summarize(samples, EXCUSED_SECONDS if SCENES[name] is slow_leader else 0.0)
+        return results
+
+
+def render(result: dict[str, Any]) -> str:
+    syncs = ", ".join(f"{name} {value:.2f}" for name, value in result["bare_syncs"].items())
+    parts = [result["machine"], f"{result['keys']:,} keys; times in ms. A bare loop of syncs: {syncs}"]
+    for title, scenes in result["systems"].items():
+        rows = [
+            [str(SCENES[name].__doc__), f"{scene['seconds']:.0f}"]
+            + [f"{scene[operation][quantile]:,.1f}" for operation, quantile in COLUMNS]
+            for name, scene in scenes.items()
+        ]
+        parts.append(table([title, "seconds", *(" ".join(column) for column in COLUMNS)], rows))
+    return "\n\n".join(parts)
+
+
+def plot(result: dict[str, Any], file: Path) -> None:
+    """Draw the p99 of the puts of each second. Each scene gets the same width."""
+    if (plt := pyplot(9)) is None:
+        return
+    figure, axes = plt.subplots(figsize=(9, 3.5))
+    names: list[str] = []
+    for title, scenes in result["systems"].items():
+        names = list(scenes)
+        lines = [scene["put_p99_by_second"] for scene in scenes.values()]
+        places = [
+            number + (second + 0.5) / len(line) for number, line in enumerate(lines) for second in range(len(line))
+        ]
+        axes.plot(places, [value for line in lines for value in line], label=title, linewidth=1)
+    axes.set(yscale="log", ylabel="p99 of the puts of one second, ms", xlim=(0, len(names)))
+    axes.set_xticks([number + 0.5 for number in range(len(names))], names)
+    for number in range(1, len(names)):
+        axes.axvline(number, color="0.85", linewidth=0.5)
+    axes.legend()
+    save_plot(figure, file)
+
+
+def names_of(known: Collection[str]) -> Callable[[str], list[str]]:
+    def parse(text: str) -> list[str]:
+        names = text.lower().replace(",", " ").split()
+        if not names or set(names) - set(known):
+            raise argparse.ArgumentTypeError(f"invalid list {text!r}: expected some of {','.join(known)}")
+        return names
+
+    return parse
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--keys", type=int, default=1_000_000, help=f"rounded down to a multiple of {GROUP:,}")
+    parser.add_argument("--seconds", type=float, default=20.0, help="of each scene; `writes` takes twice as long")
+    parser.add_argument("--scenes", type=names_of(SCENES), default=list(SCENES), help=",".join(SCENES))
+    parser.add_argument("--systems", type=names_of(SYSTEMS), default=list(SYSTEMS), help=",".join(SYSTEMS))
+    parser.add_argument("--dir", default=".", help="where the members write (default: a new folder here)")
+    parser.add_argument("--plot", type=Path, help="write the day to this SVG file")
+    parser.add_argument("--json", action="store_true")
+    parser.add_argument("--service", type=json.loads, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.service:
+        return service.run(options.service)
+    if not options.seconds >= 0.5:
+        parser.error(f"invalid --seconds {options.seconds}: expected at least 0.5")
+    result: dict[str, Any] = {
+        "machine": machine(options.dir),
+        "keys": max(1, options.keys // GROUP) * GROUP,
+        "bare_syncs": bare_syncs(options.dir, options.seconds),
+        "systems": {},
+    }
+    for kind in map(SYSTEMS.__getitem__, options.systems):
+        if missing := kind.peer and kind.peer.missing():
+            print(f"skipping {kind.title}: {'; '.join(missing)}", file=sys.stderr)
+        else:
+            result["systems"][kind.title] = live_a_day(kind, options)
+    if options.plot:
+        plot(result, options.plot)
+    return print(json.dumps(result) if options.json else render(result))
