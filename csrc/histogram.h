@@ -1,8 +1,8 @@
-/* Histogram of durations, for quantiles with an error of at most 7 %. It takes one KiB and allocates nothing.
+/* Histogram of durations, for quantiles with an error of at most 7 %. It takes 1.2 KiB and allocates nothing.
  *
  * Old values fade: when HISTOGRAM_WINDOW values have been counted, all counts are halved, so that the quantiles
- * describe the last few thousand values. `total` and `sum` never shrink. Buckets are eighths of an octave, and small
- * values are exact. Depends on base.h only, and reads no clock. */
+ * describe the last few thousand values. `total`, `sum` and `octaves` never shrink. Buckets are eighths of an octave,
+ * and small values are exact. Depends on base.h only, and reads no clock. */
 #ifndef QUORATE_HISTOGRAM_H
 #define QUORATE_HISTOGRAM_H
 
@@ -14,6 +14,7 @@ typedef struct {
     uint64_t total, sum, most; /* count, sum and maximum of all values ever added */
     uint32_t counted;          /* sum of `counts`, at most HISTOGRAM_WINDOW */
     uint32_t counts[HISTOGRAM_BUCKETS];
+    uint64_t octaves[HISTOGRAM_BUCKETS / 8]; /* all values ever added, for each eight buckets */
 } histogram;
 
 /* Return the bucket of a value. */
@@ -42,7 +43,15 @@ static inline void histogram_add(histogram *times, uint64_t value) {
         for (uint32_t i = 0; i < HISTOGRAM_BUCKETS; i++) times->counted += times->counts[i] /= 2u;
     }
     times->counts[histogram_bucket(value)] += 1u;
+    times->octaves[histogram_bucket(value) / 8u] += 1u;
     times->counted += 1u;
+}
+
+/* Return how many of all values ever added were below 2 to the `power`, which is from 3 to 31. */
+static inline uint64_t histogram_below(const histogram *times, uint32_t power) {
+    uint64_t count = 0;
+    for (uint32_t i = 0; i + 2u < power; i++) count += times->octaves[i];
+    return count;
 }
 
 /* Return the value that `thousandths` of the recent values do not exceed; 0 if there are none. */

@@ -40,5 +40,8 @@ int main(void) {
     }
     CHECK(histogram_quantile(&times, 1000) == 3u); /* of 1,000 times halved ten times nothing is left */
     CHECK(times.most == 10000u && times.sum == 5005000u + 30u * HISTOGRAM_WINDOW);
+    CHECK(histogram_below(&times, 3) == 10u * HISTOGRAM_WINDOW && histogram_below(&times, 14) == times.total);
+    histogram_add(&times, 127), histogram_add(&times, 128);
+    CHECK(histogram_below(&times, 7) == 10u * HISTOGRAM_WINDOW + 12u + 1u); /* 10 to 120, and 127 */
     return 0;
 }

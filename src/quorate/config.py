@@ -58,6 +58,8 @@ class RaftConfig:
     hint_delay_max_ms: int = 10
     """Longest random delay before followers react to the leader's closed connection."""
     max_pending_reads: int = 65_536
+    move_slow_leader: bool = True
+    """A leader whose process, disk or link stays much slower than those of another voter hands over to that voter."""
 
     def __post_init__(self) -> None:
         for field in fields(self):

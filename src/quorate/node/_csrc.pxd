@@ -4,7 +4,18 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t, uint8_t
 
 from quorate.engine._csrc cimport Identity
 from quorate._csrc cimport sink
-from quorate.store._csrc cimport command, view
+from quorate.storage._csrc cimport histogram
+from quorate.store._csrc cimport command, item, tree_node, view
+
+cdef extern from "<time.h>" nogil:
+    enum:
+        CLOCK_THREAD_CPUTIME_ID
+
+cdef extern from "histogram.h" nogil:
+    uint64_t histogram_below(const histogram *times, uint32_t power)
+
+cdef extern from "tree_slice.h" nogil:
+    const item *tree_slice_end(const tree_node *root, const void *key, uint32_t length)
 
 
 cdef extern from "request.h" nogil:

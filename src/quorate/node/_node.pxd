@@ -18,7 +18,9 @@ from libcpp.vector cimport vector
 
 from quorate.engine._engine cimport *
 from quorate.raft._types cimport Change, Core, EntryRef, Event, HardState, Message
+from quorate.storage._csrc cimport histogram
 from quorate.storage._storage cimport FaultTable, Reader as FileReader, Wal, Writer as FileWriter
+from quorate.store._csrc cimport forest_hold, view
 from quorate.store._store cimport Checkpoint, Deadlines, KeyTimers, SnapshotReader, SnapshotWriter, StoreState
 
 cdef extern from *:
@@ -417,6 +419,57 @@ cdef cppclass Queries:
     uint64_t received                        # requests of all kinds but proposals and barriers
     uint64_t refused
 
+# counts.pxi: counts of large ranges
+
+cdef cppclass Counts:
+    deque[Request *] requests     # one reference each; the rest describes the first one
+    forest_hold *hold             # owned; NULL: it has not begun
+    view start                    # of what is not counted yet; the bytes are in the request or in the held version
+    view end
+    uint64_t total
+
+# latency.pxi: how long things take
+
+cdef cppclass Latency:
+    deque[pair[uint64_t, uint64_t]] appends  # of this leader, not committed yet: the last index, and the time
+    uint64_t last_index           # of the log after the last step
+    uint64_t probe_at
+    uint64_t work                 # entries and queries until the last probe
+    # Changed under the lock of the loop.
+    histogram commits
+    histogram lateness
+
+# speeds.pxi: how fast the voters are
+
+cdef struct Times:
+    uint64_t count
+    uint64_t sum
+
+# Totals since the node started.
+cdef struct SpeedTotals:
+    uint64_t at
+    Times commits
+    Times syncs
+    Times lateness
+    uint64_t bytes_sent
+    uint64_t commit_index
+
+cdef cppclass Speeds:
+    cbool is_enabled              # RaftConfig.move_slow_leader
+    uint64_t asking_until
+    SpeedTotals probed            # at the last probe
+    SpeedTotals round             # at the beginning of this round
+    uint64_t round_end            # 0: there is no round
+    uint64_t busy_before          # processor time of the thread at the beginning of this round
+    ordered_map[uint64_t, uint64_t] trips  # the shortest round trip to each voter in this round
+    ordered_map[uint64_t, string] reports  # the newest of each voter in this round
+    string report                 # of this node's last round; empty: there is none
+    # Shared, under the lock of the loop.
+    deque[string] rounds          # for Python
+    uint8_t moves                 # in a row, including this node's last one; 0: it has made none
+    uint64_t moved_at
+    uint64_t[3] hand_overs        # by cause
+
 # session_expiry.pxi: renewals, and which sessions are too late
 
 # A request to renew sessions, from this node or forwarded by a member.
@@ -811,6 +864,9 @@ cdef cppclass Loop:
     Requests requests             # proposals.pxi, apply.pxi, answers.pxi
     Applied applied               # apply.pxi
     Queries queries               # queries.pxi, waiters.pxi, answers.pxi
+    Counts counts                 # counts.pxi
+    Latency latency               # latency.pxi
+    Speeds speeds                 # speeds.pxi
     SessionExpiry expiry          # session_expiry.pxi
     KeyAges key_ages              # key_ages.pxi
     KeyExpiry key_expiry          # key_expiry.pxi

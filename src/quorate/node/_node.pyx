@@ -98,7 +98,7 @@ from quorate.raft._types cimport (
     Span,
     Update,
 )
-from quorate.storage._csrc cimport crc32c, snapshot_head
+from quorate.storage._csrc cimport crc32c, histogram_add, histogram_quantile, snapshot_head
 from quorate.storage._storage cimport (
     Completion,
     Faults,
@@ -168,14 +168,20 @@ from quorate.store._csrc cimport (
     command_ttl_version,
     forest_bytes,
     forest_count,
+    forest_drop,
     forest_free_holds,
     forest_get,
+    forest_held,
+    forest_keep,
     forest_pin,
     forest_reclaim,
     forest_unpin,
+    item,
     item_cost,
     item_key,
     tree_compare,
+    tree_count,
+    tree_node,
     tree_version,
     view,
 )
@@ -219,7 +225,6 @@ from quorate.store._store cimport (
     key_timers_update,
     put_row,
     read_acquisition,
-    read_count,
     read_expiries,
     read_key,
     read_permit,
@@ -244,6 +249,7 @@ from quorate.store._store cimport (
     write_largest_clients,
 )
 
+from quorate.engine.messages import decode_status
 from quorate.errors import (
     InvalidArgument,
     InvariantBroken,
@@ -279,6 +285,7 @@ include "native/base/loop_state.pxi"             # ids, failures, and events for
 include "native/base/answers.pxi"                # outcomes and results of requests
 include "native/base/bulletin.pxi"               # what the node's Python code tells others, and what they tell it
 include "native/base/disk.pxi"                   # writes that wait for the log
+include "native/base/latency.pxi"                # histograms of commits, syncs, and the lateness of the loop
 include "native/base/processes.pxi"              # sessions end when their process exits
 
 include "native/transport/resolver.pxi"          # finding the address of a member
@@ -309,6 +316,7 @@ include "native/clients/withdrawal.pxi"          # what a node still does after 
 include "native/members/members.pxi"             # the members, according to the configuration in the log
 include "native/members/store_version.pxi"       # upgrades of the replicated store
 include "native/members/member_changes.pxi"      # membership changes and leadership transfers
+include "native/members/speeds.pxi"              # how fast the voters are, while the leader is slow
 
 include "native/ttl/key_ages.pxi"                # how a time to live goes on over elections and restarts
 include "native/ttl/key_expiry.pxi"              # the end of keys whose time to live has passed
@@ -316,6 +324,7 @@ include "native/ttl/first_use.pxi"               # the first write with a time t
 
 include "native/requests/member_requests.pxi"    # how requests about members reach the leader
 include "native/requests/waiters.pxi"            # requests that wait until the store changes
+include "native/requests/counts.pxi"             # counts of large ranges, spread over turns
 include "native/requests/queries.pxi"            # reads, watches and status, answered from the store
 include "native/requests/proposals.pxi"          # from requests to log entries
 include "native/requests/apply.pxi"              # from committed entries to the store, and to answers

@@ -28,6 +28,7 @@ cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
         return raise_broken_invariant(loop)
     loop.raft.steps += 1
     loop.raft.deadline = update.deadline_us
+    time_commits(loop, event.now_us)
     # 1. Write first, so that the disk works while messages travel (dissertation §10.2.1).
     if update.ticket:
         write_update(loop, &update)
@@ -190,6 +191,8 @@ cdef int receive_frame(Loop *loop, uint32_t slot) except -1 nogil:
         return 1
     if kind == KIND_RENEW or kind == KIND_RENEWED:
         return receive_renewal_frame(loop, peer, kind, loop.peers.frame_payload, loop.peers.frame_length) == 0
+    if receive_speed_frame(loop, peer, kind, loop.peers.frame_payload, loop.peers.frame_length):
+        return 1
     return receive_member_frame(loop, peer, kind, loop.peers.frame_payload, loop.peers.frame_length)
 
 
@@ -244,11 +247,11 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     cdef bint busy
     due = min(min(due, requests_deadline(loop)), min(queries_deadline(loop), expiry_deadline(loop)))
     due = min(min(due, clients_deadline(loop)), min(members_deadline(loop), client_sessions_deadline(loop.client_sessions)))
-    due = min(due, min(key_ages_deadline(loop), key_expiry_deadline(loop)))
+    due = min(due, key_ages_deadline(loop), key_expiry_deadline(loop), loop.latency.probe_at)
     due = max(due, clock_microseconds())
     # With too many unanswered requests, the loop leaves its queues and sessions alone. When they are full, they refuse more.
     busy = snapshots_busy(loop) or clients_busy(loop) or queries_busy(loop) or not mailbox_sleeps(loop.requests.urgent)
-    busy = busy or loop.applied.unreported or not loop.raft.own_events.empty()
+    busy = busy or loop.applied.unreported or not loop.raft.own_events.empty() or not loop.counts.requests.empty()
     busy = busy or not loop.peers.unread.empty() or has_lost_peers(&loop.peers)
     busy = busy or (accepts_requests(loop) and (
         has_client_requests(loop) or client_sessions_ready(loop.client_sessions) or not mailbox_sleeps(loop.requests.inbox)
@@ -286,6 +289,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     watch_member_processes(loop)
     continue_clients(loop)
     continue_queries(loop)
+    continue_counts(loop)
     take_requests(loop)
     process_renewals(loop)
     step_own_events(loop)
@@ -302,6 +306,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     key_ages_tick(loop)
     key_expiry_tick(loop)
     members_tick(loop, clock_microseconds())
+    speeds_tick(loop, woke)
     foundings_tick(loop)
     peers_tick(&loop.peers, clock_microseconds())
     report_connections(loop)
@@ -364,6 +369,7 @@ cdef void loop_main(void *context) noexcept nogil:
     # answered by its own thread, which sees that the loop has ended.
     mailbox_close(loop.requests.inbox)
     mailbox_close(loop.requests.urgent)
+    stop_counts(loop)
     stop_requests(loop)
     close_clients(loop)
     flush_commit_index(loop)

@@ -174,6 +174,7 @@ cdef class NodeRun:
         loop.disk.wal = self.log.wal
         loop.store = self.replica.store
         loop.applied.index = self.replica.store.applied_index
+        loop.speeds.is_enabled = self.raft.config.move_slow_leader
         open_snapshots(loop, storage, config, seed)
         loop.snapshots.growth_max = log_growth_max
         # Late answers to requests of an earlier run must not match those of this one.
@@ -308,6 +309,21 @@ cdef class NodeRun:
         """Return the messages that readers of the bulletin have left since the last call."""
         self.check_process()
         return take_bulletin_messages(self.loop)
+
+    def take_rounds(self):
+        """Return what this leader has measured of the voters since the last call, for ``cluster/hand_over.py``."""
+        self.check_process()
+        return take_rounds(self.loop)
+
+    def note_move(self, uint8_t moves):
+        """Let later leaders know that this one hands over now, and that this makes so many moves in a row."""
+        self.check_process()
+        note_move(self.loop, moves)
+
+    def count_hand_over(self, str cause not None):
+        """Count in the status that this node has handed over, because its process, disk or link was slow."""
+        self.check_process()
+        count_hand_over(self.loop, [cause_names[i].decode() for i in range(3)].index(cause))
 
     def progress(self):
         """Return (term of the last entry, its index, applied index, standing, seconds since the last message from a leader)."""
@@ -640,6 +656,7 @@ cdef class NodeRun:
             "memory": {
                 "resident": system_resident_bytes() or None, "log_bytes": stats.log_bytes, "log_entries": stats.log_entries,
             },
+            **latency_status(self.loop),
             "turns": stats.turns,
             "steps": stats.steps,
         }

@@ -66,6 +66,11 @@ FOLLOWER_METRICS: Final = (
     ("lag", "follower_lag_entries", "Entries of the leader's log that the follower is not known to have. Leader only."),
     ("silent", "follower_silent_seconds", "Seconds since the leader last heard from the follower. Leader only."),
 )
+HISTOGRAMS: Final = (
+    ("commit", "commit_seconds", "Time from appending entries until a majority has them on disk. Leader only."),
+    ("sync", "log_sync_seconds", "Durations of fdatasync on the log."),
+    ("loop", "loop_lateness_seconds", "How late the node's loop ran a timer, because it was busy or had no processor."),
+)
 OPEN_CONNECTIONS: Final = ("members", "strangers", "clients")
 """Open connections. The other numbers under ``connections`` count events."""
 
@@ -171,6 +176,29 @@ class _Collector:
             events,
         )
         yield from (clients, client_events)
+        yield from self._latencies()
+
+    def _latencies(self) -> Iterator[Any]:
+        with lazy_import():
+            from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
+
+        for key, name, meaning in HISTOGRAMS:
+            family = HistogramMetricFamily(f"quorate_{name}", meaning, labels=["node"])
+            for status in self.statuses:
+                if times := status.get("latency", {}).get(key):
+                    buckets = [(str(int(bound) / 1e6), count) for bound, count in times["below_us"].items()]
+                    buckets.append(("+Inf", times["count"]))
+                    family.add_metric([str(status.get("name", ""))], buckets, times["sum_us"] / 1e6)
+            yield family
+        hand_overs = CounterMetricFamily(
+            "quorate_slow_leader_moves",
+            "Times that this node handed the leadership over, because its process, disk or link was slow.",
+            labels=["node", "cause"],
+        )
+        for status in self.statuses:
+            for cause, count in status.get("slow_leader", {}).items():
+                hand_overs.add_metric([str(status.get("name", "")), cause], count)
+        yield hand_overs
 
 
 def _add_syncs(syncs: Any, node: str, disk: Mapping[str, Any]) -> None:

@@ -1,6 +1,7 @@
 """Warnings about unexpected callers, clients and members, through ``logging``, at most one of a kind in 10 seconds.
 
-The native loop only counts them (``status()``). A thread compares the counters from time to time.
+The native loop only counts them (``status()``). A thread compares the counters from time to time. It also lets a
+slow leader hand over (``cluster/hand_over.py``).
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from typing import Any, Final
 from quorate._inherited import DaemonThread
 from quorate.engine.queues import get_within
 from quorate.errors import QuorateError
+from quorate.node.cluster.hand_over import HandOver
 from quorate.node.cluster.membership import ASK_SECONDS, OWN_VIEW, REQUEST_MEMBERS, Membership
 from quorate.node.memory import CAPACITY_MIN, describe_shortage, find_budget
 from quorate.node.reports.lost_files import LossReporter
@@ -26,6 +28,7 @@ __all__ = ["WARNINGS", "CounterChanges", "WarningLog"]
 INTERVAL_SECONDS: Final = 10.0
 """Shortest time between two groups of warnings."""
 CHECK_SECONDS: Final = 1.0
+HURRIED_CHECK_SECONDS: Final = 0.2
 
 WARNINGS: Final = {
     # counter in status(): what happened, and what to check
@@ -121,9 +124,10 @@ class WarningLog:
         changes = CounterChanges()
         refused = False
         history_log = HistoryLog(self._name)
+        hand_over = HandOver(self._name)
         while True:
             with contextlib.suppress(queue.Empty):
-                get_within(self._ended, CHECK_SECONDS)
+                get_within(self._ended, HURRIED_CHECK_SECONDS if hand_over.is_pending else CHECK_SECONDS)
                 return
             run = self._run()
             if run is None:
@@ -134,6 +138,7 @@ class WarningLog:
                     logging.getLogger("quorate.node").error("the node failed: %s", run.failed, extra={"fields": fields})
                 return
             try:
+                hand_over.check(run)
                 status = run.status()
                 self._losses.check(run)
                 self._check_memory(status["store"]["bytes"], is_durable=status["disk"]["durable"])

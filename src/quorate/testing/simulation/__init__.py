@@ -13,6 +13,7 @@ Read the files in this order:
   :mod:`~quorate.testing.simulation.faults`: what happens to the cluster, as often as one of the
   :mod:`~quorate.testing.simulation.profiles` says
 - :mod:`~quorate.testing.simulation.cluster`: ``SimCluster``, the face of all this for a test
+- :mod:`~quorate.testing.simulation.slowness`: slow processes, disks and links, and leaders that hand over
 - :mod:`~quorate.testing.simulation.typed_machine`: a class with commands as a state machine
 - :mod:`~quorate.testing.simulation.seeds`: runs of many seeds
 """

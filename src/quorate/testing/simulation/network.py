@@ -29,6 +29,7 @@ class Network:
         "_random",
         "_schedule",
         "counts",
+        "delays_us",
         "duplicate",
         "late",
         "late_us",
@@ -40,6 +41,8 @@ class Network:
         self._schedule = schedule
         self._deliver = deliver
         self._blocked: set[tuple[int, int]] = set()
+        self.delays_us: dict[int, int] = {}
+        """What the link of a node adds to each message from it or to it."""
         self.counts = {"sent": 0, "lost": 0, "cut": 0, "doubled": 0, "late": 0}
         self.set(latency_us=(300, 3_000))
 
@@ -68,6 +71,8 @@ class Network:
             return False
         draw = self._random
         delay = self._latency_min + int(draw() * self._latency_span)
+        if self.delays_us:
+            delay += self.delays_us.get(source, 0) + self.delays_us.get(target, 0)
         if self._disturbed:
             fate = draw()
             if fate < self._disturbed:

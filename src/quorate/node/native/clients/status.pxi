@@ -13,10 +13,14 @@ cdef extern from *:
         "yielded", "crowded", "dismissed",
     };
     static const char *const quorate_roles[] = {"follower", "pre_candidate", "candidate", "leader"};
+    static const char *const quorate_histograms[] = {"commit", "sync", "loop"};
+    static const char *const quorate_causes[] = {"process", "disk", "link"};
     """
     const char **counter_names "quorate_counters"
     const char **client_counter_names "quorate_client_counters"
     const char **role_names "quorate_roles"
+    const char **histogram_names "quorate_histograms"
+    const char **cause_names "quorate_causes"
 
 
 cdef int raise_no_memory() except -1 nogil:
@@ -66,6 +70,48 @@ cdef int put_followers(sink *out, Loop *loop) except -1 nogil:
     return count
 
 
+cdef int put_histogram(sink *out, const char *name, const histogram *times) except -1 nogil:
+    cdef char[32] group
+    cdef char[32] bound
+    cdef uint32_t power
+    snprintf(group, sizeof(group), "latency.%s.", name)
+    put_counter(out, group, b"count", times.total)
+    put_counter(out, group, b"sum_us", times.sum)
+    put_counter(out, group, b"max_us", times.most)
+    put_counter(out, group, b"p50_us", min(histogram_quantile(times, 500), times.most))
+    put_counter(out, group, b"p99_us", min(histogram_quantile(times, 990), times.most))
+    for power in range(<uint32_t>BOUND_FIRST, <uint32_t>BOUND_LAST + 1):
+        snprintf(bound, sizeof(bound), "below_us.%u", 1 << power)
+        put_counter(out, group, bound, histogram_below(times, power))
+    return 5 + <int>BOUND_LAST - <int>BOUND_FIRST + 1
+
+
+cdef int put_latency(sink *out, Loop *loop) except -1 nogil:
+    """From any thread: append the histograms, and how often this node has handed over because it was slow."""
+    cdef histogram[3] copies
+    cdef uint64_t[3] hand_overs
+    cdef int count = 0, i
+    copy_histograms(loop, copies)
+    pthread_mutex_lock(&loop.shared.lock)
+    memcpy(hand_overs, loop.speeds.hand_overs, sizeof(hand_overs))
+    pthread_mutex_unlock(&loop.shared.lock)
+    for i in range(3):
+        count += put_histogram(out, histogram_names[i], &copies[i])
+    for i in range(3):
+        put_counter(out, b"slow_leader.", cause_names[i], hand_overs[i])
+    return count + 3
+
+
+cdef dict latency_status(Loop *loop):
+    """From any thread: return what put_latency() appends, as a client would decode it."""
+    cdef sink out = zeroed[sink]()
+    try:
+        count = (<object>put_latency(&out, loop)).to_bytes(2, "little")
+        return decode_status(count + (<char *>out.bytes)[:out.length] + bytes(2))
+    finally:
+        sink_free(&out)
+
+
 cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     """Write the answer to REQUEST_STATUS: numbers, then texts. A dot in a name means that the number belongs to a group."""
     cdef size_t start = out.length
@@ -104,6 +150,7 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     count += put_number(out, b"memory.log_bytes", loop.core.log.payload_bytes)
     count += put_number(out, b"memory.log_entries", loop.core.log.last_index - loop.core.log.snapshot_index)
     count += put_followers(out, loop)
+    count += put_latency(out, loop)
     count += put_number(out, b"history.differs", history.differs)
     count += put_number(out, b"history.differing_id", history.differing_id)
     count += put_number(out, b"history.rollbacks", history.rollbacks)

@@ -40,6 +40,8 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
     if decoded.what == QUERY_DIGEST:
         loop.queries.produced += <uint64_t>DIGEST_PIECES * BACKUP_PIECE_BYTES
         return answer_digest(loop, request, decoded.index)
+    if decoded.what == QUERY_COUNT:
+        return take_count(loop, request, decoded, &loop.queries.produced)
     version = forest_pin(store.trees, &ticket)
     if decoded.what == QUERY_CLIENTS:
         short = write_largest_clients(store, min(decoded.limit, <uint32_t>CLIENTS_PER_ANSWER), out) < 0
@@ -49,10 +51,6 @@ cdef int answer_query(Loop *loop, Request *request, const query *decoded) except
     elif decoded.what == QUERY_RANGE:
         bytes_most = min(decoded.bytes_most, <uint32_t>ROW_BYTES_PER_ANSWER)
         short = read_range(version, decoded.start, decoded.end, decoded.limit, decoded.keys_only, bytes_most, out) < 0
-    elif decoded.what == QUERY_COUNT:
-        short = read_count(version, decoded.start, decoded.end, out) < 0
-        if not short:
-            loop.queries.produced += load_le64(out.bytes + 8)  # counting visits the leaves
     elif decoded.what == QUERY_PERMIT_NAMES:
         short = read_permit_names(version, decoded.start, decoded.end, decoded.limit, PERMITS_SCANNED_MAX, out) < 0
         loop.queries.produced += PERMITS_SCANNED_MAX * EVENT_SCAN_COST
