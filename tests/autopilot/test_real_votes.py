@@ -143,6 +143,17 @@ def test_dead_spare_does_not_hold_up_the_first_write_with_a_ttl(fleet):
     assert fleet.get("d") == b"expires"
 
 
+def test_voter_that_only_restarts_is_no_newcomer(fleet):
+    """Otherwise each change of a shared node's process would end the wait for a silent voter."""
+    fleet.run("ab", size=2)
+    fleet.kill("ab")
+    fleet.start("a", size=2)
+    fleet.waits("a", "a majority")
+    assert not fleet.card("a")["is_new"]
+    fleet.start("c", size=2)
+    until(lambda: fleet.card("c")["is_new"], PATIENCE)
+
+
 def remove_while_down(fleet, name):
     fleet.kill(name)
     with fleet.nodes["a"].client() as client:
@@ -153,6 +164,18 @@ def has_noted_removal(fleet):
     with fleet.nodes["a"].client() as client:
         row = client.get(ROSTER_KEY, timeout=PATIENCE)
     return row is not None and json.loads(row.value)["removed"]
+
+
+def test_removed_node_stays_out_although_a_limit_has_kept_it_out_of_the_roster(fleet):
+    fleet.run("a", size=1)
+    with fleet.nodes["a"].client() as client:
+        roster = until(lambda: client.get(ROSTER_KEY), PATIENCE)
+        client.set_limits(value_bytes=16, timeout=PATIENCE)
+        fleet.run("b", size=1)
+        assert client.get(ROSTER_KEY).value == roster.value
+    remove_while_down(fleet, "b")
+    fleet.start("b", size=1)
+    fleet.waits("b", "a person has removed it")
 
 
 def test_removed_node_stays_out_although_a_client_has_deleted_the_roster(fleet):

@@ -46,6 +46,7 @@ class Governor:
         self._cards: dict[int, Card] = {}
         self._histories: dict[int, History] = {}
         self._forgotten: set[int] = set()  # the members that this leader has tried to remove
+        self._settled_members: set[int] = set()
         self._dismissed: tuple[int, ...] = ()
         self._log_ends, self._log_end_at = (0, 0), now  # the last two samples
         self._roles: dict[int, str] = {}
@@ -99,6 +100,8 @@ class Governor:
         cards = self._read_cards(own, members, now)
         self._cards = {id: card for id, card in (self._cards | cards | {own.id: own}).items() if id in members}
         self._note_members(members, now)
+        if view.is_settled:
+            self._note_dismissals(set(members))
         self._take_attendance(members, view.membership.last_index, now)
         # The leader exchanges messages with all that it hears, whatever a card has said a moment ago.
         heard = {id for id in members if self._histories[id].answers and id != own.id}
@@ -155,7 +158,7 @@ class Governor:
         return cards
 
     def _note_members(self, members: dict[int, MemberStatus], now: float) -> None:
-        """Note who has come, who has gone without a decision of this leader, and who has another role."""
+        """Note who has come, and who has another role."""
         roles: dict[int, str] = {id: member.role for id, member in members.items()}
         for id in members:
             history = self._histories.setdefault(id, History(self._settings.replace_after, now))
@@ -163,11 +166,14 @@ class Governor:
                 history.arrived_at = now
             elif id in self._cards and self._cards[id].is_new:  # the leader before has admitted it
                 history.arrived_at = max(history.arrived_at, self._elected_at)
-        gone = [id for id in self._roles if id not in members and id not in self._forgotten]
-        self._dismissed = tuple(id for id in (*self._dismissed, *gone) if id not in members)[-policy.REMOVED_MAX :]
         if roles != self._roles:
             self._roles, self._changed_at = roles, now
-            self._forgotten.intersection_update(members)
+
+    def _note_dismissals(self, members: set[int]) -> None:
+        """Note who has gone without a decision of this leader. Only a settled view is sure to be of its own term."""
+        gone = sorted(self._settled_members - members - self._forgotten)
+        self._dismissed = tuple(id for id in (*self._dismissed, *gone) if id not in members)[-policy.REMOVED_MAX :]
+        self._settled_members, self._forgotten = members, self._forgotten & members
 
     def _take_attendance(self, members: dict[int, MemberStatus], last_index: int, now: float) -> None:
         if now - self._log_end_at >= self._settings.quiet_seconds:
