@@ -100,6 +100,10 @@ def holders_of_gate(judge):
     holders = []
     for history in judge.store_history.histories:
         requested_at, since = history.since, None
+        if history.writes[0].record.admitted:
+            # "A new run gets a free permit by a direct request" (docs/reference/limits.md), before its first commit.
+            start_times = [time for time, _ in judge.starts_of(history)]
+            requested_at = min(start_times, default=history.since - hand_out_seconds(judge.story))
         for write in history.writes:
             has_permit = bool(write.record.limit) and write.status in ("running", "stuck")
             if has_permit and since is None:
