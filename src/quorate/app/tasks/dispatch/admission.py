@@ -35,6 +35,8 @@ class Admission:
         """The number of permits that are held."""
         self.starting = 0
         """How many of them wait for their attempts to begin, usually because of a commit."""
+        self.start_seconds = 0.0
+        """The moving average of that wait."""
         self.sharing: Final = {task for task, sizes in bounds.items() if THREADS in sizes or CHILDREN in sizes}
         """The tasks that compete with those of other queues."""
         self._all_needs = {task: tuple(sizes) for task, sizes in bounds.items()}
@@ -76,6 +78,7 @@ class Admission:
         if began_at is None:
             self.starting -= 1
         else:
+            self.start_seconds += (began_at - given_at - self.start_seconds) / 16
             is_quick = time.monotonic() - began_at < max(QUICK_SECONDS, 2 * (began_at - given_at))
             credit = self._quick_credits[task] + (1 if is_quick else -1)
             self._quick_credits[task] = min(max(credit, -1), QUICK_CREDIT_MAX)

@@ -35,6 +35,8 @@ stalled event loop the chance to end its attempts."""
 HOLD_SECONDS: Final = 0.4
 """A start is released after this long, because another worker may have room. That time begins anew with each offer of
 an older task. Otherwise the relay would keep a backlog filled once it has formed."""
+HOLD_COMMITS: Final = 64
+"""If the store is slow, a start may be held for this many commits instead. The relay's open starts need about half."""
 HOLD_SECONDS_MAX: Final = 2.0
 """No start is held longer than this, which is well before its relay gives up on the answer."""
 
@@ -150,13 +152,14 @@ class HeldStarts:
         # If the places wait for a slow store, and not for slow tasks, a start would not be stored any sooner.
         is_store_slow = self._admission.starting > 0 and not turns
         is_due, now = len(self._turns) == TURN_CHECKS and not is_store_slow, time.monotonic()
-        is_draining = now < self._offered_at + HOLD_SECONDS
+        usual_seconds = min(max(HOLD_SECONDS, HOLD_COMMITS * self._admission.start_seconds), HOLD_SECONDS_MAX)
+        is_draining = now < self._offered_at + usual_seconds
         for place, lane in list(self.lanes.items()):
             is_passed_over = is_due and place not in turns and (place[0], None) not in turns
             for start in list(lane):
                 if is_due and not turns:
                     self._admission.note_slow(start.task)
-                seconds = HOLD_SECONDS_MAX if is_draining and start.due >= self._offered_due else HOLD_SECONDS
+                seconds = HOLD_SECONDS_MAX if is_draining and start.due >= self._offered_due else usual_seconds
                 is_unwanted = _is_in_the_way(start) or not self._admission.is_allowed(start.task)
                 if is_passed_over or now > start.held_at + seconds or is_unwanted:
                     self._answer(place, start, None)
