@@ -64,6 +64,28 @@ def test_members_with_a_leader_follow_when_they_meet_the_recovered_cluster(proce
     processes.wait_ready("abc")
 
 
+def test_members_follow_a_directory_that_was_recovered_while_it_was_stopped(processes):
+    processes.run("abc")
+    old = processes.card("c")["cluster"]
+    processes.kill("abc")
+    assert invoke("recover", "c", "--force-new-cluster", "--yes", cwd=processes.folder).exit_code == 0
+    processes.run("c", "--cluster", old)
+    processes.start("ab")
+    until(lambda: all(processes.card(name)["predecessors"] == [old] for name in "abc"))
+
+
+def test_members_with_a_leader_do_not_follow_a_directory_that_was_recovered_by_mistake(processes):
+    processes.run("abc")
+    old = processes.card("c")["cluster"]
+    processes.kill("c")
+    assert invoke("recover", "c", "--force-new-cluster", "--yes", cwd=processes.folder).exit_code == 0
+    be_patient(processes)
+    processes.run("c")
+    until(lambda: "there are two clusters" in processes.command("ab", "status").output)
+    assert [processes.card(name)["cluster"] for name in "ab"] == [old, old]
+    assert processes.card("c")["predecessors"] == []
+
+
 def test_listed_nodes_with_empty_directories_are_found_by_the_other_members(processes):
     processes.place("abc")
     peers = "--peers", ",".join(map(processes.address, "abc"))
@@ -191,6 +213,8 @@ def test_nodes_say_that_none_has_data_and_how_to_begin_again(processes):
         processes.kill(names)
         processes.start(names, "--durability=memory")
         until(lambda names=names: all(processes.card(name)["cluster"] for name in names))
+    processes.waits("b", "no node that answers has any")
+    assert f"--url {processes.url('b')} --force" in processes.command("abc", "status").output
     follow_advice(processes, "b", "no node that answers has any")
     processes.wait_ready("abc")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from pathlib import Path
 
 import click
@@ -10,6 +11,7 @@ from quorate.cli.data.offline import warn_of_fixed_gap
 from quorate.cli.inputs.options import PathParam, Seconds, UrlOption
 from quorate.cli.output.formats import print_json
 from quorate.cli.output.tables import console
+from quorate.errors import StorageError
 from quorate.storage.offline import clock_index
 from quorate.storage.offline import recover as recover_directory
 
@@ -50,6 +52,7 @@ def recover(directory: Path | None, url: str | None, force: bool, yes: bool, tim
 
 
 def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
+    from quorate.node.autopilot.files import load_record, note_recovery
     from quorate.node.cluster.restore import fold, sole_voter
 
     if not (yes or as_json):
@@ -60,6 +63,11 @@ def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
         )
     base = clock_index()
     cluster = recover_directory(directory, configuration=sole_voter, fold=fold, base=base)
+    with contextlib.suppress(StorageError):  # a damaged record only keeps the old members from following
+        # The record of a mount point has stayed in place.
+        old = load_record(Path(cluster.kept)) or load_record(directory)
+        if old is not None and old.cluster and old.id == cluster.identity.node:
+            note_recovery(directory, old)
     if cluster.old_index >= base:
         warn_of_fixed_gap(cluster, base)
     uncommitted = cluster.old_index - cluster.old_commit

@@ -107,7 +107,7 @@ def _summarize_errors(members: list[dict[str, Any]]) -> str:
     """
     addresses: dict[tuple[str, ...], list[str]] = {}
     for member in members:
-        addresses.setdefault(tuple(member["error"].split(member["address"])), []).append(member["address"])
+        addresses.setdefault(tuple(member["error"].split(member["address"], 1)), []).append(member["address"])
     return "; ".join(", ".join(group).join(reason) for reason, group in addresses.items())
 
 
@@ -142,7 +142,8 @@ def _show(members: list[dict[str, Any]]) -> None:
         "MiB",
         "up",
     ]
-    highest_commit = max(member.get("commit", 0) for member in members)
+    by_commit = sorted(members, key=lambda member: member.get("commit", 0))
+    highest_commits = {member.get("cluster"): member.get("commit", 0) for member in by_commit}
     rows = []
     for member in members:
         if "term" not in member:
@@ -150,7 +151,7 @@ def _show(members: list[dict[str, Any]]) -> None:
             rows.append([name, visible(member["address"]), describe_role(member), *[""] * (len(columns) - 3)])
             continue
         memory = member.get("memory", {}).get("resident", 0) / (1 << 20)
-        lag = max(highest_commit - member["applied"], 0)
+        lag = max(highest_commits[member.get("cluster")] - member["applied"], 0)
         rows.append([
             visible(str(member.get("name", member["id"]))), visible(member["address"]),
             describe_role(member), str(member["term"]), str(member["commit"]), str(member["applied"]),

@@ -54,7 +54,7 @@ def recover_survivor(url: str, *, yes: bool, timeout: float, as_json: bool) -> N
     click.echo(
         visible(f"New cluster {new.cluster}, with everything that {old.name} had up to entry {old.last_entry[1]}.")
     )
-    click.echo("The other nodes join by themselves, and keep their old files in a folder of their data directory.")
+    click.echo("The other nodes join by themselves, and those with a data directory keep their old files there.")
     click.echo("Restart clients and workers, which refuse a cluster with another id.")
 
 

@@ -83,6 +83,8 @@ class Record(NamedTuple):
     format: int = FORMAT
     former_id: int = 0
     """The id that the node had before its cluster was recovered."""
+    claims: tuple[str, ...] = ()
+    """The predecessors after the recovery of a stopped node, unless the last of them turns out to have a leader."""
     withdrawal: str = ""
     """Why the node takes no part in Raft: "copy" or "recovered". Only another id or another cluster ends that."""
 

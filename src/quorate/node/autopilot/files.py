@@ -21,7 +21,7 @@ from quorate.storage._storage import checksum, replay, sync_directory, write_fil
 from quorate.storage.directory import DataDirectory, Identity
 from quorate.storage.offline import abandon_recovery, clock_index, is_recovering, recover
 
-__all__ = ["finish_recovery", "kept_folders", "load_record", "prepare", "recovered", "save_record"]
+__all__ = ["finish_recovery", "kept_folders", "load_record", "note_recovery", "prepare", "recovered", "save_record"]
 
 PREDECESSORS_MAX: Final = 64
 
@@ -40,7 +40,7 @@ def load_record(directory: Path) -> Record | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     if last_line != b"crc32c %08x\n" % checksum(line):
-        advice = "The file is damaged or was edited. Delete it: the node then forgets only whether it was removed, "
+        advice = "The file is damaged or was edited. Delete it: the node then forgets only whether it must stay out, "
         advice += "the predecessors of its cluster, and a founding that is not finished"
         raise StorageError("the checksum is wrong", file=str(file), advice=advice)
     fields = json.loads(line)
@@ -74,6 +74,12 @@ def recovered(record: Record, cluster: str) -> Record:
     """Return the record of a survivor that has begun this new cluster."""
     predecessors = (*record.predecessors, record.cluster)[-PREDECESSORS_MAX:]
     return Record(record.id, record.name, cluster=cluster, predecessors=predecessors, has_log=True)
+
+
+def note_recovery(directory: Path, old: Record) -> None:
+    """Give a directory that a person has recovered the record that follows its old one."""
+    record = Record(old.id, old.name, cluster=_cluster_of(directory), has_log=True)
+    save_record(directory, record._replace(claims=(*old.predecessors, old.cluster)[-PREDECESSORS_MAX:]))
 
 
 def prepare(directory: DataDirectory, name: str, generator: Random) -> Record:

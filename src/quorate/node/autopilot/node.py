@@ -116,7 +116,7 @@ class PeerNode(NativeNode):
         try:
             record = self._record = self._prepare()
             expected = self.settings.cluster
-            if record.cluster and expected not in ("", record.cluster, *record.predecessors):
+            if record.cluster and expected not in ("", record.cluster, *record.predecessors, *record.claims):
                 raise ConfigError(
                     f"the data directory belongs to the cluster {record.cluster}, but the setting `cluster` is "
                     f"{expected}; correct the setting, or choose an empty directory"

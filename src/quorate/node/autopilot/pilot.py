@@ -31,6 +31,8 @@ from quorate.node.autopilot.settings import Settings
 
 __all__ = ["HOLD_SECONDS", "LEAVE_SECONDS", "Phase", "Pilot", "new_record"]
 
+CLAIM_SECONDS: Final = 2 * LOOK_SECONDS
+"""How long a node whose directory was recovered waits for a call from a leader of its old cluster."""
 HOLD_SECONDS: Final = 2.0
 """How long a node that starts with data may ask its peers before it votes or campaigns."""
 LEAVE_SECONDS: Final = 7.5
@@ -41,7 +43,8 @@ REFUSALS: Final = {
     "removed": "a new data directory, because a person has removed it from the cluster; empty the directory to rejoin",
     "namesake": "the member with the same name to fall silent; if both nodes should run, set `name` on each",
     "small": "a store that fits into its memory limit; give it as much memory as the members need, or delete data",
-    "copy": f"a person, because its data directory is a copy of that of another running node; {duplicates.ADVICE}",
+    "copy": f"a person, because its data directory is a copy of another node's; {duplicates.ADVICE}; but if no other "
+    "node has the data any more, run `quorate recover --url` on this one",
     "full": f"one of the {MEMBERS_MAX} places in the cluster; further processes should be clients",
 }
 
@@ -83,7 +86,7 @@ class Pilot:
         self._occupants: dict[str, tuple[int, str]] = {}  # the id and recorded address of the member at an address
         self._caller, self._caller_until = "", -math.inf  # a node with data that has called this empty one
         self._quorum: list[int] = []  # the empty nodes that could found a cluster
-        self._quorum_since = now
+        self._started_at = self._quorum_since = now
         self._holds_votes = bool(record.cluster)
         self._leaderless_since: float | None = now
         self._left_at = math.inf
@@ -127,6 +130,7 @@ class Pilot:
         self._answer_knocks(now)
         self._consider_recovery(view, now)
         self._follow_successor(view, now)
+        self._settle_claims(view, now)
         if self.phase is Phase.LEAVING and self._may_stop(view, now):
             self.phase = Phase.ENDED
         if self.phase is Phase.ENDED:
@@ -249,7 +253,7 @@ class Pilot:
         discovery.ask_leader(leader_addresses, len(view.membership.members), now)
         if self.record.withdrawal:
             return self._describe_successors()
-        has_asked = discovery.resolved_at > -math.inf and discovery.has_asked(self._all_addresses(view))
+        has_asked = self._has_asked_all(view)
         if has_asked and self._holds_votes:  # and `_follow_successor` has seen every answer
             self._holds_votes = False
             self._host.allow_votes()
@@ -298,6 +302,23 @@ class Pilot:
             record = _joined(new_record(self.record.name, self._generator), successors[0])
             record = record._replace(abandons=old, former_id=self.record.former_id or self.record.id)
             self._restart(record, f"leaving the cluster {old} for {record.cluster}")
+
+    def _settle_claims(self, view: View, now: float) -> None:
+        """Check what `_consider_recovery` would have checked, for a directory that was recovered while it was stopped.
+
+        The directory may be a copy for a test, and the members of the original must not follow that.
+        """
+        claims, discovery = self.record.claims, self.discovery
+        if not claims or self.phase is Phase.ENDED:
+            return
+        if any(card.cluster == claims[-1] and card.leader for _, card in discovery.cards()):
+            self._host.log(logging.ERROR, f"the cluster {claims[-1]} has a leader, so this one does not replace it")
+            self._save(self.record._replace(claims=()))
+        elif now - self._started_at >= CLAIM_SECONDS and self._has_asked_all(view):
+            self._save(self.record._replace(claims=(), predecessors=claims))
+
+    def _has_asked_all(self, view: View) -> bool:
+        return self.discovery.resolved_at > -math.inf and self.discovery.has_asked(self._all_addresses(view))
 
     def _successors(self) -> list[Card]:
         """Return one card of each cluster that has replaced this node's."""
@@ -362,6 +383,8 @@ class Pilot:
                 self.phase = Phase.READY
         if self.phase is Phase.LEAVING:
             return "the leader to let it stop"
+        if self.record.claims:
+            return "the answers of its peers, to learn whether its former cluster still has a leader"
         return "" if self.phase is Phase.READY else "its vote, or the end of the log"
 
     def _may_be_ready(self, view: View) -> bool:

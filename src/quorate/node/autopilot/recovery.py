@@ -40,8 +40,9 @@ def advise(own: Card, cards: Sequence[Card], membership: Membership) -> str:
     if is_member or any(card.has_data or card.id in founders for card in ours):
         return ""
     return (
-        "a node with the data of its cluster, but no node that answers has any; start one that has, or if the data is "
-        f"gone for good, begin again with an empty store: {recover_command(own)}"
+        "a node with the data of its cluster, but no node that answers has any; start one that has, or look for a "
+        "folder left-… or before-… in the nodes' directories; if the data is gone for good, "
+        f"begin again with an empty store: {recover_command(own)}"
     )
 
 

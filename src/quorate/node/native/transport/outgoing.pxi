@@ -19,7 +19,7 @@ cdef enum:
     PEERS_FULL = 2
 
 cdef enum:
-    HELLO_BYTES = 49            # without the endpoint (wire.hpp)
+    HELLO_BYTES = 49            # without the endpoint (docs/internals/formats.md)
     HELLO_PROCESS_BYTES = 12    # the process, after the endpoint
     HELLO_MAX = 600             # largest hello, of a member or a client
     HELLO_VERSION = 1
