@@ -141,6 +141,7 @@ def copy_voter(world: World) -> Script:
         yield 0.5
         world.write()
     world.discard(unused)
+    yield 1.0  # its last answer may still be on its way, and raise the alarm once more
     yield from world.expect(
         "copies", 25, lambda: "the alarm goes on" if used.process and used.process.duplicates else ""
     )
