@@ -211,7 +211,27 @@ def draw(shop: Any) -> float:
     return shop.random.random()
 
 
+def drawing(function: Callable[[Any], None]) -> Callable[[Any], None]:
+    @functools.wraps(function)
+    def wrapper(shop: Any) -> None:
+        shop.random.random()
+        function(shop)
+
+    return wrapper
+
+
+@functools.cache
+def drawer() -> Callable[[Any], float]:
+    return lambda shop: shop.random.random()
+
+
+class Notary:
+    def supervise(self, shop: Any) -> None:
+        shop.random.random()
+
+
 ACTIONS = {"draw": draw}
+NOTARY = Notary()
 
 
 @dataclass
@@ -236,14 +256,80 @@ class Clerk:
         lambda shop: vars(shop)["random"].seed(2),
         lambda shop: shop.pick(),
         lambda shop: shop.clerk.work(),
+        drawing(lambda shop: None),
+        lambda shop: drawer()(shop),
+        lambda shop: NOTARY.supervise(shop),
+        NOTARY.supervise,
     ],
-    ids=["table", "getattr", "vars", "stored function", "helper"],
+    ids=["table", "getattr", "vars", "stored function", "helper", "decorator", "cached", "global", "bound method"],
 )
 def test_snapshot_is_refused_if_a_command_reaches_an_attribute_indirectly(change: Callable[[Any], None]) -> None:
     shop = with_command(Raffle, change)()
     check(shop)
     shop.run()
     with pytest.raises(quorate.InvalidArgument, match="would be lost"):
+        check(shop)
+
+
+@dataclass
+class Catalog(Shop):
+    def __post_init__(self) -> None:
+        self.sizes, self.names, self.reads, self.banner = {}, None, 0, "open"
+
+    def look(self) -> None:
+        self.sizes[len(self.orders)] = 1
+        self.names = sorted(self.urgent)
+        self.reads += 1
+
+    def close(self) -> None:
+        self.banner = None
+
+
+def reset(shop: Any) -> None:
+    shop.names = None
+    shop.reads = 0
+    shop.sizes.clear()
+    shop.sizes.pop(1, None)
+
+
+def replace_caches(shop: Any) -> None:
+    shop.sizes = {}
+    shop.names = None
+
+
+@pytest.mark.parametrize("change", [lambda shop: None, reset, replace_caches])
+def test_cache_that_only_reads_fill_belongs_to_the_process(change: Callable[[Any], None]) -> None:
+    shop = with_command(Catalog, change)()
+    shop.run()
+    shop.look()
+    check(shop)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda shop: shop.look(),
+        lambda shop: shop.close(),
+        lambda shop: shop.sizes.update(a=1),
+        lambda shop: setattr(shop, "names", ["a"]),
+        lambda shop: (reset(shop), shop.sizes.setdefault(1, 1)),
+    ],
+)
+def test_snapshot_is_refused_if_a_command_fills_the_cache_of_reads(change: Callable[[Any], None]) -> None:
+    shop = with_command(Catalog, change)()
+    shop.run()
+    with pytest.raises(quorate.InvalidArgument, match="would be lost"):
+        check(shop)
+
+
+def choose_names(shop: Any) -> None:
+    shop.names = ["a"] if not shop.orders else None
+
+
+def test_snapshot_is_refused_if_a_command_only_sometimes_empties_an_attribute() -> None:
+    shop = with_command(Catalog, choose_names)()
+    shop.run()
+    with pytest.raises(quorate.InvalidArgument, match="names would be lost"):
         check(shop)
 
 

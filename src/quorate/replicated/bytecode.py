@@ -38,6 +38,7 @@ _COPIES_RECORD: Final = frozenset({"vars", "__dict__", "__replace__"})
 _COPIES_DICT: Final = frozenset({"copy", "dict", "update", "DICT_UPDATE", "DICT_MERGE", "MAP_ADD"})
 _UNION: Final = frozenset({"|", "|=", "BINARY_OR", "INPLACE_OR"})  # Python 3.10 has the last two
 _LIBRARIES: Final = sys.stdlib_module_names | _COPYING_PACKAGES | {"quorate"}
+_CACHED_FUNCTION: Final = type(functools.cache(len))
 _TABLE_ITEMS_MAX: Final = 256
 """A larger dict, list or tuple is taken for data, and not searched for functions."""
 
@@ -159,6 +160,8 @@ def _meanings_of(names: set[str], function: types.FunctionType, imports: list[An
     pending, seen = [*imports, *others, *(binding.value for binding in bindings)], set()
     while pending:
         value = pending.pop()
+        if package_of(type(value)) == _home_of(function):  # an object of the user, whose methods may be called
+            pending += [base for base in type(value).__mro__[:-1] if id(base) not in seen]
         if id(value) in seen or not issubclass(type(value), (types.ModuleType, type)):
             continue
         seen.add(id(value))
@@ -179,12 +182,20 @@ def _functions_in(values: Iterable[Any]) -> Iterator[types.FunctionType]:
             yield from _functions_in([value.fget, value.fset])
         elif kind in (dict, list, tuple) and len(value) <= _TABLE_ITEMS_MAX:
             yield from _functions_in(filter(callable, list(value.values() if kind is dict else value)))
-        elif kind in (functools.cached_property, functools.partial):
+        elif kind in (functools.cached_property, functools.partial, functools.partialmethod):
             yield from _functions_in([value.func])
-        elif kind in (types.FunctionType, staticmethod, classmethod):
-            function = inspect.unwrap(value)
-            if inspect.isfunction(function) and package_of(function) not in _LIBRARIES:
-                yield function
+        elif kind in (types.MethodType, staticmethod, classmethod):
+            yield from _functions_in([value.__func__])
+        elif kind in (types.FunctionType, _CACHED_FUNCTION):
+            yield from _functions_in([getattr(value, "__wrapped__", None)])
+            # The wrapper of a decorator has the __module__ of what it wraps, but its own globals.
+            if kind is types.FunctionType and _home_of(value) not in _LIBRARIES:
+                yield value
+
+
+def _home_of(function: types.FunctionType) -> str:
+    """Return the package whose source has the code of a function."""
+    return str(function.__globals__.get("__name__")).partition(".")[0]
 
 
 def _steps_of(code: object) -> Iterator[dis.Instruction]:

@@ -15,7 +15,7 @@ import functools
 import itertools
 import operator
 import types
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from decimal import Decimal
@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple, final
 
 from quorate.replicated._exact import is_exact
 from quorate.replicated.codec import SCALARS, fields_of, is_record
+from quorate.replicated.usage import Usage
 
 __all__ = ["Difference", "Kind", "attributes_of", "differences", "differing_fields", "is_equal"]
 
@@ -33,6 +34,8 @@ _RESOURCES: Final = frozenset(
     {"_thread", "threading", "asyncio", "_asyncio", "concurrent", "gevent", "logging", "prometheus_client", "quorate"}
 )
 """The packages whose objects belong to one process, and are not a part of the state."""
+_CACHES: Final = frozenset({type(None), int, float, dict, OrderedDict, defaultdict, Counter, list, set, deque})
+"""The types that a cache or a counter of reads has while it is empty."""
 _CORRECT_ANNOTATION: Final = "correct its annotation"
 
 
@@ -53,14 +56,12 @@ class Difference(NamedTuple):
     keeps_data: bool = False  # the copy has the same data in another form, which is what an annotation may ask for
 
 
-def differences(
-    path: str, original: Any, copy: Any, may_use: Callable[[str], bool], *, sharing: bool = False
-) -> Iterator[Difference]:
+def differences(path: str, original: Any, copy: Any, usage: Usage, *, sharing: bool = False) -> Iterator[Difference]:
     """Yield how a copy differs. With ``sharing``, both must also have the same objects in several places.
 
-    ``may_use(name)`` says whether commands use an attribute that is not a field.
+    ``usage`` says whether commands use an attribute that is not a field.
     """
-    return _Walk(may_use, sharing=sharing).run(_Column(path, [original], [copy], _CORRECT_ANNOTATION))
+    return _Walk(usage, sharing=sharing).run(_Column(path, [original], [copy], _CORRECT_ANNOTATION))
 
 
 def is_equal(left: Any, right: Any) -> bool:
@@ -111,10 +112,10 @@ class _Column(NamedTuple):
 
 @final
 class _Walk:
-    """Without ``may_use``, it compares only fields."""
+    """Without ``usage``, it compares only fields."""
 
-    def __init__(self, may_use: Callable[[str], bool] | None, *, sharing: bool) -> None:
-        self._may_use = may_use
+    def __init__(self, usage: Usage | None, *, sharing: bool) -> None:
+        self._usage = usage
         self._sharing = sharing
         self._pending: deque[_Column] = deque()
         self._left_ids: set[int] = set()  # of the mutable objects
@@ -214,8 +215,12 @@ class _Walk:
     def _compare_attributes(self, column: _Column, cls: type) -> None:
         fields = fields_of(cls)
         instances = chain(column.lefts, column.rights if type(column.rights[0]) is cls else ())
-        names = fields if self._may_use is None else attributes_of(cls, instances)
-        unused = self._unused(column.lefts, set(names).difference(fields))
+        names = fields if self._usage is None else attributes_of(cls, instances)
+        others = set(names).difference(fields)
+        used = {name for name in others if self._usage is not None and self._usage.may_use(name)}
+        # A command that calls a stored function may use all attributes.
+        may_use_all = any(callable(getattr(owner, "__dict__", {}).get(name)) for name in used for owner in column.lefts)
+        unused = set() if may_use_all else others - used
         for name in names:
             owners = column
             if isinstance(getattr(cls, name, None), functools.cached_property):  # reading it would change the original
@@ -224,15 +229,15 @@ class _Walk:
                 owners = owners.select([_is_plain_attribute(value, name) for value in owners.lefts])
             part = owners.part(f".{name}", lambda value: getattr(value, name, dataclasses.MISSING))  # noqa: B023
             if name not in fields:  # so __post_init__ or a cached_property has to rebuild it
+                if not may_use_all and self._is_cache_of_reads(part, name):
+                    continue
                 part = part._replace(advice=f"the attribute {name} would be lost; make it a field of {cls.__name__}")
             self._pending.append(part)
 
-    def _unused(self, owners: list[Any], names: set[str]) -> set[str]:
-        """Return the attributes that no command uses. A command that calls a stored function may use them all."""
-        used = set(filter(self._may_use, names))
-        if any(callable(getattr(owner, "__dict__", {}).get(name)) for name in used for owner in owners):
-            return set()
-        return names - used
+    def _is_cache_of_reads(self, column: _Column, name: str) -> bool:
+        """Return whether an attribute begins empty and gets nothing from commands, so that it has no data of theirs."""
+        is_empty = all(type(value) in _CACHES and not value for value in column.rights)
+        return is_empty and self._usage is not None and self._usage.is_filled_by_reads(name)
 
     def _compare_opaque(self, column: _Column, cls: type) -> Iterator[Difference]:
         if cls.__module__.partition(".")[0] in _RESOURCES:

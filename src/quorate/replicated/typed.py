@@ -77,7 +77,7 @@ class _Command:
                 continue
             if place in self._logged and type(original) in _FLAT and original == arrived:
                 continue
-            for difference in differences(path, original, arrived, usage.may_use):
+            for difference in differences(path, original, arrived, usage):
                 if difference.kind is Kind.VALUE and not difference.keeps_data:
                     if has_deque(original):  # so no such program exists
                         raise InvalidArgument(f"an argument would not arrive as it was passed: {difference.text}")
@@ -168,7 +168,7 @@ class TypedMachine(Machine):
         return self._unknown.obstacle
 
     def mistakes(self) -> list[str]:
-        changes = differences(self._class_name, type(self.state)(), self.state, self._usage.may_use, sharing=True)
+        changes = differences(self._class_name, type(self.state)(), self.state, self._usage, sharing=True)
         texts: list[str] = []
         try:
             texts += mistakes_in(self._state_classes, self.state)
@@ -240,7 +240,7 @@ class TypedMachine(Machine):
             raise InvalidArgument(self._unknown.obstacle)
         warnings = check_class_attributes(self._state_classes, self._usage)
         decoded = self._decode_state(data)
-        for difference in differences(self._class_name, self.state, decoded, self._usage.may_use, sharing=True):
+        for difference in differences(self._class_name, self.state, decoded, self._usage, sharing=True):
             if difference.kind is Kind.VALUE:
                 raise InvalidArgument(difference.text)
             warnings.append(difference.text)

@@ -6,6 +6,7 @@ without it. But what commands keep in such an attribute exists only in the log.
 
 from __future__ import annotations
 
+import dis
 import functools
 import itertools
 from typing import Final, final
@@ -18,6 +19,9 @@ __all__ = ["Usage"]
 _LOADS: Final = frozenset({"LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR"})
 _READS_ANY_NAME: Final = frozenset({"getattr", "attrgetter", "methodcaller"})
 _TAKES_NAMES_AS_TEXT: Final = frozenset({"setattr", "__setattr__", "vars", "__dict__"})
+_ADDS: Final = frozenset({"STORE_SUBSCR", "setdefault", "update", "append", "add"})
+_EVICTS: Final = frozenset({"clear", "pop"})
+_LITERALS: Final = frozenset({"LOAD_CONST", "LOAD_SMALL_INT", "BUILD_MAP", "BUILD_LIST"})
 _REMOVES: Final = frozenset({"pop", "DELETE_SUBSCR"})
 _TESTS_FOR_NONE: Final = frozenset({"IS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT_NONE"})
 
@@ -29,6 +33,7 @@ class Usage:
     def __init__(self, cls: type, classes: list[type]) -> None:
         self._class = cls
         self._classes = classes
+        self._filled_by_reads: dict[str, bool] = {}
 
     @functools.cached_property
     def _bodies(self) -> list[Body]:
@@ -45,6 +50,19 @@ class Usage:
     def may_use(self, name: str) -> bool:
         """Return whether a command may read or write an attribute of an instance. Deleting it does not count."""
         return any(_may_load(body, name) or _may_store(body, name) for body in self._bodies)
+
+    @functools.cached_property
+    def _bodies_of_reads(self) -> list[Body]:
+        """The code of all other methods. It includes the helpers that these share with commands."""
+        methods = {name for cls in self._classes for base in cls.__mro__ for name in vars(base)}
+        return list(bodies_from(methods - {*commands_of(self._class), *CONSTRUCTORS}, self._classes))
+
+    def is_filled_by_reads(self, name: str) -> bool:
+        """Return whether other methods put data into an attribute of an instance, and commands at most empty it."""
+        if name not in self._filled_by_reads:
+            is_left_empty = all(_only_empties(body, name) for body in self._bodies)
+            self._filled_by_reads[name] = is_left_empty and any(_fills(body, name) for body in self._bodies_of_reads)
+        return self._filled_by_reads[name]
 
     def may_change(self, name: str, *, is_immutable: bool) -> bool:
         """Return whether a command may change an attribute of a class."""
@@ -73,6 +91,30 @@ def _names_as_text(body: Body, name: str) -> bool:
     return any(step.opname == "LOAD_CONST" and step.argval == name for step in body.steps)
 
 
+def _fills(body: Body, name: str) -> bool:
+    return _may_store(body, name) or (_may_load(body, name) and bool(body.words & _ADDS))
+
+
+def _only_empties(body: Body, name: str) -> bool:
+    """Return whether each mention of an attribute assigns an empty value to it, or removes items from it."""
+    if body.words & _READS_ANY_NAME or _names_as_text(body, name):
+        return False
+    for place, step in enumerate(body.steps):
+        if step.opname in _LOADS and step.argval == name:
+            method = body.steps[place + 1]
+            if method.opname not in _LOADS or method.argval not in _EVICTS:
+                return False
+        elif step.opname == "STORE_ATTR" and step.argval == name:
+            value, owner = body.steps[place - 2 : place]
+            if owner.is_jump_target or not (owner.opname.startswith("LOAD_") and _is_empty_literal(value)):
+                return False
+    return True
+
+
+def _is_empty_literal(step: dis.Instruction) -> bool:
+    return step.opname in _LITERALS and not step.argval  # a constant, or the number of items
+
+
 def _treats_as_cache(body: Body, name: str) -> bool:
     """Judge by what follows each mention of the attribute: the name of a method, or else of an instruction."""
     if body.words & _READS_ANY_NAME or _may_store(body, name):
@@ -84,4 +126,4 @@ def _treats_as_cache(body: Body, name: str) -> bool:
     }
     tests_for_none = any(word.replace("_FORWARD", "") in _TESTS_FOR_NONE for word in body.words)
     checks_for_miss = "CONTAINS_OP" in uses or "KeyError" in body.words or ("get" in uses and tests_for_none)
-    return checks_for_miss or uses <= {"clear", "pop"}
+    return checks_for_miss or uses <= _EVICTS
