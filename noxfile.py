@@ -144,7 +144,7 @@ def upgrades(session: nox.Session) -> None:
         for output in pool.map(lambda script: session.run("python", *script, silent=True), scripts):
             report(output.splitlines())
         files = "tests/node/test_earlier_release.py", "tests/backends/test_earlier_routines.py"
-        run_tests(session, *files, "tests/node/test_key_ages.py", "-m", "slow", "-k", LAST_RELEASE)
+        run_tests(session, *files, "tests/autopilot/test_real_processes.py", "-m", "slow", "-k", LAST_RELEASE)
 
 
 @nox.session
