@@ -106,6 +106,9 @@ class Governor:
         # The leader exchanges messages with all that it hears, whatever a card has said a moment ago.
         heard = {id for id in members if self._histories[id].answers and id != own.id}
         cuts = find_cuts(self._cards, heard, {id for id, member in members.items() if member.role != "learner"})
+        # A complaint counts for as long as it is on the leader's copy of the card, so that copy must be fresh.
+        complaints = [card for card in self._cards.values() if card.is_disk_full or heard.intersection(card.unreached)]
+        self._discovery.ask((card.address for card in complaints if card.id in heard), now, FRESH_SECONDS)
         stopped = dict(view.roster.stopped) if view.roster else {}
         return Situation(
             cluster=own.cluster,
