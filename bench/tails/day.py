@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import os
 import sys
 import tempfile
@@ -152,6 +153,7 @@ def main() -> None:
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--service", type=json.loads, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    logging.getLogger("kazoo").setLevel(logging.ERROR)  # it reports each lost connection
     if options.service:
         return service.run(options.service)
     if not options.seconds >= 0.5:

@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any, NamedTuple
 
 import quorate
@@ -79,6 +79,7 @@ async def of_etcd(settings: dict[str, Any]) -> AsyncIterator[Operations]:
 @asynccontextmanager
 async def of_zookeeper(settings: dict[str, Any]) -> AsyncIterator[Operations]:
     from kazoo.client import KazooClient
+    from kazoo.exceptions import ConnectionLoss
 
     loop = asyncio.get_running_loop()
     kazoo = KazooClient(settings["hosts"], timeout=TIMEOUT, randomize_hosts=False)
@@ -94,8 +95,10 @@ async def of_zookeeper(settings: dict[str, Any]) -> AsyncIterator[Operations]:
         result.get()
 
     def lock(number: int) -> None:
-        with locks[number]:
-            pass
+        locks[number].acquire(timeout=TIMEOUT)
+        while locks[number].is_acquired:  # kazoo does not repeat a release whose connection was lost
+            with suppress(ConnectionLoss):
+                locks[number].release()
 
     with ThreadPoolExecutor(32) as threads:  # kazoo has no lock for asyncio
         yield Operations(
@@ -106,8 +109,8 @@ async def of_zookeeper(settings: dict[str, Any]) -> AsyncIterator[Operations]:
     kazoo.stop()
 
 
-async def measure(operations: Operations, ended: asyncio.Future[Any]) -> Samples:
-    """Run the schedule until ``ended`` is done. An operation that fails is repeated, and its time goes on."""
+async def measure(operations: Operations, ended: asyncio.Future[float]) -> Samples:
+    """Run the schedule up to the time in ``ended``. An operation that fails is repeated, and its time goes on."""
     samples: Samples = {"put": [], "lock": [], "read": [], "loop": []}
     running: set[asyncio.Task[None]] = set()
     began = time.perf_counter()
@@ -126,7 +129,7 @@ async def measure(operations: Operations, ended: asyncio.Future[Any]) -> Samples
     for tick in itertools.count():
         due = began + tick * TICK
         await asyncio.sleep(due - time.perf_counter())
-        if ended.done():
+        if ended.done() and due > ended.result():
             break
         samples["loop"].append((due - began, time.perf_counter() - due))
         for name, every, offset in (("put", 1, 0), ("read", 5, 1), ("lock", 10, 3)):
@@ -138,6 +141,11 @@ async def measure(operations: Operations, ended: asyncio.Future[Any]) -> Samples
     return samples
 
 
+def time_of_next_line() -> float:
+    sys.stdin.readline()
+    return time.perf_counter()
+
+
 async def serve(settings: dict[str, Any]) -> None:
     """Measure from each line of the input until the next one, and print the samples."""
     loop = asyncio.get_running_loop()
@@ -145,7 +153,7 @@ async def serve(settings: dict[str, Any]) -> None:
     async with connect(settings) as operations:
         print(json.dumps("ready"), flush=True)
         while await loop.run_in_executor(None, sys.stdin.readline):
-            samples = await measure(operations, loop.run_in_executor(None, sys.stdin.readline))
+            samples = await measure(operations, loop.run_in_executor(None, time_of_next_line))
             print(json.dumps(samples), flush=True)
 
 
