@@ -1,7 +1,7 @@
 /* The writer's half of tree.h: changes to the working trees, publication, pins, holds, reclamation. */
-#include "tree.h"
+#include "system.h"
 
-#include <stdlib.h>
+#include "tree.h"
 
 uint64_t tree_head(const uint8_t *key, uint32_t length, uint32_t skip);
 uint32_t tree_leaf_find(const tree_node *node, const uint8_t *key, uint32_t length, int *found);
@@ -34,6 +34,7 @@ struct forest_hold {
     tree_version *version; /* owned; NULL if this slot is free */
     uint32_t dropped;      /* set by any thread, read by the writer */
     retired_queue waiting; /* retired objects that this hold still contains; the writer's */
+    uint64_t waiting_bytes;
 };
 
 /* One cache line each, so that readers on different cores do not disturb each other. */
@@ -42,11 +43,11 @@ typedef struct pin_slot {
     uint64_t apart[7];
 } pin_slot;
 
-/* Memory of freed items of up to 512 bytes is kept for new items of the same step. An allocator would merge it with its
- * neighbors, and touch memory that is no longer in the cache. */
-enum { SPARE_STEPS = 33, SPARE_ITEMS = 256 };
+enum { RECLAIM_BUDGET = 2048, NODE_SIZE = sizeof(tree_node), INNER_SIZE = sizeof(tree_inner) };
 
-enum { SPARE_NODES = 2048, RECLAIM_BUDGET = 2048, NODE_SIZE = sizeof(tree_node), INNER_SIZE = sizeof(tree_inner) };
+/* Items that are too large for the pool come from malloc, which may keep their memory. So their pages are discarded
+ * before they are freed, unless new items are likely to need them: up to this surplus. */
+enum { LARGE_SURPLUS_MAX = 8 << 20 };
 
 struct forest {
     tree_version *published; /* atomic: stored by the writer, loaded by readers */
@@ -60,20 +61,21 @@ struct forest {
     retired_queue queue;
     tree_node *doomed; /* nodes of whole trees that are invisible to all readers; linked through `birth` */
     forest_hold holds[TREE_HOLDS];
-    tree_node *spare[2]; /* freed leaves [0] and inner nodes [1], linked through slots[0].child */
-    uint32_t spares[2];
-    item *spare_items[SPARE_STEPS]; /* by step, linked through create_revision */
-    uint32_t spare_counts[SPARE_STEPS];
+    pool *blocks;
+    uint64_t large_surplus;
+    uint64_t restored_at; /* items up to this revision were allocated by another thread, so malloc would not reuse them */
+    uint32_t next_length; /* of next_key, at which forest_move_rows continues */
+    uint8_t next_key[TREE_KEY_MAX];
 };
 
-QUORATE_STATIC_ASSERT(sizeof(item *) <= sizeof(uint64_t), "a chain fits into a field");
+QUORATE_STATIC_ASSERT(sizeof(retired_block) <= POOL_BLOCK_MAX, "the pool has such blocks");
 
 /* ---- Retired objects --------------------------------------------------------------------------------------------- */
 
-static int queue_push(retired_queue *queue, retired one) {
+static int queue_push(forest *trees, retired_queue *queue, retired one) {
     retired_block *tail = queue->tail;
     if (!tail || tail->end == BLOCK_ENTRIES) {
-        retired_block *block = (retired_block *)malloc(sizeof *block);
+        retired_block *block = (retired_block *)pool_take(trees->blocks, sizeof *block);
         if (!block) return -1;
         block->next = NULL;
         block->first = block->end = 0;
@@ -86,7 +88,7 @@ static int queue_push(retired_queue *queue, retired one) {
     return 0;
 }
 
-static retired queue_pop(retired_queue *queue) {
+static retired queue_pop(forest *trees, retired_queue *queue) {
     retired_block *head = queue->head;
     retired one = head->entries[head->first++];
     queue->count--;
@@ -95,33 +97,27 @@ static retired queue_pop(retired_queue *queue) {
             head->first = head->end = 0;
         } else {
             queue->head = head->next;
-            free(head);
+            pool_free(trees->blocks, head);
         }
     }
     return one;
 }
 
-static void queue_free(retired_queue *queue) {
+static void queue_free(forest *trees, retired_queue *queue) {
     while (queue->head) {
         retired_block *next = queue->head->next;
-        free(queue->head);
+        pool_free(trees->blocks, queue->head);
         queue->head = next;
     }
     queue->tail = NULL;
 }
 
 static tree_node *node_new(forest *trees, uint32_t level) {
-    uint32_t kind = level ? 1u : 0u;
-    tree_node *node = trees->spare[kind];
-    if (node) {
-        trees->spare[kind] = node->slots[0].child;
-        trees->spares[kind]--;
-    } else {
-        node = (tree_node *)malloc(level ? (size_t)INNER_SIZE : (size_t)NODE_SIZE);
-        if (!node) return NULL;
-        trees->live_nodes++;
-        trees->live_bytes += level ? (uint64_t)INNER_SIZE : (uint64_t)NODE_SIZE;
-    }
+    size_t size = level ? (size_t)INNER_SIZE : (size_t)NODE_SIZE;
+    tree_node *node = (tree_node *)pool_take(trees->blocks, size);
+    if (!node) return NULL;
+    trees->live_nodes++;
+    trees->live_bytes += size;
     node->birth = trees->writing;
     node->count = node->skip = node->spare = 0;
     node->level = (uint16_t)level;
@@ -129,37 +125,33 @@ static tree_node *node_new(forest *trees, uint32_t level) {
 }
 
 static void node_free(forest *trees, tree_node *node) {
-    uint32_t kind = node->level ? 1u : 0u;
-    if (trees->spares[kind] < SPARE_NODES) {
-        node->slots[0].child = trees->spare[kind];
-        trees->spare[kind] = node;
-        trees->spares[kind]++;
-        return;
-    }
     trees->live_nodes--;
-    trees->live_bytes -= kind ? (uint64_t)INNER_SIZE : (uint64_t)NODE_SIZE;
-    free(node);
+    trees->live_bytes -= node->level ? (uint64_t)INNER_SIZE : (uint64_t)NODE_SIZE;
+    pool_free(trees->blocks, node);
 }
 
 item *forest_item(forest *trees, const void *key, uint16_t key_length, uint32_t value_length) {
-    uint32_t step = item_step((uint32_t)ITEM_FIXED + key_length + value_length);
-    item *spare = step < SPARE_STEPS ? trees->spare_items[step] : NULL;
-    if (!spare) return item_new(key, key_length, value_length);
-    trees->spare_items[step] = (item *)(uintptr_t)spare->create_revision;
-    trees->spare_counts[step]--;
-    return item_begin(spare, key, key_length, value_length);
+    size_t size = sizeof(item) + key_length + value_length;
+    if (size > POOL_BLOCK_MAX) {
+        trees->large_surplus -= size < trees->large_surplus ? size : trees->large_surplus;
+        return item_new(key, key_length, value_length);
+    }
+    item *row = item_begin(pool_take(trees->blocks, size), key, key_length, value_length);
+    if (row) row->references |= BUFFER_FOREIGN;
+    return row;
 }
 
-/* Release an item. If this was the last reference, the forest keeps the memory for a new item. */
-static void item_give_back(forest *trees, item *row) {
-    uint32_t step = item_step(row->length);
-    if (step >= SPARE_STEPS || trees->spare_counts[step] == SPARE_ITEMS) {
-        item_release(row);
-    } else if (__atomic_fetch_sub(&row->references, 1u, __ATOMIC_ACQ_REL) == 1) {
-        row->create_revision = (uintptr_t)trees->spare_items[step];
-        trees->spare_items[step] = row;
-        trees->spare_counts[step]++;
+void forest_release(forest *trees, const item *row) {
+    void *memory = (void *)(uintptr_t)row;
+    if (!buffer_drop((buffer *)memory, 1)) return;
+    if (item_is_pooled(row)) {
+        pool_free(trees->blocks, memory);
+        return;
     }
+    if (row->mod_revision <= trees->restored_at || trees->large_surplus > LARGE_SURPLUS_MAX)
+        system_discard(memory, item_bytes(row));
+    else trees->large_surplus += item_bytes(row);
+    free(memory);
 }
 
 enum { RETIRED_NODE = 0, RETIRED_ITEM = 1, RETIRED_PLAIN = 2, RETIRED_TREE = 3, RETIRED_KIND_MASK = 3 };
@@ -170,15 +162,13 @@ static void doom(forest *trees, tree_node *node) {
     trees->doomed = node;
 }
 
-static void free_below(tree_node *node);
-
 static void free_retired(forest *trees, uintptr_t tagged) {
     void *object = (void *)(tagged & ~(uintptr_t)RETIRED_KIND_MASK);
     switch (tagged & RETIRED_KIND_MASK) {
     case RETIRED_NODE: node_free(trees, (tree_node *)object); break;
-    case RETIRED_ITEM: item_give_back(trees, (item *)object); break;
+    case RETIRED_ITEM: forest_release(trees, (item *)object); break;
     case RETIRED_TREE: doom(trees, (tree_node *)object); break;
-    default: free(object);
+    default: pool_free(trees->blocks, object);
     }
 }
 
@@ -189,7 +179,7 @@ static int retire(forest *trees, void *object, uintptr_t kind, uint64_t birth) {
         return 0;
     }
     trees->newly_retired++;
-    return queue_push(&trees->queue, one);
+    return queue_push(trees, &trees->queue, one);
 }
 
 /* Free an object that no pinned reader can see, or hand it to a hold that still contains it. */
@@ -197,8 +187,11 @@ static int settle_retired(forest *trees, retired one) {
     for (uint32_t i = 0; i < TREE_HOLDS; i++) {
         forest_hold *hold = &trees->holds[i];
         if (!hold->version || __atomic_load_n(&hold->dropped, __ATOMIC_ACQUIRE)) continue;
-        if (one.birth <= hold->version->revision && hold->version->revision < one.at)
-            return queue_push(&hold->waiting, one);
+        if (one.birth > hold->version->revision || hold->version->revision >= one.at) continue;
+        const void *object = (const void *)(one.tagged & ~(uintptr_t)RETIRED_KIND_MASK);
+        int is_item = (one.tagged & RETIRED_KIND_MASK) == RETIRED_ITEM;
+        hold->waiting_bytes += sizeof one + (is_item ? item_bytes((const item *)object) : pool_block_bytes(object));
+        return queue_push(trees, &hold->waiting, one);
     }
     free_retired(trees, one.tagged);
     return 0;
@@ -211,19 +204,21 @@ static uint32_t free_doomed(forest *trees) {
     trees->doomed = (tree_node *)(uintptr_t)node->birth;
     for (uint32_t i = 0; i < node->count; i++) {
         if (!node->level) {
-            item_give_back(trees, node->slots[i].item);
+            forest_release(trees, node->slots[i].item);
             items++;
             continue;
         }
         doom(trees, node->slots[i].child);
-        if (i) free(((tree_inner *)(void *)node)->keys[i]);
+        if (i) pool_free(trees->blocks, ((tree_inner *)(void *)node)->keys[i]);
     }
     node_free(trees, node);
     return items;
 }
 
 static int reclaim(forest *trees, uint64_t budget) {
-    uint64_t least = trees->published_at;
+    /* What forest_move_rows has replaced is retired at the next index, and need not wait for an entry with that index. */
+    uint64_t least = trees->published_at + (trees->writing <= trees->published_at);
+    pool_collect(trees->blocks, budget);
     for (uint32_t i = 0; i < TREE_PINS; i++) {
         uint64_t seen = __atomic_load_n(&trees->pins[i].announced, __ATOMIC_SEQ_CST);
         if (seen && seen - 1 < least) least = seen - 1;
@@ -233,18 +228,18 @@ static int reclaim(forest *trees, uint64_t budget) {
         budget = budget > freed ? budget - freed : 0;
     }
     while (budget && trees->queue.count && trees->queue.head->entries[trees->queue.head->first].at <= least) {
-        if (settle_retired(trees, queue_pop(&trees->queue)) < 0) return -1;
+        if (settle_retired(trees, queue_pop(trees, &trees->queue)) < 0) return -1;
         budget--;
     }
     for (uint32_t i = 0; i < TREE_HOLDS; i++) {
         forest_hold *hold = &trees->holds[i];
         if (!hold->version || !__atomic_load_n(&hold->dropped, __ATOMIC_ACQUIRE)) continue;
         while (budget && hold->waiting.count) {
-            if (settle_retired(trees, queue_pop(&hold->waiting)) < 0) return -1;
+            if (settle_retired(trees, queue_pop(trees, &hold->waiting)) < 0) return -1;
             budget--;
         }
         if (!hold->waiting.count) {
-            queue_free(&hold->waiting);
+            queue_free(trees, &hold->waiting);
             free(hold->version); /* owned by the hold, see forest_keep */
             memset(hold, 0, sizeof *hold);
         }
@@ -255,7 +250,7 @@ static int reclaim(forest *trees, uint64_t budget) {
 uint64_t forest_reclaim(forest *trees, uint32_t budget) {
     uint64_t waiting;
     reclaim(trees, budget);
-    waiting = trees->queue.count + (trees->doomed ? 1u : 0u);
+    waiting = trees->queue.count + (trees->doomed ? 1u : 0u) + (uint64_t)pool_collect(trees->blocks, budget);
     for (uint32_t i = 0; i < TREE_HOLDS; i++) waiting += trees->holds[i].waiting.count;
     return waiting;
 }
@@ -265,55 +260,32 @@ uint64_t forest_reclaim(forest *trees, uint32_t budget) {
 forest *forest_new(void) {
     forest *trees = (forest *)calloc(1, sizeof *trees);
     if (!trees) return NULL;
-    trees->published = (tree_version *)calloc(1, sizeof *trees->published);
+    trees->blocks = pool_new();
+    trees->published = trees->blocks ? (tree_version *)pool_take(trees->blocks, sizeof *trees->published) : NULL;
     if (!trees->published) {
+        pool_close(trees->blocks);
         free(trees);
         return NULL;
     }
+    memset(trees->published, 0, sizeof *trees->published);
     trees->writing = 1;
     return trees;
-}
-
-/* Free a whole tree when the forest itself is freed, and nothing is shared any more. */
-static void free_below(tree_node *node) {
-    if (!node) return;
-    for (uint32_t i = 0; i < node->count; i++) {
-        if (!node->level) {
-            item_release(node->slots[i].item);
-            continue;
-        }
-        free_below(node->slots[i].child);
-        if (i) free(((tree_inner *)(void *)node)->keys[i]);
-    }
-    free(node);
 }
 
 void forest_free(forest *trees) {
     if (!trees) return;
     for (uint32_t i = 0; i < TREE_HOLDS; i++) {
-        while (trees->holds[i].waiting.count) free_retired(trees, queue_pop(&trees->holds[i].waiting).tagged);
-        queue_free(&trees->holds[i].waiting);
+        while (trees->holds[i].waiting.count) free_retired(trees, queue_pop(trees, &trees->holds[i].waiting).tagged);
+        queue_free(trees, &trees->holds[i].waiting);
         free(trees->holds[i].version);
     }
-    while (trees->queue.count) free_retired(trees, queue_pop(&trees->queue).tagged);
-    queue_free(&trees->queue);
+    while (trees->queue.count) free_retired(trees, queue_pop(trees, &trees->queue).tagged);
+    queue_free(trees, &trees->queue);
+    for (uint32_t i = 0; i < TREE_TABLES; i++)
+        if (trees->working.roots[i]) doom(trees, trees->working.roots[i]);
     while (trees->doomed) free_doomed(trees);
-    for (uint32_t i = 0; i < TREE_TABLES; i++) free_below(trees->working.roots[i]);
-    for (uint32_t kind = 0; kind < 2; kind++) {
-        while (trees->spare[kind]) {
-            tree_node *next = trees->spare[kind]->slots[0].child;
-            free(trees->spare[kind]);
-            trees->spare[kind] = next;
-        }
-    }
-    for (uint32_t step = 0; step < SPARE_STEPS; step++) {
-        while (trees->spare_items[step]) {
-            item *next = (item *)(uintptr_t)trees->spare_items[step]->create_revision;
-            free(trees->spare_items[step]);
-            trees->spare_items[step] = next;
-        }
-    }
-    free(trees->published);
+    if (trees->published) pool_free(trees->blocks, trees->published);
+    pool_close(trees->blocks);
     free(trees);
 }
 
@@ -472,7 +444,7 @@ static tree_separator *separator_between(forest *trees, const tree_node *left, c
     uint32_t a_length, b_length, length;
     const uint8_t *a = node_key(left, left->count - 1u, &a_length), *b = node_key(right, 0, &b_length);
     length = shared_prefix(a, a_length, b, b_length) + 1;
-    tree_separator *separator = (tree_separator *)malloc(sizeof *separator + length);
+    tree_separator *separator = (tree_separator *)pool_take(trees->blocks, sizeof *separator + length);
     if (!separator) return NULL;
     separator->birth = trees->writing;
     separator->length = length;
@@ -629,7 +601,7 @@ static int maybe_merge(forest *trees, tree_place *path, int32_t depth) {
         const tree_separator *between = ((tree_inner *)(void *)parent)->keys[place];
         memcpy(a->keys + kept, b->keys, right->count * sizeof *a->keys);
         /* A copy, because drop_child retires the parent's separator. */
-        tree_separator *copy = (tree_separator *)malloc(sizeof *copy + between->length);
+        tree_separator *copy = (tree_separator *)pool_take(trees->blocks, sizeof *copy + between->length);
         if (!copy) return -1;
         copy->birth = trees->writing;
         copy->length = between->length;
@@ -680,25 +652,32 @@ const tree_node *forest_root(const forest *trees, uint32_t table) { return trees
 uint64_t forest_count(const forest *trees, uint32_t table) { return trees->working.counts[table]; }
 uint64_t forest_bytes(const forest *trees) { return trees->working.bytes; }
 
-int forest_publish(forest *trees, uint64_t index) {
-    tree_version *fresh = (tree_version *)malloc(sizeof *fresh), *old = trees->published;
+/* Show the working trees to readers as the version of `index`, and retire the last version at `retired_at`. */
+static int replace_version(forest *trees, uint64_t index, uint64_t retired_at) {
+    tree_version *fresh = (tree_version *)pool_take(trees->blocks, sizeof *fresh), *old = trees->published;
     if (!fresh) return -1;
-    uint64_t budget = RECLAIM_BUDGET + 2 * trees->newly_retired;
     *fresh = trees->working;
     fresh->revision = index;
     __atomic_store_n(&trees->published, fresh, __ATOMIC_SEQ_CST);
     trees->writing = index;
     /* Readers could see the old version until now, whatever its revision is. The birth UINT64_MAX keeps it out of the
      * holds, which have copies of their own. */
-    retired gone = {(uintptr_t)old | RETIRED_PLAIN, UINT64_MAX, index};
-    if (queue_push(&trees->queue, gone) < 0) return -1;
+    retired gone = {(uintptr_t)old | RETIRED_PLAIN, UINT64_MAX, retired_at};
+    return queue_push(trees, &trees->queue, gone);
+}
+
+int forest_publish(forest *trees, uint64_t index) {
+    uint64_t budget = RECLAIM_BUDGET + 2 * trees->newly_retired;
+    if (replace_version(trees, index, index) < 0) return -1;
+    if (!trees->published_at) trees->restored_at = index;
     __atomic_store_n(&trees->published_at, index, __ATOMIC_SEQ_CST);
     trees->newly_retired = 0;
     return reclaim(trees, budget);
 }
 
 int forest_adopt(forest *trees, forest *from, uint64_t index) {
-    trees->writing = index;
+    if (pool_merge(trees->blocks, from->blocks) < 0) return -1;
+    trees->writing = trees->restored_at = index;
     for (uint32_t i = 0; i < TREE_TABLES; i++) {
         /* The tree is retired as a whole, with birth 0, because any version may contain it. */
         if (trees->working.roots[i] && retire(trees, trees->working.roots[i], RETIRED_TREE, 0) < 0) return -1;
@@ -707,6 +686,11 @@ int forest_adopt(forest *trees, forest *from, uint64_t index) {
     trees->live_nodes += from->live_nodes;
     trees->live_bytes += from->live_bytes;
     memset(&from->working, 0, sizeof from->working);
+    /* All its blocks are ours now. Freeing them here spares the thread that frees `from` the way back. */
+    while (from->queue.count) free_retired(trees, queue_pop(trees, &from->queue).tagged);
+    queue_free(trees, &from->queue);
+    pool_free(trees->blocks, from->published);
+    from->published = NULL;
     return forest_publish(trees, index);
 }
 
@@ -729,6 +713,13 @@ uint32_t forest_free_holds(const forest *trees) {
     uint32_t count = 0;
     for (uint32_t i = 0; i < TREE_HOLDS; i++) count += !trees->holds[i].version;
     return count;
+}
+
+uint64_t forest_held_bytes(const forest *trees, uint64_t revision) {
+    uint64_t bytes = 0;
+    for (uint32_t i = 0; i < TREE_HOLDS; i++)
+        if (trees->holds[i].version && trees->holds[i].version->revision == revision) bytes += trees->holds[i].waiting_bytes;
+    return bytes;
 }
 
 const tree_version *forest_held(const forest_hold *hold) { return hold->version; }
@@ -757,4 +748,71 @@ forest_figures forest_measure(const forest *trees) {
     forest_figures out = {trees->live_nodes, trees->queue.count, trees->live_bytes};
     for (uint32_t i = 0; i < TREE_HOLDS; i++) out.retired += trees->holds[i].waiting.count;
     return out;
+}
+
+/* ---- Moving rows out of draining slabs --------------------------------------------------------------------------- */
+
+pool *forest_pool(forest *trees) { return trees->blocks; }
+void forest_begin_moving(forest *trees) { trees->next_length = 0; }
+
+item *forest_moved_copy(forest *trees, const item *row) {
+    /* A copy of a row that has another user would not free the original. */
+    if (!item_is_pooled(row) || !pool_is_draining(row) || buffer_references((const buffer *)(const void *)row) != 1)
+        return NULL;
+    item *copy = (item *)pool_take(trees->blocks, item_bytes(row));
+    if (!copy) return NULL;
+    copy->references = BUFFER_FOREIGN | 1; /* a reader may be changing those of the original */
+    memcpy(&copy->length, &row->length, item_bytes(row) - offsetof(item, length));
+    return copy;
+}
+
+/* Move what is draining of the leaf at the end of a path. Returns the bytes that were read or written, or -1.
+ *
+ * This is a change like one of the next entry, but it is published under the current revision. So the new nodes must
+ * count as visible, which the next entry then copies before it changes them. */
+static int64_t move_leaf(forest *trees, tree_place *path) {
+    const uint64_t revision = trees->published_at;
+    const int32_t last = path->height - 1;
+    int64_t bytes = NODE_SIZE;
+    trees->writing = revision + 1;
+    if (pool_is_draining(path->nodes[last]) && own_path(trees, path) < 0) return -1;
+    for (uint32_t i = 0; i < path->nodes[last]->count; i++) {
+        item *row = path->nodes[last]->slots[i].item, *copy = forest_moved_copy(trees, row);
+        bytes += 64;
+        if (!copy) continue;
+        if (own_path(trees, path) < 0) return -1;
+        path->nodes[last]->slots[i].item = copy;
+        if (retire(trees, row, RETIRED_ITEM, row->mod_revision) < 0) return -1;
+        bytes += (int64_t)item_bytes(copy);
+    }
+    trees->writing = revision;
+    if (path->nodes[last]->birth <= revision) return bytes;
+    for (int32_t depth = 0; depth <= last; depth++) path->nodes[depth]->birth = revision;
+    return replace_version(trees, revision, revision + 1) < 0 ? -1 : bytes + path->height * (int64_t)INNER_SIZE;
+}
+
+/* Set next_key to the first key that the leaf after this path may have. Returns 0 if there is no such leaf. */
+static int find_next_leaf(forest *trees, const tree_place *path) {
+    for (int32_t depth = path->height - 2; depth >= 0; depth--) {
+        if (path->at[depth] + 1u == path->nodes[depth]->count) continue;
+        const uint8_t *key = node_key(path->nodes[depth], path->at[depth] + 1u, &trees->next_length);
+        memcpy(trees->next_key, key, trees->next_length);
+        return 1;
+    }
+    return 0;
+}
+
+int forest_move_rows(forest *trees, uint32_t table, uint64_t budget) {
+    int has_more = trees->working.roots[table] && trees->writing == trees->published_at;
+    for (uint64_t done = 0; has_more && done < budget;) {
+        tree_place path;
+        forest_seek(trees, table, trees->next_key, trees->next_length, &path);
+        int64_t bytes = move_leaf(trees, &path);
+        if (bytes < 0) return -1;
+        done += (uint64_t)bytes;
+        has_more = find_next_leaf(trees, &path);
+    }
+    uint64_t retired_now = trees->newly_retired;
+    trees->newly_retired = 0;
+    return reclaim(trees, RECLAIM_BUDGET + 2 * retired_now) < 0 ? -1 : has_more;
 }

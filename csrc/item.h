@@ -1,12 +1,14 @@
 /* A row of a store table: key, value and revisions in one immutable, reference-counted allocation.
  *
- * An item begins like a buffer (buffer.h), so buffer_retain and buffer_release accept it from any thread, and readers
- * and watches keep a row alive without copying it. The tables of tree.h consist of items. This file does not know what
- * the rows mean: a table that does not hold user keys may use the fields after `mod_revision` for its own purposes. */
+ * An item counts its references like a buffer (buffer.h), from any thread, so readers and watches keep a row alive
+ * without copying it. With BUFFER_FOREIGN, its memory is from a pool. The tables of tree.h consist of items. This file
+ * does not know what the rows mean: a table that does not hold user keys may use the fields after `mod_revision` for its
+ * own purposes. */
 #ifndef QUORATE_ITEM_H
 #define QUORATE_ITEM_H
 
 #include "buffer.h"
+#include "pool.h"
 
 #include <stdlib.h>
 
@@ -38,7 +40,15 @@ static inline const uint8_t *item_value(const item *row) { return row->bytes + r
 static inline uint8_t *item_value_to_fill(item *row) { return row->bytes + row->key_length; }
 /* See buffer_retain and buffer_release. */
 static inline item *item_retain(const item *row) { return (item *)buffer_retain((buffer *)(uintptr_t)row); }
-static inline void item_release(const item *row) { buffer_release((buffer *)(uintptr_t)row); }
+static inline int item_is_pooled(const item *row) {
+    return (__atomic_load_n(&row->references, __ATOMIC_RELAXED) & BUFFER_FOREIGN) != 0;
+}
+static inline void item_release(const item *row) {
+    void *memory = (void *)(uintptr_t)row;
+    if (!row || !buffer_drop((buffer *)memory, 1)) return;
+    if (item_is_pooled(row)) pool_return(memory);
+    else free(memory);
+}
 
 /* A time to live follows the value, so that it takes no room in the items that have none. It is u64 milliseconds. A
  * kept one, which later writes do not begin again, is followed by the u64 revision at which it began. */
@@ -64,12 +74,10 @@ static inline void item_set_ttl(item *row, uint64_t ttl_ms, uint64_t since) {
 /* Return the approximate memory use of an item, for quotas. */
 static inline uint64_t item_cost(const item *row) { return (uint64_t)row->length + sizeof(buffer) + 8; }
 
-/* Size classes. Allocators round sizes up to a multiple of 16 bytes, less 8, in any case. Items are allocated in the
- * same steps, so that the memory of a freed item fits every other item of its step. */
-static inline uint32_t item_step(uint32_t length) { return (length + (uint32_t)sizeof(buffer) + 23) / 16; }
-static inline size_t item_step_bytes(uint32_t step) { return (size_t)step * 16 - 8; }
+/* Return the size of an item in memory. */
+static inline size_t item_bytes(const item *row) { return sizeof(buffer) + row->length; }
 
-/* Initialize an item in `memory`, which has at least item_step_bytes() of the item's step. Returns the item with one
+/* Initialize an item in `memory`, which has room for the struct, the key and the value. Returns the item with one
  * reference, its key filled in, its value undefined and its revisions 0; NULL if `memory` is NULL. If `key` is NULL,
  * the caller fills the key in later. The caller has checked both lengths against the limits. */
 static inline item *item_begin(void *memory, const void *key, uint16_t key_length, uint32_t value_length) {
@@ -87,8 +95,7 @@ static inline item *item_begin(void *memory, const void *key, uint16_t key_lengt
 
 /* Allocate an item and initialize it with item_begin. The caller owns the reference. NULL if out of memory. */
 static inline item *item_new(const void *key, uint16_t key_length, uint32_t value_length) {
-    uint32_t step = item_step((uint32_t)ITEM_FIXED + key_length + value_length);
-    return item_begin(malloc(item_step_bytes(step)), key, key_length, value_length);
+    return item_begin(malloc(sizeof(item) + key_length + value_length), key, key_length, value_length);
 }
 
 /* Numbers in keys are stored big-endian, so that keys sort in numeric order. */

@@ -39,13 +39,9 @@ uint16_t record_zero_sectors(uint64_t offset, const void *payload, uint32_t leng
 }
 
 void record_encode_header(uint8_t *out, const record *fields, uint32_t salt) {
-    out[0] = fields->kind;
-    out[1] = fields->flags;
-    store_le16(out + 2, fields->batch);
-    store_le32(out + 4, fields->length);
-    store_le32(out + 8, fields->group);
-    store_le16(out + 12, fields->zero_sectors);
-    store_le16(out + 14, 0);
+    /* Whole words, because the checksum reads them at once, and a processor stalls on a word that was stored in parts. */
+    store_le64(out, fields->kind | (uint64_t)fields->flags << 8 | (uint64_t)fields->batch << 16 | (uint64_t)fields->length << 32);
+    store_le64(out + 8, fields->group | (uint64_t)fields->zero_sectors << 32);
     store_le64(out + 16, fields->term);
     store_le64(out + 24, fields->index);
     store_le32(out + 32, stored(crc32c(salt, out, 32)));
@@ -54,21 +50,18 @@ void record_encode_header(uint8_t *out, const record *fields, uint32_t salt) {
 uint32_t record_encode_trailer(uint8_t *out, const uint8_t *header, const void *payload, uint32_t length,
                                uint32_t chain) {
     uint64_t padding = record_size(length) - RECORD_HEADER - length - RECORD_TRAILER;
-    memset(out, 0, (size_t)padding);
+    if (padding) memset(out, 0, (size_t)padding);
     chain = crc32c(chain, header, RECORD_HEADER);
     if (length) chain = crc32c(chain, payload, length);
-    chain = crc32c(chain, out, (size_t)padding);
+    if (padding) chain = crc32c(chain, out, (size_t)padding);
     store_le32(out + padding, stored(chain));
     return chain;
 }
 
 uint32_t record_encode(uint8_t *out, const record *fields, const void *payload, uint32_t salt, uint32_t chain) {
-    uint64_t size = record_size(fields->length);
-    memset(out + size - RECORD_ALIGNMENT, 0, RECORD_ALIGNMENT); /* the padding; the payload overwrites the rest */
-    if (fields->length) memcpy(out + RECORD_HEADER, payload, fields->length);
     record_encode_header(out, fields, salt);
-    chain = crc32c(chain, out, (size_t)(size - RECORD_TRAILER));
-    store_le32(out + size - RECORD_TRAILER, stored(chain));
+    chain = record_encode_trailer(out + RECORD_HEADER + fields->length, out, payload, fields->length, chain);
+    if (fields->length) memcpy(out + RECORD_HEADER, payload, fields->length);
     return chain;
 }
 

@@ -20,11 +20,14 @@
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <pthread.h>
+#include <sched.h>
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -79,6 +82,47 @@ static inline int system_allocate(int descriptor, int64_t size) {
 #endif
 }
 
+/* Let the first `size` bytes of a file read as zeros, without writing them. Their blocks stay allocated. Returns 0 or an
+ * errno, which is EOPNOTSUPP on many file systems. */
+static inline int system_clear(int descriptor, int64_t size) {
+#if SYSTEM_LINUX
+    enum { ZERO_RANGE = 0x10 }; /* FALLOC_FL_ZERO_RANGE, which musl does not define */
+    return fallocate(descriptor, ZERO_RANGE, 0, size) == 0 ? 0 : errno;
+#else
+    (void)descriptor, (void)size;
+    return EOPNOTSUPP;
+#endif
+}
+
+/* Let the disk begin to write a part of a file, where that is possible. Waits for nothing, and promises nothing. */
+static inline void system_start_writing(int descriptor, int64_t offset, int64_t size) {
+#if SYSTEM_LINUX
+    sync_file_range(descriptor, offset, size, SYNC_FILE_RANGE_WRITE);
+#else
+    (void)descriptor, (void)offset, (void)size;
+#endif
+}
+
+/* Return whether a file has no name, and no other descriptor in any process. Returns 0 if that is not known. */
+static inline int system_is_last_use(int descriptor) {
+#if SYSTEM_LINUX
+    struct stat file;
+    if (fstat(descriptor, &file) != 0 || file.st_nlink != 0) return 0;
+    /* Only the sole user of a file gets this lease. If another comes, the signal is one that ends no process. */
+    if (fcntl(descriptor, F_SETSIG, SIGURG) != 0 || fcntl(descriptor, F_SETLEASE, F_WRLCK) != 0) return 0;
+    return fcntl(descriptor, F_SETLEASE, F_UNLCK) == 0;
+#else
+    (void)descriptor;
+    return 0;
+#endif
+}
+
+/* Return the free bytes on the file system of a descriptor; 0 if the system does not report them. */
+static inline uint64_t system_free_bytes(int descriptor) {
+    struct statvfs disk;
+    return fstatvfs(descriptor, &disk) == 0 ? (uint64_t)disk.f_bavail * disk.f_frsize : 0;
+}
+
 /* Drop the system's copy of a synced file, where that is possible, so that the next read comes from the disk. */
 static inline void system_forget_cached(int descriptor) {
 #if SYSTEM_LINUX
@@ -101,6 +145,29 @@ static inline int system_anonymous_file(void) {
     unlink(path);
     fcntl(descriptor, F_SETFD, FD_CLOEXEC);
     return descriptor_above_standard(descriptor);
+#endif
+}
+
+/* ---- Memory ------------------------------------------------------------------------------------------------------ */
+
+/* Return new memory that munmap frees, or NULL. A page takes memory when it is first written. */
+static inline void *system_map(size_t size) {
+    void *memory = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANON, -1, 0);
+    if (memory == MAP_FAILED) return NULL;
+#if SYSTEM_LINUX
+    madvise(memory, size, MADV_NOHUGEPAGE); /* a huge page would keep 2 MiB for each byte that is in use */
+#endif
+    return memory;
+}
+
+/* Give the whole pages within a range back to the system. They may be used again, but their content is lost. */
+static inline void system_discard(void *start, size_t size) {
+    const uintptr_t page = (uintptr_t)sysconf(_SC_PAGESIZE);
+    const uintptr_t first = ((uintptr_t)start + page - 1) & ~(page - 1), end = ((uintptr_t)start + size) & ~(page - 1);
+#ifdef __APPLE__
+    if (first < end) madvise((void *)first, end - first, MADV_FREE);
+#else
+    if (first < end) madvise((void *)first, end - first, MADV_DONTNEED);
 #endif
 }
 

@@ -28,7 +28,7 @@ extern "C" {
 #endif
 
 enum {
-    TREE_FANOUT = 62,     /* a leaf is just below 1 KiB, the largest block that malloc's fast path serves */
+    TREE_FANOUT = 62,     /* a leaf is just below 1 KiB */
     TREE_HEIGHT_MAX = 16, /* 2^16 leaves at the lowest possible fill; a million keys have height 4 in practice */
     TREE_TABLES = 11,
     TREE_HOLDS = 8,
@@ -114,8 +114,10 @@ void forest_near_item(const tree_node *leaf, const void *key, uint32_t length);
 /* Return the item with this key, which the forest keeps owning, or NULL. */
 item *forest_get(const forest *trees, uint32_t table, const void *key, uint32_t length);
 
-/* Allocate an item as item_new does, if possible from the memory of items that this forest has freed. */
+/* Allocate an item as item_new does, from the pool of this forest unless it is large. It may outlive the forest. */
 item *forest_item(forest *trees, const void *key, uint16_t key_length, uint32_t value_length);
+/* Do what item_release does, but faster for an item of this forest. */
+void forest_release(forest *trees, const item *row);
 /* Insert an item at the path that forest_seek found for its key, or replace the item there. Takes over one reference.
  * The item's mod_revision must be the index that is being applied. Returns 0, or -1 if out of memory; after -1 the
  * forest must not be used except for forest_free. */
@@ -139,10 +141,22 @@ uint64_t forest_count(const forest *trees, uint32_t table);
 uint64_t forest_bytes(const forest *trees);
 forest_figures forest_measure(const forest *trees);
 
+/* Return the pool from which the forest takes its memory, so that the writer can give some of it back. */
+pool *forest_pool(forest *trees);
+/* Move the rows and leaves of a table out of draining slabs, about `budget` bytes in each call. All changes must be
+ * published. Readers get a version with the same content and revision. forest_begin_moving starts at the first key.
+ * Returns 1 if there is more to move, 0 at the end, and -1 as forest_set does. */
+void forest_begin_moving(forest *trees);
+int forest_move_rows(forest *trees, uint32_t table, uint64_t budget);
+/* Return a copy of an item that is in a draining slab and has a single reference. Otherwise return NULL. */
+item *forest_moved_copy(forest *trees, const item *row);
+
 /* Hold the published version. Returns NULL if there are TREE_HOLDS holds already, or if out of memory. */
 forest_hold *forest_keep(forest *trees);
 /* Return how many more versions can be kept now. For the writer. */
 uint32_t forest_free_holds(const forest *trees);
+/* Return how much memory is in use only because the version of this revision is held. For the writer. */
+uint64_t forest_held_bytes(const forest *trees, uint64_t revision);
 /* Return the version of a hold. */
 const tree_version *forest_held(const forest_hold *hold);
 /* Drop a hold, from any thread. The version must not be used afterwards. */

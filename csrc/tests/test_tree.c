@@ -84,6 +84,27 @@ static int put(forest *trees, uint32_t table, const uint8_t *key, uint32_t lengt
     return forest_set(trees, &at, row);
 }
 
+static uint64_t moves;
+
+/* Take a step of moving a table out of its slabs. Rows that are freed at once make the slabs look sparse. */
+static void move_some_rows(forest *trees, uint32_t table, uint64_t *state) {
+    const tree_node *root = forest_root(trees, table);
+    if (next_random(state) % 100 == 0) {
+        static item *padding[8000];
+        for (uint32_t i = 0; i < 8000; i++) padding[i] = forest_item(trees, "12345678", 8, 8);
+        for (uint32_t i = 0; i < 8000; i++) forest_release(trees, padding[i]);
+        pool_begin_draining(forest_pool(trees), 0);
+        forest_begin_moving(trees);
+    }
+    int has_more = forest_move_rows(trees, table, 30000);
+    CHECK(has_more >= 0);
+    moves += forest_root(trees, table) != root;
+    if (has_more) return;
+    pool_end_draining(forest_pool(trees));
+    pool_begin_sweep(forest_pool(trees));
+    while (pool_sweep(forest_pool(trees))) {}
+}
+
 static void against_model(uint64_t from, uint32_t steps, uint32_t variety, uint32_t delete_share) {
     uint64_t state = seed = from, index = 0;
     forest *trees = forest_new();
@@ -120,6 +141,7 @@ static void against_model(uint64_t from, uint32_t steps, uint32_t variety, uint3
         CHECK(forest_count(trees, 3) == now->count);
         if (next_random(&state) % 3 == 0) {
             CHECK(forest_publish(trees, index) == 0);
+            move_some_rows(trees, 3, &state);
             uint32_t which = (uint32_t)(next_random(&state) % 40);
             if (which < 3) {
                 if (holds[which]) {
@@ -231,6 +253,7 @@ static void with_readers(void) {
             }
         }
         CHECK(forest_publish(test.trees, index) == 0);
+        move_some_rows(test.trees, 0, &state);
         if (index % 1000 == 500) hold = forest_keep(test.trees);
         if (index % 1000 == 900 && hold) forest_drop(hold);
     }
@@ -245,6 +268,7 @@ int main(void) {
     against_model(11, 4000, 60000, 20);
     against_model(12, 6000, 300, 60);
     seed = 0;
+    CHECK(moves > 100);
     with_readers();
     return 0;
 }

@@ -22,6 +22,7 @@ cdef extern from "buffer.h" nogil:
         uint8_t *bytes
     buffer *buffer_new(uint32_t length)
     buffer *buffer_from(const void *bytes, uint32_t length)
+    buffer *buffer_mapped(uint32_t length)
     buffer *buffer_retain(buffer *data)
     void buffer_release(buffer *data)
     uint32_t buffer_references(const buffer *data)
@@ -40,6 +41,14 @@ cdef extern from "entry.h" nogil:
     const uint8_t *entry_bytes(const entry *log_entry)
     entry entry_retained(const entry *log_entry)
     void entry_release(entry *log_entry)
+    void entries_retain(const entry *entries, size_t count)
+    void entries_release(const entry *entries, size_t count)
+    ctypedef struct entry_slab:
+        buffer *data
+    void slab_close(entry_slab *slab)
+    int slab_open(entry_slab *slab, buffer *data)
+    bint slab_has_room(const entry_slab *slab, uint32_t length)
+    void slab_fill(entry_slab *slab, entry *log_entry, uint64_t term, uint32_t kind, const void *bytes, uint32_t length)
 
 cdef extern from "sink.h" nogil:
     ctypedef struct sink:

@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import fcntl
 import os
+import re
 import resource
 import select
 import signal
@@ -39,6 +40,7 @@ __all__ = [
     "expand_home",
     "forget_cached",
     "identify_network",
+    "is_in_memory",
     "keep_port",
     "lease_clock",
     "lock_directory",
@@ -218,6 +220,18 @@ def release_free_memory(*, above: int) -> None:
             resident, shared = map(int, file.read().split()[1:3])
             if (resident - shared) * resource.getpagesize() > above:
                 _malloc_trim(ctypes.c_size_t(0))
+
+
+def is_in_memory(path: str | os.PathLike[str]) -> bool:
+    """Return whether the files in a directory take memory, as on tmpfs. The directory need not exist yet."""
+    path = os.path.realpath(path)
+    while not os.path.exists(path):
+        path = os.path.dirname(path)
+    with contextlib.suppress(OSError), open("/proc/self/mountinfo", "rb") as mounts:
+        device = os.stat(path).st_dev
+        line = rb"(?m)^\S+ \S+ %d:%d .* - (tmpfs|ramfs) " % (os.major(device), os.minor(device))
+        return re.search(line, mounts.read()) is not None
+    return False
 
 
 def temporary_parent() -> str:

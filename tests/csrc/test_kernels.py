@@ -73,7 +73,7 @@ def thread_sanitizer(tmp_path_factory: pytest.TempPathFactory) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not COMPILERS, reason="no C compiler on this machine")
-@pytest.mark.parametrize("name", ["mailbox", "poller"])
+@pytest.mark.parametrize("name", ["mailbox", "poller", "pool", "tree"])
 def test_kernel_has_no_data_race(name: str, thread_sanitizer: None, tmp_path: Path) -> None:
     """Check the kernels that threads share. tests/nightly/threads checks everything."""
     program = tmp_path / name
@@ -85,11 +85,21 @@ def test_kernel_has_no_data_race(name: str, thread_sanitizer: None, tmp_path: Pa
         "-g",
         "-fsanitize=thread",
         test,
-        CSRC / f"{name}.c",
+        *kernels_of(test),
         "-lpthread",
         "-o",
         program,
     )
+    run(*without_random_addresses(program), cwd=tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not COMPILERS, reason="no C compiler on this machine")
+@pytest.mark.parametrize("name", ["pool", "tree"])
+def test_no_freed_block_of_a_pool_is_used(name: str, tmp_path: Path) -> None:
+    test, program = TESTS / f"test_{name}.c", tmp_path / name
+    sanitize = ["-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
+    run(COMPILERS[0], "-std=gnu11", "-O1", "-g", *sanitize, test, *kernels_of(test), "-lpthread", "-o", program)
     run(*without_random_addresses(program), cwd=tmp_path)
 
 

@@ -1,9 +1,10 @@
-"""Nodes in real cgroups of 256 MiB survive a full store, its snapshots, and the installation of one."""
+"""Nodes in real cgroups survive a full store, its snapshots, the installation of one, and a restart."""
 
 import contextlib
 import os
 import subprocess
 import sys
+import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -15,10 +16,11 @@ from earlier import release
 from node.served import Served
 from polling import until
 from quorate import op
+from quorate._system import is_in_memory
 from quorate.errors import Indeterminate, LimitExceeded
 from quorate.node.memory import MIB, MemoryBudget, _cgroup_folders
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 BUDGET = MemoryBudget(256 * MIB)
 SETTINGS = ["election_timeout_min_ms=3000", "election_timeout_max_ms=6000", "disk_stall_ms=10000"]
 WRITERS = 8
@@ -65,7 +67,7 @@ def fill(url, size, *, reserve=False):
 
     def write(writer):
         with quorate.connect(url, timeout=PATIENCE) as client, contextlib.suppress(LimitExceeded):
-            for batch in range(10_000):
+            for batch in range(100_000):
                 puts = [
                     op.put(f"{prefix}{writer}/{batch}/{part}", bytes(size)) for part in range(min(MIB // size, 128))
                 ]
@@ -96,38 +98,67 @@ def stop(cluster, names):
         cluster.stop(name)
 
 
-def log_start(status):
-    return status["last_index"] - status["memory"]["log_entries"]
+def snapshots_of(folder, name):
+    return sorted(int(file.name[:16]) for file in folder.glob(f"{name}/snapshots/*.snap"))
 
 
-@pytest.mark.parametrize(("size", "setting"), [(MIB, "members"), (4096, "peers"), (1, "members")])
-def test_no_node_is_killed(tmp_path, confined, size, setting):
-    with Served(tmp_path, SETTINGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
+@pytest.fixture
+def folder(request, tmp_path):
+    """Return a folder for the nodes: on a disk, or with the parameter "tmpfs" in memory."""
+    if request.param == "disk":
+        yield tmp_path
+        return
+    if not any(_cgroup_folders(Path("/proc/self"))):
+        pytest.skip("needs the right to limit a cgroup: this system has none")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as path:
+        yield Path(path)
+
+
+@pytest.mark.parametrize(
+    ("size", "setting", "limit_mib", "folder"),
+    [
+        (MIB, "members", 256, "disk"),
+        (4096, "peers", 256, "disk"),
+        (1, "members", 256, "disk"),
+        (4096, "members", 1024, "disk"),
+        (1, "members", 1024, "disk"),
+        (4096, "members", 512, "tmpfs"),
+    ],
+    indirect=["folder"],
+)
+def test_no_node_is_killed(folder, confined, size, setting, limit_mib):
+    budget = MemoryBudget(limit_mib * MIB, has_files_in_memory=is_in_memory(folder))
+    with Served(folder, SETTINGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:
         peers = f"--peers={','.join(cluster.addresses.values())}"
 
         def start(name):
             options = [peers, f"--listen={cluster.addresses[name]}"] if setting == "peers" else []
-            cluster.start(name, confined(name), options)
+            cluster.start(name, confined(name, budget.limit), options)
 
         for name in "abc":
             start(name)
         with client.lock("held", lease=600):
             fill(cluster.url, size)
-            assert abs(client.status()["store"]["bytes"] - BUDGET.capacity) < 2 * MIB
+            assert abs(client.status()["store"]["bytes"] - budget.capacity) < 2 * MIB
             fill(cluster.url, size, reserve=True)
             cluster.settle("abc")
             stop(cluster, "c")
             missed = max(status["last_index"] for status in cluster.statuses("ab"))
-            while min(map(log_start, cluster.statuses("ab"))) <= missed:  # until c needs a snapshot
-                flood(cluster.url)
+            for _ in range(2):  # then the logs begin after the first new snapshot, so c needs one
+                while min(max(snapshots_of(folder, name), default=0) for name in "ab") <= missed:
+                    flood(cluster.url)
+                missed = max(status["last_index"] for status in cluster.statuses("ab"))
             start("c")
             flood(cluster.url)
-            for _ in range(1 if size == 1 else 10):
+            for _ in range(1 if size == 1 else 3 if limit_mib > 512 else 10):
                 fill(cluster.url, size)
+            cluster.settle("abc")
+            stop(cluster, "b")
+            start("b")
             cluster.settle("abc")
         if setting == "peers":
             options = [peers, "--name=d", "--listen=127.0.0.1:0", "--data-dir=d"]
-            with Command("serve", *options, cwd=tmp_path, python=confined("d", 128 * MIB)) as small:
+            with Command("serve", *options, cwd=folder, python=confined("d", 128 * MIB)) as small:
                 small.line("fits into its memory limit")
                 assert len(client.members()) == 3
         client.delete_range(prefix="k")

@@ -63,7 +63,7 @@ def snapshot(node: NativeNode) -> dict[str, Any]:
 
 def has_compacted(seen: dict[str, Any], index: int) -> bool:
     """Return whether the node has removed the entry after ``index`` from its log."""
-    return bool(seen["last_index"] - seen["memory"]["log_entries"] > index)
+    return bool(seen["snapshot"]["log_base"] > index)
 
 
 def is_snapshot_due(node: NativeNode) -> bool:

@@ -38,7 +38,7 @@ def test_page_has_every_setting_with_its_default() -> None:
 def test_page_has_every_event() -> None:
     events = [thing for thing in vars(quorate.raft).values() if isinstance(thing, type) and issubclass(thing, Event)]
     names = {event.__name__ for event in events if event is not Event}
-    assert len(names) == 16
+    assert len(names) == 17
     assert names <= NAMES
 
 

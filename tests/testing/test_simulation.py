@@ -81,7 +81,9 @@ def test_the_profiles_cause_every_kind_of_fault() -> None:
     from quorate.testing.simulation.faults import FAULTS
 
     faults: set[str] = set()
-    counts = dict.fromkeys(("elections", "operations", "snapshots", "snapshots_installed", "changes"), 0)
+    counts = dict.fromkeys(
+        ("elections", "operations", "snapshots", "snapshots_installed", "entries_fetched", "changes"), 0
+    )
     for seed in range(11, 41):
         for profile in ROUGH:
             # After four seeds of each profile, run only those that may cause a fault that is still missing.

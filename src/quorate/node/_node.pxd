@@ -17,9 +17,9 @@ from libcpp.utility cimport pair
 from libcpp.vector cimport vector
 
 from quorate.engine._engine cimport *
-from quorate.raft._types cimport Change, Core, EntryRef, Event, HardState, Message
+from quorate.raft._types cimport Change, Core, EntryRef, Event, Fetch, HardState, Message
 from quorate.storage._csrc cimport histogram
-from quorate.storage._storage cimport FaultTable, Reader as FileReader, Wal, Writer as FileWriter
+from quorate.storage._storage cimport Bookmark, FaultTable, Pacer, Reader as FileReader, Wal, Writer as FileWriter
 from quorate.store._csrc cimport forest_hold, view
 from quorate.store._store cimport Checkpoint, Deadlines, KeyTimers, SnapshotReader, SnapshotWriter, StoreState
 
@@ -613,6 +613,7 @@ cdef enum: # SnapshotJobKind
     JOB_INSTALL = 8  # all chunks are there: make the file durable, build a store from it, name it, delete the one before
     JOB_NOTE_LOSS = 9  # write the note ACKNOWLEDGED
     JOB_NOTE_AGES = 10  # write the note AGES
+    JOB_FETCH = 11   # read entries that are no longer in memory
 
 cdef enum: # SnapshotResult; a negative one is -errno of the disk
     SNAPSHOT_DONE = 0
@@ -647,6 +648,10 @@ cdef cppclass SnapshotJob:
     StoreState *state             # JOB_INSTALL, JOB_FREE
     int fd                        # of the finished snapshot, if it is in memory; else -1
     uint64_t begun_at
+    uint64_t base_index           # JOB_WRITE, JOB_SEAL: up to here the snapshot will replace the log
+    uint64_t free_bytes           # JOB_SEAL: on the disk afterwards
+    Fetch fetch                   # JOB_FETCH, and what it has read
+    vector[EntryRef] entries
     int32_t result                # SnapshotResult
     string error                  # in words
 
@@ -662,6 +667,9 @@ cdef cppclass SnapshotWorker:
     # Used by the snapshot transfer only.
     FileWriter *receiving
     vector[FileReader *] readers  # of snapshots that are being sent; the one that was used last is last
+    uint64_t read_at              # when one of them was used last
+    ordered_map[uint64_t, Pacer] sending       # by the id of the member that gets a snapshot
+    ordered_map[uint64_t, Bookmark] bookmarks  # by the id of the member that gets entries
 
 cdef enum: # SnapshotProgress
     PROGRESS_NONE = 0
@@ -679,6 +687,8 @@ cdef cppclass SnapshotStats:
     uint64_t chunks_sent
     uint64_t chunks_received
     uint64_t log_bytes            # applied since the newest
+    uint64_t log_base             # a member that lacks this entry needs a snapshot
+    uint64_t entries_fetched
     uint64_t last_us              # how long the last own snapshot took
     cbool making
     cbool receiving
@@ -695,6 +705,7 @@ cdef cppclass Snapshots:
     uint64_t incarnation
     uint64_t log_bytes            # RaftConfig.snapshot_log_bytes
     uint64_t growth_max           # of the log while a snapshot is made; 0: no limit
+    uint64_t kept_max             # of the log on disk, if a memory limit counts its files; else 0
     poller *poll
 
     SnapshotWorker writer
@@ -717,7 +728,10 @@ cdef cppclass Snapshots:
     uint64_t log_since            # bytes of the log that were applied since the newest
     uint64_t log_covered          # those of them that the new one covers
     uint64_t retry_at             # after a failure
+    uint64_t held_index           # of the version of the store that it holds
     uint64_t backoff
+    uint64_t unreadable_index     # of an entry that could not be read for a member, which then needs a snapshot that has it
+    cbool is_hurried              # as the log was told last
     # The one that is arriving.
     uint8_t incoming              # SnapshotProgress
     uint64_t incoming_index
@@ -729,10 +743,12 @@ cdef cppclass Snapshots:
     cbool base_due
     uint64_t base_index
     uint64_t base_term
+    uint64_t kept_needed_at       # when a member last needed entries before that base
     # Memory of old versions, which is freed in portions.
     cbool reclaiming
     cbool idle                    # the last portion was empty: a reader still uses them
     uint64_t left
+    cbool is_tidying              # the store is giving memory back
     vector[SnapshotJob *] reads   # chunks that the snapshot transfer is reading; borrowed
     uint64_t random
     SnapshotStats stats

@@ -1,5 +1,5 @@
 # distutils: language = c++
-# distutils: sources = csrc/address.c csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/forest.c csrc/fork_delay.c csrc/frame.c csrc/identity.c csrc/lookup.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/process.c csrc/request.c csrc/rights.c csrc/secret.c csrc/tls.c csrc/tree.c csrc/xxh3.c
+# distutils: sources = csrc/address.c csrc/buffer.c csrc/command.c csrc/crc32c.c csrc/forest.c csrc/fork_delay.c csrc/frame.c csrc/identity.c csrc/lookup.c csrc/mailbox.c csrc/net.c csrc/poller.c csrc/pool.c csrc/process.c csrc/request.c csrc/rights.c csrc/secret.c csrc/tls.c csrc/tree.c csrc/xxh3.c
 """A cluster member: one module, made of the files below. Start reading at native/loop.pxi.
 
 ``_node.pxd`` has the state. One native thread owns it and runs the loop. It never takes the GIL while the node works, and never
@@ -16,12 +16,12 @@ cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_GET_SIZE
 from cpython.exc cimport PyErr_CheckSignals
 from cython.operator cimport dereference, postincrement, preincrement
-from libc.errno cimport EAGAIN, EBADMSG, EINVAL, EMFILE, ENFILE, ENOBUFS, ENOENT, ENOMEM
+from libc.errno cimport EACCES, EAGAIN, EBADMSG, EINVAL, EMFILE, ENFILE, ENOBUFS, ENOENT, ENOMEM
 from libc.stdio cimport snprintf
 from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset, strlen
 from libcpp.utility cimport move, pair
-from posix.fcntl cimport O_CREAT, O_TRUNC, O_WRONLY
+from posix.fcntl cimport O_CREAT, O_RDWR, O_TRUNC, O_WRONLY
 
 from quorate._csrc cimport *
 from quorate.engine._fingerprints cimport fingerprint_of, foundings_differ, is_far_younger, origin_part
@@ -29,12 +29,14 @@ from quorate.node._csrc cimport *
 from quorate.raft._raft cimport (
     Raft,
     RaftLog,
+    base_for_peers,
     broken_invariant,
     broken_log_invariant,
     configuration_decode,
     configuration_encode,
     contains,
     endpoint_of,
+    has_turn,
     history_for_snapshot,
     incarnation_of,
     is_member,
@@ -50,6 +52,7 @@ from quorate.raft._raft cimport (
     message_encode,
     missing_entries,
     raft_step,
+    tail_base,
 )
 from quorate.raft._types cimport (
     ACCEPTED,
@@ -60,6 +63,7 @@ from quorate.raft._types cimport (
     CHANGE_IN_FLIGHT,
     COMPACT,
     DISK_STALLED,
+    FETCHED,
     FORGET_LEADER,
     FORWARDED,
     FORWARD_PROPOSAL,
@@ -101,6 +105,7 @@ from quorate.raft._types cimport (
 from quorate.storage._csrc cimport crc32c, histogram_add, histogram_quantile, snapshot_head
 from quorate.storage._storage cimport (
     Completion,
+    EntryRange,
     Faults,
     HardState as LogHardState,
     Log,
@@ -114,6 +119,7 @@ from quorate.storage._storage cimport (
     WAL_FULL,
     WAL_INVALID,
     WalStats,
+    discard_file,
     io_close,
     io_fsync,
     io_open,
@@ -121,14 +127,22 @@ from quorate.storage._storage cimport (
     io_sync_directory,
     io_unlink,
     io_write_bytes,
+    open_for_discard,
+    pacer_begin,
+    pacer_wait,
     reader_free,
     reader_new as file_reader_new,
     reader_open,
     reader_prove,
     reader_read,
+    replay_drop_entries,
     snapshot_file,
     snapshot_remove,
     table_of,
+    wal_fetch,
+    wal_file_bytes,
+    wal_hurry,
+    wal_keep_after,
     wal_loss,
     wal_state,
     wal_stats,
@@ -172,6 +186,7 @@ from quorate.store._csrc cimport (
     forest_free_holds,
     forest_get,
     forest_held,
+    forest_held_bytes,
     forest_keep,
     forest_pin,
     forest_reclaim,
@@ -245,10 +260,12 @@ from quorate.store._store cimport (
     store_exchange,
     store_free,
     store_new,
+    store_tidy,
     watch_first_available,
     write_largest_clients,
 )
 
+from quorate._system import is_in_memory
 from quorate.engine.messages import decode_status
 from quorate.errors import (
     InvalidArgument,
@@ -299,7 +316,8 @@ include "native/sessions/session_expiry.pxi"     # renewals, and the end of sess
 
 include "native/snapshots/notes.pxi"             # small files beside the log and the snapshots
 include "native/snapshots/snapshot_files.pxi"    # the two threads that write and read snapshots
-include "native/snapshots/snapshots.pxi"         # when a snapshot is due, sent or installed
+include "native/snapshots/schedule.pxi"          # when a snapshot is due, how urgent it is, and what the log keeps
+include "native/snapshots/snapshots.pxi"         # making, sending and installing snapshots
 include "native/snapshots/rollbacks.pxi"         # a disk of the cluster went back in time
 
 include "native/clients/status.pxi"              # status and statistics

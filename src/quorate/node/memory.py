@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from quorate._system import is_in_memory
 from quorate.config import RaftConfig
 
 __all__ = [
@@ -24,6 +25,8 @@ __all__ = [
 MIB: Final = 1 << 20
 PROCESS_BYTES: Final = 64 * MIB
 """The interpreter, and the history for watches."""
+SEGMENTS_BYTES: Final = 128 * MIB
+"""The four files of a log that may hold no entries that count: the first, the last, and two for later use."""
 RESERVE_BYTES: Final = 16 * MIB
 """The smallest reserve of a full store (`store/keys.pxi`)."""
 CAPACITY_MIN: Final = 4 * MIB
@@ -34,21 +37,30 @@ class MemoryBudget(NamedTuple):
     """How a node divides its memory limit.
 
     >>> MemoryBudget(256 * MIB).capacity // MIB, MemoryBudget(1024 * MIB).capacity // MIB
-    (32, 166)
+    (45, 320)
     """
 
     limit: int
     is_durable: bool = True
+    has_files_in_memory: bool = False
+    """Whether the data directory is on tmpfs, so that the limit counts its files."""
 
     @property
     def capacity(self) -> int:
         """The size up to which the store may grow."""
-        # There are two versions of the store while a snapshot is written or installed. The log grows to the size of
-        # the store before a snapshot, and as much again meanwhile. One more share covers the trees and the allocator.
-        # Without a disk, the last two snapshots are in memory too.
-        copies = 5 if self.is_durable else 7
-        buffers = self.limit // 8
-        return max((self.limit - buffers - PROCESS_BYTES) // copies, CAPACITY_MIN)
+        room = self.limit - self.limit // 8 - PROCESS_BYTES
+        if not self.is_durable:
+            # Two versions of the store and their trees, a log of twice its size, and the last two snapshots.
+            capacity = room // 7
+        elif self.has_files_in_memory:
+            # The store and what a snapshot holds, three snapshots, and a log that is kept for a follower.
+            capacity = (room - SEGMENTS_BYTES) // 9
+        else:
+            # A node needs most when it builds a received store beside its own. With the smallest keys, the two and
+            # their trees take 2.6 times the size, and the reserve adds a sixteenth. Writing a snapshot needs less, and
+            # so does a restart with a log of 1.5 times the size. In a small limit, the reserve weighs more.
+            capacity = max((self.limit - max(self.limit // 8, 2 * PROCESS_BYTES)) * 5 // 14, room // 5)
+        return max(capacity, CAPACITY_MIN)
 
     @property
     def store_bytes_max(self) -> int:
@@ -57,8 +69,8 @@ class MemoryBudget(NamedTuple):
 
     @property
     def log_growth_max(self) -> int:
-        """How much the log may grow during a snapshot. The rest of its share is for entries that are not applied."""
-        return self.capacity // 2
+        """How much the log may grow during a snapshot. The rows that the snapshot holds may take twice as much."""
+        return self.capacity // (4 if self.is_durable else 2)
 
     def raft_defaults(self) -> dict[str, int]:
         """Return the settings that keep Raft's buffers within their share."""
@@ -74,10 +86,12 @@ def describe_shortage(room: int, store_bytes: int) -> str:
     )
 
 
-def find_budget(*, is_durable: bool) -> MemoryBudget | None:
+def find_budget(*, is_durable: bool, data_dir: str | os.PathLike[str] | None = None) -> MemoryBudget | None:
     """Return the budget of this process, or None if it has no limit."""
     limit = read_memory_limit()
-    return None if limit is None else MemoryBudget(limit, is_durable)
+    if limit is None:
+        return None
+    return MemoryBudget(limit, is_durable, data_dir is not None and is_in_memory(data_dir))
 
 
 def read_memory_limit(process: Path = Path("/proc/self")) -> int | None:

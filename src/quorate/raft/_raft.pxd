@@ -10,14 +10,15 @@ from libcpp.string cimport string
 from libcpp.vector cimport vector
 from quorate._csrc cimport (
     ENTRY_BYTES_MAX, ENTRY_COMMAND, ENTRY_CONFIGURATION, ENTRY_KINDS, ENTRY_NOOP, MEMBERS_MAX, MEMBER_PLACE_MAX,
-    MESSAGE_ENTRIES_MAX, buffer, buffer_from, buffer_new, buffer_release, buffer_retain, entry, entry_bytes,
-    entry_release, entry_retained, load_le16, load_le64, store_le16, store_le64,
+    MESSAGE_ENTRIES_MAX, buffer, buffer_from, buffer_new, buffer_release, buffer_retain, entries_release, entry,
+    entry_bytes, entry_release, entry_retained, entry_slab, load_le16, load_le64, slab_close, slab_fill, slab_has_room,
+    slab_open, store_le16, store_le64,
 )
 from quorate.raft._types cimport (
     ACCEPTED, ACK_BEFORE_PERSIST, ADD_LEARNER, ADD_VOTER, APPEND_ENTRIES, APPEND_ENTRIES_RESPONSE,
     APPEND_WITHOUT_PREV_CHECK, APPLIED, CAMPAIGN, CANDIDATE, CHANGE_BEFORE_COMMIT, CHANGE_IN_FLIGHT, CHANGE_TYPES,
     CHECK_QUORUM_NEVER, COMMIT_BEYOND_MATCH, COMMIT_OLDER_TERM, COMMIT_RESTORED_ENTRIES, COMPACT, CONFIG_NOT_UNDONE,
-    COUNT_REPLY_TWICE, DISK_STALLED, EVENT_TYPES, FOLLOWER, FORGET_LEADER, FORWARDED, FORWARD_PROPOSAL,
+    COUNT_REPLY_TWICE, DISK_STALLED, EVENT_TYPES, FETCHED, FOLLOWER, FORGET_LEADER, FORWARDED, FORWARD_PROPOSAL,
     FORWARD_PROPOSAL_RESPONSE, FORWARD_READ, FORWARD_READ_RESPONSE, HEARTBEAT, HEARTBEAT_RESPONSE, HISTORY_AGREES,
     HISTORY_DIFFERS, HISTORY_NOT_COMPARED, HISTORY_NOT_TRUNCATED, HISTORY_OUTVOTED, HISTORY_UNKNOWN,
     HISTORY_WITHOUT_MARKS, INSTALL_SNAPSHOT, INSTALL_SNAPSHOT_RESPONSE, INVALID, JOINT_AUTO, JOINT_LEAVE, JOINT_MODES,
@@ -33,7 +34,7 @@ from quorate.raft._types cimport (
     SNAPSHOT_WITHOUT_HISTORY, STALLED, STATUSES, TERM_NOT_PERSISTED, TICK, TIMEOUT_NOW, TRANSFERRING,
     TRANSFER_LEADERSHIP, TRUNCATE_ON_DUPLICATE, TWO_CHANGES_IN_FLIGHT, UNREACHABLE, VERDICT_OF_OLD_VOTERS,
     VERDICT_WITHOUT_MAJORITY, VOTE_IGNORES_ROLLBACK, VOTE_NOT_PERSISTED, VOTE_STALE_LOG, VOTE_TWICE, Change,
-    Configuration, Core, EntryRef, ForwardedRead, HardState, History, Inflight, Log, PendingRead, PendingWrite,
+    Configuration, Core, EntryRef, Fetch, ForwardedRead, HardState, History, Inflight, Log, PendingRead, PendingWrite,
     Progress, ProposalResult, ReadResult, Round, Settings, SnapshotChunk, Span, entry_pointer, quorate_enter,
     quorate_leave,
 )
@@ -43,13 +44,14 @@ from quorate.raft._types cimport Event as NativeEvent, Message as NativeMessage,
 # log.pxi: entries by index, in blocks, with the configurations among them.
 
 cdef inline entry *log_at(Log *log, uint64_t index) noexcept nogil:
-    """Return the entry at ``index``, which must be in the log."""
+    """Return the entry at ``index``, which must be in memory."""
     cdef uint64_t slot = index - log.base
     return log.blocks[slot // LOG_BLOCK] + slot % LOG_BLOCK
 
 
 cdef inline uint64_t log_first(const Log *log) noexcept nogil:
-    return log.snapshot_index + 1
+    """Return the index of the first entry in memory."""
+    return log.evicted_index + 1
 
 
 cdef inline uint64_t log_length(const Log *log) noexcept nogil:
@@ -77,11 +79,13 @@ cdef int log_check(Log *log, uint64_t index, bint with_snapshot) except -1
 
 cdef class RaftLog:
     cdef Log log
+    cdef entry_slab slab
     cdef bint owned_by_raft
     cdef uint32_t busy
     cdef int enter(self) except -1
     cdef int check_change(self, uint64_t term) except -1
     cdef int append_one(self, uint64_t term, object data, unsigned int kind) except -1
+    cdef int check_kind(self, entry *new_entry, unsigned int kind) except -1
     cdef int append_all(self, uint64_t term, list items) except -1
 
 # configuration.pxi: the members, changes of them, and their byte form in the log.
@@ -192,6 +196,10 @@ cdef int on_install_snapshot_response(Core *core, NativeUpdate *update, const Na
 cdef int on_snapshot_persisted(Core *core, NativeUpdate *update, const NativeEvent *event) except -1 nogil
 cdef int on_snapshot_failed(Core *core, NativeUpdate *update, const NativeEvent *event) except -1 nogil
 cdef int on_compact(Core *core, const NativeEvent *event) except -1 nogil
+cdef uint64_t tail_base(Core *core, uint64_t index) noexcept nogil
+cdef uint64_t base_for_peers(Core *core) noexcept nogil
+cdef void pass_turn(Core *core) noexcept nogil
+cdef bint has_turn(Core *core) noexcept nogil
 
 # election.pxi: elections and transfers of leadership.
 

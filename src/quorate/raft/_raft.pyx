@@ -51,6 +51,7 @@ from quorate.raft.types import AddLearner, AddVoter, Entry, MoveMember, Progress
 include "log.pxi"            # entries by index
 include "configuration.pxi"  # members, and changes of them
 include "history.pxi"        # which leadership wrote which entries
+include "eviction.pxi"       # entries that are only on disk
 include "core.pxi"           # sending, quorums, the end of a step
 include "roles.pxi"          # becoming a follower
 include "reads.pxi"          # linearizable reads

@@ -74,6 +74,7 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         uint64_t comparison
         uint64_t receiver_incarnation
         uint64_t dissenter
+        uint64_t turn
         uint64_t prev_checksum
         uint64_t reject_index
         uint64_t hint_index
@@ -106,6 +107,7 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
     const uint8_t UNREACHABLE
     const uint8_t LEADER_CONNECTION_CLOSED
     const uint8_t DISK_STALLED
+    const uint8_t FETCHED
     const uint8_t EVENT_TYPES
 
     const uint8_t ADD_VOTER
@@ -186,6 +188,15 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         uint8_t status
         ProposalResult()
 
+    cdef cppclass Fetch:
+        uint64_t id
+        uint64_t peer
+        uint64_t first_index
+        uint64_t last_index
+        uint64_t term
+        uint64_t max_bytes
+        Fetch()
+
     cdef cppclass Update:
         uint64_t ticket
         bool has_hard_state
@@ -202,6 +213,7 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         vector[EntryRef] apply
         vector[ReadResult] reads
         vector[ProposalResult] proposals
+        vector[Fetch] fetches
         uint64_t deadline_us
         uint64_t term
         uint64_t leader
@@ -220,6 +232,9 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         uint64_t last_index
         uint64_t last_term
         uint64_t payload_bytes
+        uint64_t appended_bytes
+        uint64_t evicted_index
+        deque[pair[uint64_t, uint64_t]] evicted_terms
         uint64_t base
         deque[entry *] blocks
         deque[pair[entry_pointer, uint32_t]] reclaimable
@@ -255,6 +270,9 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         uint64_t snapshot_digest
         uint64_t snapshot_configuration_index
         Configuration snapshot_configuration
+        bool wants_turn
+        uint64_t fetch_id
+        uint64_t appended_at_fetch
         uint64_t sent_commit
         uint64_t history_round
         uint64_t dissent_round
@@ -336,6 +354,7 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         uint64_t compaction_tail
         uint64_t compaction_tail_bytes
         uint64_t max_pending_reads
+        bool evicts
 
     cdef cppclass Previous "decltype(quorate::Core::previous)":
         uint64_t term
@@ -404,6 +423,9 @@ cdef extern from "quorate/raft/structs.hpp" namespace "quorate" nogil:
         Configuration own_snapshot_configuration
         uint64_t own_snapshot_configuration_index
         SnapshotChunk incoming_snapshot
+        uint64_t last_fetch_id
+        bool wants_turn
+        uint64_t turn
         History history
         uint64_t random
         uint64_t *rejected
@@ -419,10 +441,15 @@ cdef extern from "quorate/raft/structs.hpp" nogil:
 
 
 # A handle allows one thread at a time. A call sets the flag, and a second thread gets an error instead of waiting: two threads
-# that use one handle are a mistake in the program. This works without the GIL.
+# that use one handle are a mistake in the program. This also works in a Python without a GIL.
 cdef extern from *:
     """
+    #ifdef Py_GIL_DISABLED
     static inline uint32_t quorate_enter(uint32_t *busy) { return __atomic_exchange_n(busy, 1u, __ATOMIC_ACQUIRE); }
+    #else
+    /* Threads enter and leave with the GIL, which orders them. An atomic exchange would cost as much as an append. */
+    static inline uint32_t quorate_enter(uint32_t *busy) { return *busy ? 1u : (*busy = 1u, 0u); }
+    #endif
     static inline void quorate_leave(uint32_t *busy) { __atomic_store_n(busy, 0u, __ATOMIC_RELEASE); }
     """
     uint32_t quorate_enter(uint32_t *busy) noexcept nogil

@@ -274,7 +274,7 @@ cdef Py_ssize_t message_decode(buffer *owner, uint32_t offset, uint32_t length, 
 EVENT_CLASSES = (
     None, Tick, Receive, Propose, ProposeChange, Persisted, Applied,
     SnapshotPersisted, SnapshotFailed, ReadIndex, TransferLeadership, Campaign,
-    ForgetLeader, Compact, Unreachable, LeaderConnectionClosed, DiskStalled,
+    ForgetLeader, Compact, Unreachable, LeaderConnectionClosed, DiskStalled, Fetched,
 )  # fmt: skip
 
 
@@ -385,7 +385,8 @@ cdef int put_update(vector[uint8_t] *out, Update update) except -1:
     cdef size_t i
     put_byte(out, VERSION)
     put_byte(out, KIND_UPDATE)
-    put_byte(out, (1 if native.has_hard_state else 0) | (2 if native.sync else 0) | (4 if native.has_chunk else 0))
+    put_byte(out, (1 if native.has_hard_state else 0) | (2 if native.sync else 0) | (4 if native.has_chunk else 0)
+             | (0 if native.fetches.empty() else 8))
     put_byte(out, native.role)
     for number in (native.ticket, native.hard_state.term, native.hard_state.vote, native.hard_state.commit,
                    native.first_index, native.apply_index, native.deadline_us, native.term, native.leader, native.commit):
@@ -421,14 +422,20 @@ cdef int put_update(vector[uint8_t] *out, Update update) except -1:
         put(out, native.proposals[i].index)
         put(out, native.proposals[i].term)
         put(out, native.proposals[i].leader)
+    if not native.fetches.empty():
+        put(out, native.fetches.size())
+        for fetch in update.fetches:
+            for number in fetch:
+                put(out, number)
     return 0
 
 
 cdef object get_update(Reader *reader):
     cdef Update update = Update.__new__(Update)
     cdef NativeUpdate *native = &update.native
-    cdef uint8_t flags = get_byte(reader, 7)
+    cdef uint8_t flags = get_byte(reader, 15)
     cdef uint64_t i, count
+    cdef Fetch fetch
     cdef ReadResult read
     cdef ProposalResult proposal
     native.has_hard_state = flags & 1
@@ -478,6 +485,19 @@ cdef object get_update(Reader *reader):
         if reader.bad:
             return None
         native.proposals.push_back(proposal)
+    count = get_at_most(reader, LIST_MAX) if flags & 8 else 0
+    if flags & 8 and count == 0:
+        reader.bad = True
+    for i in range(count):
+        fetch.id = get(reader)
+        fetch.peer = get(reader)
+        fetch.first_index = get(reader)
+        fetch.last_index = get(reader)
+        fetch.term = get(reader)
+        fetch.max_bytes = get(reader)
+        if reader.bad:
+            return None
+        native.fetches.push_back(fetch)
     return update
 
 

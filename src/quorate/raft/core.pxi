@@ -401,6 +401,8 @@ cdef int finish_update(Core *core, NativeUpdate *update) except -1 nogil:
         update.reads.push_back(core.ready_reads.front())
         core.ready_reads.pop_front()
 
+    if core.settings.evicts:
+        evict_entries(core, EVICTIONS_PER_STEP + 2 * update.apply.size())
     if not core.log.reclaimable.empty():
         log_reclaim(&core.log, RECLAIM_ENTRIES)
     update.role = core.role

@@ -291,12 +291,21 @@ cdef class ForgetLeader(Event):
 cdef class Compact(Event):
     """This node has written a snapshot of ``size`` bytes up to ``index``: compact the log that it replaces (Raft §7).
 
-    ``digest`` distinguishes two snapshots with the same index, so that a transfer resumes only with the same bytes.
+    ``digest`` distinguishes two snapshots with the same index, so that a transfer resumes only with the same bytes. The log is
+    compacted up to ``base``, which is at most ``index``. By default it keeps the tail that ``RaftConfig`` asks for.
     """
 
-    fields = ("index", "size", "digest")
+    @property
+    def fields(self):
+        return ("index", "size", "digest", "base") if self.native.mode else ("index", "size", "digest")
 
-    def __init__(self, uint64_t index, uint64_t size, uint64_t digest=0, *, uint64_t now):
+    @property
+    def base(self):
+        return self.native.ticket if self.native.mode else None
+
+    def __init__(self, uint64_t index, uint64_t size, uint64_t digest=0, *, base=None, uint64_t now):
+        self.native.mode = base is not None
+        self.native.ticket = base or 0
         self.native.type = COMPACT
         self.native.now_us = now
         self.native.index = index
@@ -314,6 +323,42 @@ cdef class Compact(Event):
     @property
     def digest(self):
         return self.native.digest
+
+
+@cython.final
+cdef class Fetched(Event):
+    """The answer to the :class:`Fetch` with this ``id`` and ``peer``.
+
+    ``entries`` are consecutive, and begin at its ``first_index``. There are none if the log could not be read.
+    """
+
+    fields = ("id", "peer", "entries")
+
+    def __init__(self, uint64_t id, uint64_t peer, entries, *, uint64_t now):
+        cdef EntryRef ref
+        self.native.type = FETCHED
+        self.native.now_us = now
+        self.native.ticket = id
+        self.native.id = peer
+        for index, term, kind, data in entries:
+            if self.native.entries.empty():
+                self.native.index = index
+            if index != self.native.index + self.native.entries.size() or not 0 <= kind < ENTRY_KINDS:
+                raise InvalidArgument(f"invalid fetched entry {index} of kind {kind}: expected consecutive entries of the log")
+            entry_from_data(data, term, kind, &ref)
+            self.native.entries.push_back(ref)
+
+    @property
+    def id(self):
+        return self.native.ticket
+
+    @property
+    def peer(self):
+        return self.native.id
+
+    @property
+    def entries(self):
+        return list_entries(self.native.index, &self.native.entries)
 
 
 @cython.final

@@ -39,6 +39,8 @@ cdef const char *broken_invariant(Core *core) noexcept nogil:
         return b"last_applied <= applying <= commit_index does not hold: an uncommitted entry was applied"
     if core.log.snapshot_index > core.last_applied:
         return b"the log was compacted beyond last_applied"
+    if not core.log.snapshot_index <= core.log.evicted_index <= min(core.last_applied, core.persisted_index):
+        return b"an entry was evicted from memory that is not both applied and durable"
     if core.persisted_index > core.submitted_index or core.submitted_index > core.log.last_index:
         return (b"persisted_index <= submitted_index <= last_index does not hold: an entry counts as durable that was never "
                 b"written")
@@ -93,7 +95,7 @@ cdef const char *broken_history(Core *core) noexcept nogil:
             and log_matches(&core.log, last_index, span.term)
         ):
             return b"the history and the log differ in the term of an entry"
-        if span.first_index > core.log.snapshot_index and span.mark != entry_mark(log_at(&core.log, span.first_index)):
+        if span.first_index > core.log.evicted_index and span.mark != entry_mark(log_at(&core.log, span.first_index)):
             return b"the history and the log differ in the mark of a term"
     return NULL
 
@@ -103,7 +105,8 @@ cdef const char *broken_log_invariant(Core *core) noexcept nogil:
     cdef uint64_t index, term = core.log.snapshot_term, bytes = 0
     cdef size_t i
     cdef entry *stored
-    for index in range(core.log.snapshot_index + 1, core.log.last_index + 1):
+    log_term(&core.log, core.log.evicted_index, &term)
+    for index in range(log_first(&core.log), core.log.last_index + 1):
         stored = log_at(&core.log, index)
         if stored.term < term:
             return b"terms decrease within the log"

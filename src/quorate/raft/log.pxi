@@ -2,11 +2,22 @@
 
 Entries are stored in blocks of fixed size: appending never moves an entry, compaction removes whole blocks, and an index is
 found by a division. Payloads are slices of reference-counted buffers. The log also keeps the configurations among its entries,
-because a node needs the one in force at any index (Raft §6). Nothing here depends on roles, quorums or files.
+because a node needs the one in force at any index (Raft §6). Of entries that are evicted from memory, it keeps only the terms.
+Nothing here depends on roles, quorums or files.
 """
 
 cdef enum:
     RECLAIM_BYTES = 1048576  # payload that one call frees: the allocator returns large buffers to the kernel, which is slow
+    SLAB_BYTES = 16384       # the small payloads that Python appends share buffers of this size
+    SLAB_PAYLOAD_MAX = 2048
+
+
+cdef size_t evicted_span(Log *log, uint64_t index) noexcept nogil:
+    """Return the position in ``evicted_terms`` of an entry that is only on disk."""
+    cdef size_t i = log.evicted_terms.size() - 1
+    while log.evicted_terms[i].first > index:
+        i -= 1
+    return i
 
 
 cdef bint log_term(Log *log, uint64_t index, uint64_t *term) noexcept nogil:
@@ -17,6 +28,8 @@ cdef bint log_term(Log *log, uint64_t index, uint64_t *term) noexcept nogil:
         term[0] = log.snapshot_term
     elif index == log.last_index:
         term[0] = log.last_term
+    elif index <= log.evicted_index:
+        term[0] = log.evicted_terms[evicted_span(log, index)].second
     else:
         term[0] = log_at(log, index).term
     return True
@@ -53,27 +66,35 @@ cdef inline void remove_entry(Log *log, uint64_t index) noexcept nogil:
     entry_release(removed)
 
 
-cdef int log_append(Log *log, const entry *new_entry) except -1 nogil:
-    """Append an entry, and take over the caller's reference to its payload."""
-    cdef uint64_t slot
-    cdef entry *block
+cdef int add_block(Log *log) except -1 nogil:
+    cdef entry *block = <entry *>malloc(LOG_BLOCK * sizeof(entry) + sizeof(uint64_t))
+    if block == NULL:
+        with gil:
+            raise MemoryError("out of memory for entries of the Raft log")
+    block_bytes(block)[0] = 0
     if log.blocks.empty():
         log.base = log.last_index + 1
-    slot = log.last_index + 1 - log.base
-    if slot // LOG_BLOCK == log.blocks.size():
-        block = <entry *>malloc(LOG_BLOCK * sizeof(entry) + sizeof(uint64_t))
-        if block == NULL:
-            with gil:
-                raise MemoryError("out of memory for entries of the Raft log")
-        block_bytes(block)[0] = 0
-        log.blocks.push_back(block)
-    else:
-        block = log.blocks.back()
-    block[slot % LOG_BLOCK] = new_entry[0]
-    block_bytes(block)[0] += new_entry.length
-    log.payload_bytes += new_entry.length
-    log.last_term = new_entry.term
+    log.blocks.push_back(block)
+    return 0
+
+
+cdef inline entry *add_entry(Log *log, uint64_t term, uint32_t length) except NULL nogil:
+    """Lengthen the log by an entry of this term and length, and return it. The caller fills in all of it."""
+    cdef entry *block
+    if log.blocks.empty() or (log.last_index + 1 - log.base) % LOG_BLOCK == 0:
+        add_block(log)
+    block = log.blocks.back()
+    block_bytes(block)[0] += length
+    log.payload_bytes += length
+    log.appended_bytes += length
+    log.last_term = term
     log.last_index += 1
+    return block + (log.last_index - log.base) % LOG_BLOCK
+
+
+cdef int log_append(Log *log, const entry *new_entry) except -1 nogil:
+    """Append an entry, and take over the caller's reference to its payload."""
+    add_entry(log, new_entry.term, new_entry.length)[0] = new_entry[0]
     return 0
 
 
@@ -89,18 +110,17 @@ cdef int log_append_configuration(Log *log, uint64_t index, const Configuration 
 cdef void log_truncate(Log *log, uint64_t index) noexcept nogil:
     """Remove the entries from ``index`` on, and their configurations."""
     cdef uint64_t at
-    if index <= log.snapshot_index:
-        index = log.snapshot_index + 1
+    cdef uint64_t term = 0
+    if index <= log.evicted_index:
+        index = log.evicted_index + 1
     at = log.last_index
     while at >= index:
         remove_entry(log, at)
         at -= 1
     if index <= log.last_index:
+        log_term(log, index - 1, &term)
         log.last_index = index - 1
-        if log.last_index == log.snapshot_index:
-            log.last_term = log.snapshot_term
-        else:
-            log.last_term = log_at(log, log.last_index).term
+        log.last_term = term
     while log.blocks.size() and (log.blocks.size() - 1) * LOG_BLOCK + log.base > log.last_index:
         free(log.blocks.back())
         log.blocks.pop_back()
@@ -114,25 +134,50 @@ cdef int log_compact(Log *log, uint64_t index) except -1 nogil:
     Whole blocks are only detached, because freeing a million entries at once would delay the next event.
     :func:`log_reclaim` frees them in portions.
     """
-    cdef uint64_t at
-    cdef uint64_t term
+    cdef uint64_t term = 0
     if index <= log.snapshot_index:
         return 0
-    term = log.last_term if index == log.last_index else log_at(log, index).term
-    at = log.snapshot_index + 1
+    log_term(log, index, &term)
+    log.snapshot_index = index
+    log.snapshot_term = term
+    if index >= log.evicted_index:
+        log.evicted_terms.clear()
+        remove_head(log, index)
+    while log.evicted_terms.size() > 1 and log.evicted_terms[1].first <= index + 1:
+        log.evicted_terms.pop_front()
+    while log.configurations.size() > 1 and log.configurations[1].first <= index:
+        log.configurations.pop_front()
+    return 0
+
+
+cdef int remove_head(Log *log, uint64_t index) except -1 nogil:
+    """Remove the entries up to and including ``index`` from memory."""
+    cdef uint64_t at = log.evicted_index + 1
     while log.blocks.size() and (log.base + LOG_BLOCK <= index + 1 or index == log.last_index):
         detach_first_block(log)
         at = log.base
-    log.snapshot_index = index
-    log.snapshot_term = term
+    log.evicted_index = index
     if log.blocks.empty():
         log.base = index + 1
     else:
         while at <= index:
             remove_entry(log, at)
             at += 1
-    while log.configurations.size() > 1 and log.configurations[1].first <= index:
-        log.configurations.pop_front()
+    return 0
+
+
+cdef int log_evict_first(Log *log) except -1 nogil:
+    """Free the first entry in memory, but remember its term."""
+    cdef uint64_t index = log.evicted_index + 1
+    cdef uint64_t term = log_at(log, index).term
+    if log.evicted_terms.empty() or log.evicted_terms.back().second != term:
+        log.evicted_terms.push_back(pair[uint64_t, uint64_t](index, term))
+    remove_entry(log, index)
+    log.evicted_index = index
+    if index + 1 == log.base + LOG_BLOCK:
+        free(log.blocks.front())
+        log.blocks.pop_front()
+        log.base += LOG_BLOCK
     return 0
 
 
@@ -172,7 +217,8 @@ cdef int log_reset(
     cdef Configuration copy = configuration[0]  # the original may be an element of the list that is cleared
     while not log.blocks.empty():
         detach_first_block(log)
-    log.snapshot_index = log.last_index = index
+    log.snapshot_index = log.evicted_index = log.last_index = index
+    log.evicted_terms.clear()
     log.snapshot_term = log.last_term = term
     log.base = index + 1
     log.configurations.clear()
@@ -182,15 +228,18 @@ cdef int log_reset(
 
 cdef void log_clear(Log *log) noexcept nogil:
     """Free all entries. The configurations stay."""
-    cdef uint64_t at
-    for at in range(log.snapshot_index + 1, log.last_index + 1):
-        entry_release(log_at(log, at))
+    cdef uint64_t count, at = log.evicted_index + 1
+    while at <= log.last_index:
+        count = min(LOG_BLOCK - (at - log.base) % LOG_BLOCK, log.last_index + 1 - at)
+        entries_release(log_at(log, at), count)
+        at += count
     while log.blocks.size():
         free(log.blocks.back())
         log.blocks.pop_back()
     while not log.reclaimable.empty():
         log_reclaim(log, LOG_BLOCK)
-    log.last_index = log.snapshot_index
+    log.last_index = log.evicted_index = log.snapshot_index
+    log.evicted_terms.clear()
     log.last_term = log.snapshot_term
     log.payload_bytes = 0
     log.base = log.snapshot_index + 1
@@ -270,6 +319,9 @@ cdef list log_entries(Log *log, uint64_t lo, uint64_t hi):
     if lo < hi:
         log_check(log, lo, False)
         log_check(log, hi - 1, False)
+        if lo <= log.evicted_index:
+            raise Compacted(f"log index {lo} is only on disk: the first index in memory is {log_first(log)}",
+                            first_available=log_first(log))
     for at in range(lo, hi):
         entries.append(entry_object(at, log_at(log, at)))
     return entries
@@ -318,6 +370,7 @@ cdef class RaftLog:
             self.append_one(item.term, item.data, item.kind)
 
     def __dealloc__(self):
+        slab_close(&self.slab)
         log_clear(&self.log)
 
     def __len__(self):
@@ -410,23 +463,33 @@ cdef class RaftLog:
 
     cdef int append_one(self, uint64_t term, object data, unsigned int kind) except -1:
         cdef entry new_entry
-        cdef Configuration configuration
+        cdef uint32_t length
         if self.owned_by_raft or term < self.log.last_term or term == 0:
             self.check_change(term)
+        if kind == ENTRY_COMMAND and PyBytes_CheckExact(data) and 0 < PyBytes_GET_SIZE(data) <= SLAB_PAYLOAD_MAX:
+            length = <uint32_t>PyBytes_GET_SIZE(data)
+            if not slab_has_room(&self.slab, length) and slab_open(&self.slab, buffer_new(SLAB_BYTES)) < 0:
+                raise MemoryError(f"out of memory for an entry of {length} bytes")
+            slab_fill(&self.slab, add_entry(&self.log, term, length), term, ENTRY_COMMAND, PyBytes_AS_STRING(data), length)
+            return 0
         entry_fill(data, term, kind, &new_entry)
         if kind != ENTRY_COMMAND:
-            if kind >= ENTRY_KINDS:
-                entry_release(&new_entry)
-                raise InvalidArgument(f"invalid entry kind {kind}: expected COMMAND, NOOP or CONFIGURATION")
-            if kind == ENTRY_CONFIGURATION:
-                if configuration_decode(
-                    entry_bytes(&new_entry), new_entry.length, &configuration
-                ) != <Py_ssize_t>new_entry.length:
-                    entry_release(&new_entry)
-                    raise InvalidArgument(f"invalid configuration entry of {new_entry.length} bytes: expected the result of "
-                                          "encode_configuration()")
-                log_append_configuration(&self.log, self.log.last_index + 1, &configuration)
+            self.check_kind(&new_entry, kind)
         return log_append(&self.log, &new_entry)
+
+    cdef int check_kind(self, entry *new_entry, unsigned int kind) except -1:
+        """Record the configuration in an entry that is not a command. Release the entry if it is not valid."""
+        cdef Configuration configuration
+        if kind >= ENTRY_KINDS:
+            entry_release(new_entry)
+            raise InvalidArgument(f"invalid entry kind {kind}: expected COMMAND, NOOP or CONFIGURATION")
+        if kind == ENTRY_CONFIGURATION:
+            if configuration_decode(entry_bytes(new_entry), new_entry.length, &configuration) != <Py_ssize_t>new_entry.length:
+                entry_release(new_entry)
+                raise InvalidArgument(f"invalid configuration entry of {new_entry.length} bytes: expected the result of "
+                                      "encode_configuration()")
+            log_append_configuration(&self.log, self.log.last_index + 1, &configuration)
+        return 0
 
     def append_many(self, uint64_t term, data, /):
         """Append several commands, which share one buffer, and return the last index.
@@ -491,6 +554,7 @@ cdef class RaftLog:
             if index <= self.log.snapshot_index:
                 log_check(&self.log, index, False)
             log_truncate(&self.log, index)
+            slab_close(&self.slab)
         finally:
             quorate_leave(&self.busy)
 
@@ -502,6 +566,7 @@ cdef class RaftLog:
             if index > self.log.last_index:
                 log_check(&self.log, index, False)
             log_compact(&self.log, index)
+            slab_close(&self.slab)
             while not self.log.reclaimable.empty():
                 log_reclaim(&self.log, LOG_BLOCK)
         finally:

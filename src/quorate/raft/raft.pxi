@@ -56,6 +56,7 @@ cdef int move_log(Log *into, Log *source) except -1:
     """Move the entries of ``source`` to ``into``, and leave ``source`` empty."""
     into.snapshot_index = source.snapshot_index
     into.snapshot_term = source.snapshot_term
+    into.evicted_index = source.evicted_index
     into.last_index = source.last_index
     into.last_term = source.last_term
     into.payload_bytes = source.payload_bytes
@@ -86,6 +87,7 @@ cdef class Raft:
     * ``places``: a mapping of ids to bytes, which a leader adds to the configuration for members without a place.
     * ``history``: makes the node notice disks that go back in time. Pass the stored result of :meth:`history_at`, or ``b""``.
       ``acknowledged`` is the stored field of that name of :meth:`history_report`.
+    * ``evict``: keeps only a tail of the applied entries in memory. The caller then answers ``Update.fetches`` from its disk.
 
     Raises :class:`~quorate.errors.InvalidArgument` if the members or the state are not valid.
 
@@ -107,7 +109,7 @@ cdef class Raft:
 
     def __cinit__(self, uint64_t id, *, voters, learners=(), uint64_t seed, uint64_t now=0, uint64_t group=0, config=None,
                   hard_state=None, RaftLog log=None, uint64_t applied=0, uint64_t incarnation=0, places=None,
-                  bytes history=None, acknowledged=(0, 0), mutation=None):
+                  bytes history=None, acknowledged=(0, 0), bint evict=False, mutation=None):
         cdef Core *core = new Core()
         cdef Configuration *bootstrap
         self.core = core
@@ -125,6 +127,7 @@ cdef class Raft:
                 raise ConfigError(f"unknown mutation {mutation!r}: expected one of {', '.join(MUTATIONS)}")
             core.mutation = MUTATIONS[mutation]
         load_settings(self.config, &core.settings)
+        core.settings.evicts = evict
         core.id = id
         core.group = group
         core.incarnation = incarnation
@@ -283,6 +286,24 @@ cdef class Raft:
         finally:
             quorate_leave(&self.busy)
 
+    @property
+    def base_for_peers(self):
+        """The highest ``base`` of :class:`Compact` that leaves every peer which is catching up the entries that it needs."""
+        self.enter()
+        try:
+            return base_for_peers(self.core)
+        finally:
+            quorate_leave(&self.busy)
+
+    def take_turn(self, bint is_wanted, /):
+        """Say whether a snapshot is due or is being written. Return whether it is this node's turn to write one."""
+        self.enter()
+        try:
+            self.core.wants_turn = is_wanted
+            return has_turn(self.core)
+        finally:
+            quorate_leave(&self.busy)
+
     def configuration_at(self, uint64_t index, /):
         """Return the :class:`Configuration` in force at ``index``, for a snapshot that ends there."""
         cdef uint64_t at
@@ -387,8 +408,13 @@ cdef class LogView:
         return self.raft.core.log.snapshot_term
 
     @property
+    def evicted_index(self):
+        """Index of the last entry that is not in memory, because it was compacted or evicted."""
+        return self.raft.core.log.evicted_index
+
+    @property
     def payload_bytes(self):
-        """Payload of all entries, in bytes."""
+        """Payload of the entries in memory, in bytes."""
         return self.raft.core.log.payload_bytes
 
     def __len__(self):

@@ -15,13 +15,18 @@ cdef bint has_inflight_room(Core *core, const Progress *peer) noexcept nogil:
             and (peer.inflight_bytes < core.settings.max_inflight_bytes or peer.inflights.empty()))
 
 
-cdef int send_append(Core *core, NativeUpdate *update, uint64_t id, Progress *peer, bint even_empty) except -1 nogil:
+cdef int send_append(
+    Core *core, NativeUpdate *update, uint64_t id, Progress *peer, bint even_empty, const NativeEvent *fetched=NULL
+) except -1 nogil:
     """Send one AppendEntries if the mode of ``peer`` allows it. Return 1 if it was sent.
 
-    ``even_empty``: also without entries, to tell the commit index or to find out where the peer is.
+    ``even_empty``: also without entries, to tell the commit index or to find out where the peer is. ``fetched``: an event with
+    entries that are no longer in memory.
     """
     cdef uint64_t prev = peer.next_index - 1
-    cdef uint64_t prev_term = 0, last, size = 0, length
+    cdef uint64_t prev_term = 0, last, size = 0, needed
+    cdef bint has_checksum = peer.mode == PROBE and core.history.is_compared and prev > core.log.snapshot_index
+    cdef const entry *next
     cdef NativeMessage *request
     cdef Inflight inflight
     if peer.mode == SNAPSHOT or (peer.mode == PROBE and peer.paused):
@@ -31,11 +36,16 @@ cdef int send_append(Core *core, NativeUpdate *update, uint64_t id, Progress *pe
         if prev < core.log.snapshot_index:
             start_snapshot(core, update, id, peer)
             return 0
+        needed = prev if has_checksum else prev + 1
+        if needed <= core.log.evicted_index and available_entry(core, fetched, needed) == NULL:
+            request_fetch(core, update, id, peer, needed)
+            if peer.mode == PROBE:
+                return 0
         while last < core.log.last_index and last - prev < MESSAGE_ENTRIES_MAX:
-            length = log_at(&core.log, last + 1).length
-            if size + length > core.settings.max_message_bytes and last > prev:
+            next = available_entry(core, fetched, last + 1)
+            if next == NULL or (size + next.length > core.settings.max_message_bytes and last > prev):
                 break
-            size += length
+            size += next.length
             last += 1
     if last == prev and not even_empty:
         return 0
@@ -51,13 +61,11 @@ cdef int send_append(Core *core, NativeUpdate *update, uint64_t id, Progress *pe
     request.entries.reserve(last - prev)
     while prev < last:
         prev += 1
-        request.entries.push_back(EntryRef(log_at(&core.log, prev)[0]))
+        request.entries.push_back(EntryRef(available_entry(core, fetched, prev)[0]))
     if peer.mode == PROBE:
         peer.paused = True
-        if core.history.is_compared and request.index > core.log.snapshot_index and not QUORATE_MUTATION(
-            core, PROBE_WITHOUT_CHECKSUM
-        ):
-            request.prev_checksum = entry_checksum(log_at(&core.log, request.index))
+        if has_checksum and not QUORATE_MUTATION(core, PROBE_WITHOUT_CHECKSUM):
+            request.prev_checksum = entry_checksum(available_entry(core, fetched, request.index))
     elif not request.entries.empty():
         peer.next_index = last + 1
         inflight.last_index = last
@@ -67,13 +75,15 @@ cdef int send_append(Core *core, NativeUpdate *update, uint64_t id, Progress *pe
     return 1
 
 
-cdef int replicate_to(Core *core, NativeUpdate *update, uint64_t id, Progress *peer) except -1 nogil:
+cdef int replicate_to(
+    Core *core, NativeUpdate *update, uint64_t id, Progress *peer, const NativeEvent *fetched=NULL
+) except -1 nogil:
     """Send ``peer`` the entries that it lacks, within its limits; without any, a commit index that it does not know."""
     cdef bint commit_is_new
     if sending_paused(core) and not (core.transfer_target == id and peer.match_index < core.log.last_index):
         return 0
     commit_is_new = peer.sent_commit < core.commit_index
-    while send_append(core, update, id, peer, commit_is_new):
+    while send_append(core, update, id, peer, commit_is_new or (fetched != NULL and peer.mode == PROBE), fetched):
         commit_is_new = False
         if peer.mode != REPLICATE:
             break
@@ -109,6 +119,7 @@ cdef int broadcast_heartbeat(Core *core, NativeUpdate *update) except -1 nogil:
     core.rounds.push_back(round)
     if core.rounds.size() > ROUNDS_KEPT:
         core.rounds.pop_front()  # an old round could only renew a lease that has expired
+    pass_turn(core)
     member = core.progress.begin()
     while member != core.progress.end():
         send_heartbeat(core, update, dereference(member).first, &dereference(member).second, core.round == 1)
@@ -335,6 +346,8 @@ cdef int on_heartbeat(Core *core, NativeUpdate *update, const NativeMessage *mes
     response = send(core, update, HEARTBEAT_RESPONSE, message.sender, False)
     response.round = message.round
     response.status = NO_ROOM if core.disk_full else ACCEPTED
+    response.turn = core.wants_turn
+    core.turn = message.turn
     if core.history.mark:
         adopt_dissenter(core, message.dissenter)
         if not check_acknowledged(core, message, response):
@@ -441,6 +454,7 @@ cdef int on_heartbeat_response(Core *core, NativeUpdate *update, const NativeMes
     if core.history.is_compared:
         check_rollback(core, update, message, peer)
     peer.disk_full = message.status == NO_ROOM
+    peer.wants_turn = message.turn != 0
     peer.paused = False
     if peer.mode == SNAPSHOT:
         # A chunk or its answer was lost, or the peer was away.
@@ -484,6 +498,26 @@ cdef int on_applied(Core *core, const NativeEvent *event) except -1 nogil:
         core.rejected[REJECT_EVENT] += 1
         return 0
     core.last_applied = event.index
+    return 0
+
+
+cdef int on_fetched(Core *core, NativeUpdate *update, const NativeEvent *event) except -1 nogil:
+    """The caller has read evicted entries for a peer, or has failed to."""
+    cdef Progress *peer = progress_of(core, event.id)
+    if peer == NULL or peer.fetch_id == 0 or peer.fetch_id != event.ticket:
+        core.rejected[REJECT_STALE] += 1  # of an earlier leadership
+        return 0
+    peer.fetch_id = 0
+    if peer.mode == SNAPSHOT:
+        return 0
+    if fetched_entries_match(core, event):
+        return replicate_to(core, update, event.id, peer, event)
+    if core.own_snapshot_index >= peer.next_index:
+        start_snapshot(core, update, event.id, peer)
+    if peer.mode != SNAPSHOT:
+        # Try again after its next answer to a heartbeat. By then there may be a newer snapshot.
+        enter_probe(peer)
+        peer.paused = True
     return 0
 
 

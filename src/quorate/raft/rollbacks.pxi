@@ -113,11 +113,11 @@ cdef uint64_t first_unequal_entry(Log *log, const NativeMessage *message) noexce
     cdef const entry *own
     cdef const entry *sent
     if (
-        message.prev_checksum and index > log.snapshot_index and log_matches(log, index, message.log_term)
+        message.prev_checksum and index > log.evicted_index and log_matches(log, index, message.log_term)
         and entry_checksum(log_at(log, index)) != message.prev_checksum
     ):
         return index
-    for index in range(max(index, log.snapshot_index) + 1, min(index + message.entries.size(), log.last_index) + 1):
+    for index in range(max(index, log.evicted_index) + 1, min(index + message.entries.size(), log.last_index) + 1):
         own = log_at(log, index)
         sent = <const entry *>&message.entries[index - message.index - 1]
         if own.term != sent.term:
@@ -236,6 +236,7 @@ cdef int send_heartbeat(Core *core, NativeUpdate *update, uint64_t id, Progress 
     # rest of its log may conflict with the leader's, and it would apply entries that no other node applies.
     heartbeat.commit = min(core.commit_index, peer.match_index)
     heartbeat.round = core.round
+    heartbeat.turn = core.turn
     if not core.history.is_compared:
         return 0
     heartbeat.index = peer.match_index

@@ -223,12 +223,13 @@ cdef int on_compact(Core *core, const NativeEvent *event) except -1 nogil:
     """
     cdef uint64_t term, configuration_index
     cdef Configuration *configuration
-    cdef uint64_t last_compacted, tail_bytes = 0
     if (
         event.index == 0
         or event.index > core.last_applied
         or event.index > core.persisted_index
-        or event.index <= core.own_snapshot_index
+        or event.index < core.own_snapshot_index
+        or (event.index == core.own_snapshot_index and event.mode != 1)  # only its base may still move
+        or (event.mode == 1 and event.ticket > event.index)
         or not log_term(&core.log, event.index, &term)
     ):
         core.rejected[REJECT_EVENT] += 1
@@ -244,14 +245,71 @@ cdef int on_compact(Core *core, const NativeEvent *event) except -1 nogil:
     core.own_snapshot_digest = event.digest
     core.own_snapshot_configuration = configuration[0]
     core.own_snapshot_configuration_index = configuration_index
-    # Keep the newest entries, so that a follower that is only a little behind needs no snapshot.
-    last_compacted = event.index
-    while (
-        last_compacted > core.log.snapshot_index and event.index - last_compacted < core.settings.compaction_tail
-        and tail_bytes + log_at(&core.log, last_compacted).length <= core.settings.compaction_tail_bytes
-    ):
-        tail_bytes += log_at(&core.log, last_compacted).length
-        last_compacted -= 1
-    if last_compacted > core.log.snapshot_index:
-        log_compact(&core.log, last_compacted)
-    return 0
+    return log_compact(&core.log, event.ticket if event.mode == 1 else tail_base(core, event.index))
+
+
+cdef uint64_t tail_base(Core *core, uint64_t index) noexcept nogil:
+    """Return up to where a snapshot at ``index`` should replace the log.
+
+    Its newest entries stay, so that a follower that is only a little behind needs no snapshot. Evicted ones do not, because
+    their sizes are not known.
+    """
+    cdef uint64_t base = index, tail_bytes = 0
+    while base > core.log.evicted_index and index - base < core.settings.compaction_tail:
+        tail_bytes += log_at(&core.log, base).length
+        if tail_bytes > core.settings.compaction_tail_bytes:
+            break
+        base -= 1
+    return base
+
+
+cdef uint64_t base_for_peers(Core *core) noexcept nogil:
+    """Return up to where the log can be compacted without taking entries from a peer that is catching up.
+
+    Under load, a snapshot may be older than the log's base by the time that a peer has installed it. The peer would then get
+    one snapshot after another.
+    """
+    cdef ordered_map[uint64_t, Progress].iterator member = core.progress.begin()
+    cdef uint64_t base = core.log.last_index, reached
+    cdef bint is_served
+    cdef Progress *peer
+    while member != core.progress.end():
+        peer = &dereference(member).second
+        reached = peer.snapshot_index if peer.mode == SNAPSHOT else peer.match_index
+        is_served = (peer.mode != PROBE or peer.fetch_id != 0) and is_recently_active(core, peer) and not peer.disk_full
+        if is_served and reached >= core.log.snapshot_index:
+            base = min(base, reached)
+        postincrement(member)
+    return base
+
+
+# Turns
+#
+# All voters apply the same entries, so their snapshots become due together. If all their disks were busy at once, every commit
+# would wait for one of them. So the leader's heartbeats name one voter at a time. This is only advice, and safety never depends
+# on it.
+
+cdef bint is_waiting_for_turn(Core *core, uint64_t id) noexcept nogil:
+    cdef Progress *peer = progress_of(core, id)
+    if id == core.id:
+        return core.wants_turn
+    return peer != NULL and peer.wants_turn and not peer.learner and is_recently_active(core, peer)
+
+
+cdef void pass_turn(Core *core) noexcept nogil:
+    """When the voter whose turn it was has finished, choose the next one in the order of the ids."""
+    cdef vector[uint64_t] *voters = &configuration_of(core).incoming
+    cdef uint64_t previous = core.turn, id
+    cdef size_t i
+    if previous and is_waiting_for_turn(core, previous):
+        return
+    core.turn = 0
+    for i in range(voters.size()):
+        id = voters[0][i]
+        if (core.turn == 0 or core.turn < previous < id) and is_waiting_for_turn(core, id):
+            core.turn = id
+
+
+cdef bint has_turn(Core *core) noexcept nogil:
+    """Whether this node may begin a snapshot. A learner always may, because no commit waits for it."""
+    return core.turn == core.id or not contains(&configuration_of(core).incoming, core.id)

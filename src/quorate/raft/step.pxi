@@ -373,6 +373,8 @@ cdef int dispatch(Core *core, const NativeEvent *event, NativeUpdate *update) ex
         return on_forget_leader(core, update)
     if type == COMPACT:
         return on_compact(core, event)
+    if type == FETCHED:
+        return on_fetched(core, update, event)
     if type == UNREACHABLE:
         return on_unreachable(core, event)
     if type == LEADER_CONNECTION_CLOSED:

@@ -95,7 +95,12 @@ struct Message {
     /* AppendEntriesResponse that rejects. In a Heartbeat and its response, the hint is the last entry that the follower has
      * lost, and reject_index is the match index that it lacks. */
     uint64_t reject_index = 0, hint_index = 0, hint_term = 0;
-    uint64_t length = 0, size = 0;                                  /* InstallSnapshot, in bytes */
+    uint64_t length = 0;                                            /* InstallSnapshot, in bytes */
+    union {
+        uint64_t size = 0;                                          /* InstallSnapshot, in bytes */
+        uint64_t turn;                                              /* Heartbeat: the voter that may write a snapshot. Its
+                                                                       response: 1 if the sender wants to. */
+    };
     union {
         uint64_t offset = 0;                                        /* InstallSnapshot and its response, in bytes */
         uint64_t comparison;                                        /* Heartbeat and its response: a Comparison */
@@ -133,6 +138,7 @@ enum EventType : uint8_t {
     UNREACHABLE,
     LEADER_CONNECTION_CLOSED,
     DISK_STALLED,
+    FETCHED,
     EVENT_TYPES
 };
 
@@ -148,12 +154,13 @@ struct Change {
 struct Event {
     uint8_t type = 0;
     uint8_t mode = 0;            /* ProposeChange: a JointMode. DiskStalled: 1 if stalled, 2 if full. ReadIndex: 1 if a lease is
-                                    not enough. Propose and Receive of a forwarded proposal: 1 if it may use the reserve. */
+                                    not enough. Propose and Receive of a forwarded proposal: 1 if it may use the reserve.
+                                    Compact: 1 if `ticket` is the new base of the log. */
     uint64_t now_us = 0;
     uint64_t id = 0;             /* of the request, or of the target or peer */
     uint64_t ticket = 0, index = 0, term = 0, size = 0, digest = 0;
     const Message *message = nullptr; /* Receive: borrowed for the length of the step */
-    std::vector<EntryRef> entries;    /* Propose */
+    std::vector<EntryRef> entries;    /* Propose, Fetched */
     std::vector<Change> changes;      /* ProposeChange */
 };
 
@@ -197,6 +204,12 @@ struct ProposalResult {
     uint8_t status = 0;
 };
 
+/* Evicted entries that the caller has to read from its log, for a peer (eviction.pxi). They all have one term. */
+struct Fetch {
+    uint64_t id = 0, peer = 0, first_index = 0, last_index = 0, term = 0;
+    uint64_t max_bytes = 0; /* of their payloads; the first entry may exceed it */
+};
+
 /* The tasks that one step leaves to its caller, in the order in which the caller must do them. */
 struct Update {
     uint64_t ticket = 0;                 /* identifies these writes in the Persisted event; 0: nothing to write */
@@ -212,6 +225,7 @@ struct Update {
     std::vector<EntryRef> apply;
     std::vector<ReadResult> reads;
     std::vector<ProposalResult> proposals;
+    std::vector<Fetch> fetches;
     uint64_t deadline_us = 0, term = 0, leader = 0, commit = 0;
 };
 
@@ -230,15 +244,20 @@ struct Update {
 enum Role : uint8_t { FOLLOWER = 0, PRE_CANDIDATE, CANDIDATE, LEADER };
 
 /* Entries are kept in blocks: appending never moves an entry, each end wastes less than a block, and removing the head costs
- * as much as it removes. */
+ * as much as it removes.
+ *
+ *     compacted ──── snapshot_index │ only on disk ──── evicted_index │ in memory ──── last_index */
 enum { LOG_BLOCK = 512 };
 
 struct Log {
     uint64_t snapshot_index = 0, snapshot_term = 0; /* of the last entry that was compacted */
-    uint64_t last_index = 0;                        /* ≥ snapshot_index */
+    uint64_t evicted_index = 0;                     /* ≥ snapshot_index; of the last entry that is not in memory */
+    uint64_t last_index = 0;                        /* ≥ evicted_index */
     uint64_t last_term = 0;                         /* term of the entry at last_index */
-    uint64_t payload_bytes = 0;
-    uint64_t base = 0;                              /* index of slot 0 of the first block; base ≤ snapshot_index + 1 */
+    uint64_t payload_bytes = 0;                     /* of the entries in memory */
+    uint64_t appended_bytes = 0;                    /* of all entries that were ever appended */
+    uint64_t base = 0;                              /* index of slot 0 of the first block; base ≤ evicted_index + 1 */
+    std::deque<std::pair<uint64_t, uint64_t>> evicted_terms; /* (first index, term) of the entries that are only on disk */
     std::deque<entry *> blocks;                     /* each has the sum of its payloads behind the last slot */
     std::deque<std::pair<entry *, uint32_t>> reclaimable; /* removed blocks and their used slots; log_reclaim frees them */
     uint32_t reclaimable_slot = 0;                  /* next slot to free in the first of them */
@@ -276,6 +295,7 @@ struct Progress {
     bool paused = false;            /* probe: a message was sent and no answer came */
     bool learner = false;
     bool disk_full = false;         /* as its last answer said */
+    bool wants_turn = false;        /* to write a snapshot, as its last answer said */
     std::deque<Inflight> inflights; /* replicate: at most max_inflight_messages and max_inflight_bytes */
     uint64_t inflight_bytes = 0;
     uint64_t acked_round = 0;       /* newest heartbeat round that it answered in this term */
@@ -287,6 +307,8 @@ struct Progress {
     uint64_t snapshot_sent_at_us = 0;
     uint64_t snapshot_size = 0, snapshot_digest = 0, snapshot_configuration_index = 0;
     Configuration snapshot_configuration; /* copied, so that a newer snapshot of this node does not disturb the transfer */
+    uint64_t fetch_id = 0;          /* of the Fetch that is under way for it; 0: none is */
+    uint64_t appended_at_fetch = 0; /* Log.appended_bytes when the last one began */
     uint64_t sent_commit = 0;       /* commit index of the last AppendEntries */
     uint64_t history_round = 0;     /* in which it last got the history that it asked for */
     uint64_t dissent_round = 0;     /* its history differs: a majority that answers this round outvotes it */
@@ -366,6 +388,7 @@ struct Settings {
     uint64_t max_uncommitted_bytes = 64 << 20; /* a reserve beyond it is for proposals that free something */
     uint64_t max_apply_bytes = 1 << 20, snapshot_chunk_bytes = 256 << 10;
     uint64_t compaction_tail = 0, compaction_tail_bytes = 0, max_pending_reads = 65536;
+    bool evicts = false;       /* the caller can read entries from its disk, so only their tail stays in memory */
 };
 
 /* The state of one node in one Raft group. The names are those of Figure 2 in the paper. */
@@ -424,6 +447,7 @@ struct Core {
     uint64_t lease_until_us = 0;
     bool needs_round = false;       /* a read waits for a round that was not sent yet */
     std::deque<PendingRead> pending_reads;
+    uint64_t last_fetch_id = 0;
     uint64_t transfer_target = 0, transfer_deadline_us = 0;
     bool transfer_sent = false;
     std::map<uint64_t, uint64_t> observed_incarnations; /* of members that are not bound to one yet */
@@ -441,6 +465,8 @@ struct Core {
     Configuration own_snapshot_configuration;
     uint64_t own_snapshot_configuration_index = 0;
     SnapshotChunk incoming_snapshot; /* index 0: none. `offset`: bytes received. `done`: waits for SnapshotPersisted. */
+    bool wants_turn = false;        /* set by the caller: a snapshot is due, or is being written */
+    uint64_t turn = 0;              /* the voter that may write a snapshot, as the leader has decided; 0: none wants to */
 
     History history;
 

@@ -15,6 +15,7 @@ __all__ = [
     "AddVoter",
     "Configuration",
     "Entry",
+    "Fetch",
     "HardState",
     "HistoryReport",
     "MoveMember",
@@ -97,6 +98,20 @@ class SnapshotChunk(NamedTuple):
     digest: int
     done: bool
     configuration: Configuration
+
+
+class Fetch(NamedTuple):
+    """Entries that ``peer`` needs and that are no longer in memory. They all have this ``term``.
+
+    Read them from ``first_index`` on, up to ``last_index`` or up to ``max_bytes`` of data, but at least one.
+    """
+
+    id: int
+    peer: int
+    first_index: int
+    last_index: int
+    term: int
+    max_bytes: int
 
 
 class ReadResult(NamedTuple):

@@ -22,7 +22,7 @@ cdef class Update:
     3. Send ``messages_after_persistence`` when the writes of all updates up to this one are durable, because these messages
        promise them.
     4. Apply ``apply`` in order, and report ``Applied(last index)``.
-    5. Answer ``reads`` and ``proposals``.
+    5. Answer ``reads`` and ``proposals``. Answer each of ``fetches`` with one ``Fetched``, at any later time.
     6. Send ``Tick`` at ``deadline`` (microseconds) if no other event comes before.
     """
 
@@ -102,6 +102,12 @@ cdef class Update:
                 for i in range(self.native.proposals.size())]
 
     @property
+    def fetches(self):
+        """Entries to read from the log on disk: a list of :class:`Fetch`. Empty unless the node evicts entries."""
+        return [types.Fetch(fetch.id, fetch.peer, fetch.first_index, fetch.last_index, fetch.term, fetch.max_bytes)
+                for fetch in self.native.fetches]
+
+    @property
     def deadline(self):
         """Time at which the next Tick is due, in microseconds."""
         return self.native.deadline_us
@@ -126,7 +132,7 @@ cdef class Update:
     cdef tuple as_tuple(self):
         return (self.ticket, self.hard_state, self.sync, self.first_index, self.entries, self.snapshot_chunk,
                 self.messages, self.messages_after_persistence, self.apply, self.reads, self.proposals, self.deadline,
-                self.role, self.term, self.leader, self.commit)
+                self.role, self.term, self.leader, self.commit, self.fetches)
 
     def __eq__(self, other):
         if type(other) is not Update:
@@ -146,7 +152,7 @@ cdef class Update:
             parts.append(f"ticket {self.native.ticket}")
         if self.native.has_hard_state:
             parts.append(f"{self.hard_state}")
-        for name in ("entries", "messages", "messages_after_persistence", "apply", "reads", "proposals"):
+        for name in ("entries", "messages", "messages_after_persistence", "apply", "reads", "proposals", "fetches"):
             value = getattr(self, name)
             if value:
                 if name in ("entries", "apply"):

@@ -8,8 +8,9 @@ from libcpp cimport bool as cbool
 from libcpp.string cimport string
 from libcpp.vector cimport vector
 from quorate._csrc cimport (
-    ENTRY_BYTES_MAX, ENTRY_KINDS, buffer, buffer_new, buffer_release, buffer_retain, entry, entry_bytes,
-    entry_release, load_le32, load_le64, store_le64,
+    ENTRY_BYTES_MAX, ENTRY_KINDS, buffer, buffer_mapped, buffer_new, buffer_release, buffer_retain, entries_release,
+    entries_retain, entry, entry_bytes, entry_release, entry_slab, load_le32, load_le64, slab_close, slab_fill, slab_has_room,
+    slab_open, store_le64,
 )
 from quorate._posix cimport *
 from quorate.storage._csrc cimport *
@@ -68,6 +69,7 @@ cdef int io_fsync(FaultTable *faults, int fd) noexcept nogil
 cdef int io_rename(FaultTable *faults, const char *old, const char *new) noexcept nogil
 cdef int io_unlink(FaultTable *faults, const char *path) noexcept nogil
 cdef int io_allocate(FaultTable *faults, int fd, uint64_t size) noexcept nogil
+cdef int io_clear(FaultTable *faults, int fd, uint64_t size) noexcept nogil
 cdef int io_truncate(FaultTable *faults, int fd, uint64_t size) noexcept nogil
 cdef int io_sync_directory(FaultTable *faults, const char *path, int held) noexcept nogil
 cdef FaultTable *table_of(Faults faults) noexcept
@@ -207,6 +209,11 @@ cdef cppclass Wal:
     vector[SegmentInfo] segments
     vector[uint64_t] obsolete   # sequence numbers of segments to be recycled or deleted, ascending
     cbool reserve_ready
+    uint64_t kept_index         # segments with later entries stay, even if the base covers them
+    cbool needs_reserve         # a submission waits for it
+    cbool has_large_batches     # the last segment had, so the next reserve need not be written in advance
+    cbool is_hurried            # see wal_hurry
+    uint64_t busy_until_us      # of CLOCK_MONOTONIC: until then housekeeping is paced
     cbool full                  # there is no reserve, and the last attempt to create one failed
     cbool blocked               # the writer waits for disk space; only the writer sets it
     int full_error
@@ -228,6 +235,7 @@ cdef cppclass Wal:
     # Open in advance, so that the log can change segments even if the process has no free descriptor.
     int directory_fd        # constant while the threads run
     int reserve_fd          # set by the preallocator before `reserve_ready`, taken by the writer after; or -1
+    cbool reserve_is_written  # likewise: its zeros were written, and not only promised by the file system
 
     # Used by the writer only.
     int fd
@@ -236,6 +244,8 @@ cdef cppclass Wal:
     uint64_t random
     record_cursor cursor        # after the last encoded record
     uint64_t flushed            # file offset up to which the encoded records are written
+    uint64_t written_end        # the blocks of the active segment were written before, up to this offset
+    uint64_t first_batch        # the value of `batches` when that segment began
     HardState hard_state        # as written
     uint64_t requested_commit   # written after the entries that it covers
     Position last
@@ -261,6 +271,41 @@ cdef int wal_state(Wal *wal, Completion *completion, cbool *full) noexcept nogil
 cdef void wal_stats(Wal *wal, WalStats *out) noexcept nogil
 cdef uint64_t wal_submission_max(Wal *wal) noexcept nogil
 cdef int wal_wait(Wal *wal, uint64_t ticket, double seconds) noexcept nogil
+cdef void wal_keep_after(Wal *wal, uint64_t index) noexcept nogil
+cdef uint64_t wal_file_bytes(Wal *wal) noexcept nogil
+
+# pacing.pxi: housekeeping yields to the log
+
+# The pace of one piece of work. Its next step may begin when either of the two is due.
+cdef struct Pacer:
+    Wal *wal
+    uint64_t ratio
+    uint64_t due_us
+    uint64_t due_log_bytes  # a value of Wal.bytes_written
+
+cdef void wal_hurry(Wal *wal, cbool is_hurried) noexcept nogil
+cdef void pacer_begin(Pacer *pacer, Wal *wal, uint64_t ratio) noexcept nogil
+cdef cbool pacer_wait(Pacer *pacer, uint64_t bytes) noexcept nogil
+cdef int open_for_discard(const char *path) noexcept nogil
+cdef void discard_file(Wal *wal, int fd) noexcept nogil
+
+# fetch.pxi: reading entries back
+
+cdef struct EntryRange:
+    uint64_t first_index
+    uint64_t last_index
+    uint64_t term       # of all of them
+    uint64_t max_bytes  # of their payloads; the first entry may exceed it
+
+# Where a reader has stopped. It starts as zeros.
+cdef struct Bookmark:
+    uint64_t index      # of the last entry that it has returned
+    uint64_t sequence
+    uint64_t offset     # of the next record; 0: the header of the segment comes first
+    uint32_t salt
+    uint32_t chain
+
+cdef int wal_fetch(Wal *wal, Bookmark *bookmark, EntryRange wanted, vector[entry] *out) noexcept nogil
 
 # segment.pxi: records into segment files
 
@@ -294,8 +339,7 @@ cdef cppclass Replay:
     Position last            # the last entry; without any, the base
     Position start           # the entry before entries[0]
     vector[entry] entries    # from start.index + 1 on; each owns a reference to its buffer
-    buffer *slab             # small payloads share buffers of SLAB_BYTES
-    uint32_t slab_used
+    entry_slab slab          # small payloads share buffers of SLAB_BYTES
     uint32_t group
     uint64_t records
     cbool began              # whether a segment was read
@@ -316,6 +360,7 @@ cdef class Replayed:
 
 cdef Replay *replay_new() except NULL
 cdef void replay_free(Replay *replay) noexcept nogil
+cdef void replay_drop_entries(Replay *replay) noexcept nogil
 cdef void replay_begin(Replay *replay, const segment_header *header) noexcept nogil
 cdef const char *replay_record(Replay *replay, const record *fields, const uint8_t *payload) noexcept nogil
 
@@ -378,7 +423,7 @@ cdef void reader_free(Reader *reader) noexcept nogil
 cdef int reader_head(Reader *reader) noexcept nogil
 cdef int reader_open(Reader *reader, int fd) noexcept nogil
 cdef int64_t reader_read(Reader *reader, uint64_t offset, uint8_t *out, uint64_t size) noexcept nogil
-cdef int reader_prove(Reader *reader) noexcept nogil
+cdef int reader_prove(Reader *reader, Pacer *pacer) noexcept nogil
 
 # log.pxi: the Python class for a log. Native code uses its `wal` and `recovered`.
 
@@ -390,6 +435,7 @@ cdef class Log:
     cdef readonly object identity
     cdef Faults faults
     cdef bint closed_
+    cdef Bookmark bookmark           # of fetch(), which holds the GIL
 
 # snapshot.pxi: the Python classes for snapshots
 

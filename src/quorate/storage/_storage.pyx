@@ -29,9 +29,11 @@ from quorate.storage import layout
 from quorate.storage.meta import SnapshotMeta
 
 include "io.pxi"        # every system call on a file, and faults for tests
+include "pacing.pxi"    # housekeeping yields to the log
 include "wal.pxi"       # the log: its queue and its two threads
 include "segment.pxi"   # the writer thread's work: records, batches, segments
 include "watchdog.pxi"  # the thread that notices deleted and replaced files
+include "fetch.pxi"     # reading entries back while the log is being written
 include "replay.pxi"    # reading the segments at the start
 include "log.pxi"       # the Python class for a log; opening and repairing one
 include "chunks.pxi"    # snapshot files, written and read in chunks

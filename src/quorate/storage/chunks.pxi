@@ -10,6 +10,7 @@ still check each chunk, and a writer can continue an unfinished file after its l
 
 cdef enum:
     SYNC_EVERY = 16777216  # bytes; a single sync at the end of a large snapshot would delay the log
+    READING_SPEEDUP = 4    # checking a file may be so much faster than the pace of writing
 
 
 # Writing -------------------------------------------------------------------------------------------------------------
@@ -123,6 +124,8 @@ cdef int write_chunk(Writer *writer) noexcept nogil:
     result = io_write_bytes(writer.faults, writer.fd, writer.chunk, size, writer.offset)
     if result < 0:
         return writer_failed(writer, result, b"writing the snapshot")
+    if not writer.memory:
+        system_start_writing(writer.fd, <int64_t>writer.offset, <int64_t>size)
     writer.offset += size
     writer.chunks += 1
     writer.filled = 0
@@ -381,8 +384,8 @@ cdef int64_t reader_read(Reader *reader, uint64_t offset, uint8_t *out, uint64_t
     return <int64_t>done
 
 
-cdef int reader_prove(Reader *reader) noexcept nogil:
-    """Read and check every chunk. Return 0 if the whole content is readable."""
+cdef int reader_prove(Reader *reader, Pacer *pacer) noexcept nogil:
+    """Read and check every chunk, at the pace of `pacer` unless it is NULL. Return 0 if the whole content is readable."""
     cdef uint64_t number, length
     cdef int result
     reader.cached = -1
@@ -390,6 +393,8 @@ cdef int reader_prove(Reader *reader) noexcept nogil:
         length = reader.content - number * reader.head.chunk_bytes
         if length > reader.head.chunk_bytes:
             length = reader.head.chunk_bytes
+        if pacer != NULL:
+            pacer_wait(pacer, length // READING_SPEEDUP)
         result = load_chunk(reader, number, length)
         if result < 0:
             return result

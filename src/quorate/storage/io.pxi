@@ -283,6 +283,23 @@ cdef int io_allocate(FaultTable *faults, int fd, uint64_t size) noexcept nogil:
             return 0 if error == -EOPNOTSUPP else error
 
 
+cdef int io_clear(FaultTable *faults, int fd, uint64_t size) noexcept nogil:
+    """Let the file read as zeros without writing them. Many file systems cannot."""
+    cdef int error = apply_faults_at(faults, OP_ALLOCATE, fd, NULL) if faults != NULL else 0
+    cdef FaultEvent event
+    if error == 0:
+        error = -system_clear(fd, <int64_t>size)
+    if error == 0 and faults != NULL and faults.recording:
+        event.op = OP_WRITE  # for a power failure, it is the same
+        event.path = name_of(faults, fd)
+        event.offset = 0
+        event.data.resize(size)
+        pthread_mutex_lock(&faults.lock)
+        faults.events.push_back(event)
+        pthread_mutex_unlock(&faults.lock)
+    return error
+
+
 cdef int io_truncate(FaultTable *faults, int fd, uint64_t size) noexcept nogil:
     cdef int error
     if faults != NULL:

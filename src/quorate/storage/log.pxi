@@ -101,7 +101,6 @@ cdef class Log:
         cdef Submission submission
         cdef HardState native_hard_state
         cdef vector[entry] new_entries
-        cdef buffer *shared = NULL
         cdef uint64_t ticket = 0
         cdef int answer
         check_process(self)
@@ -120,7 +119,7 @@ cdef class Log:
             submission.base_kind = SUBMIT_BASE if reset is None else SUBMIT_RESET
             submission.base.term, submission.base.index = base if reset is None else reset
         try:
-            shared = copy_entries(entries, &new_entries)
+            copy_entries(entries, &new_entries)
             submission.entries = new_entries.data()
             submission.count = new_entries.size()
             pthread_mutex_lock(&self.wal.lock)
@@ -141,7 +140,7 @@ cdef class Log:
                     raise Overloaded(f"the queue of the log was full for {timeout:g} s: write less at a time, or "
                                      "raise timeout=")
         finally:
-            buffer_release(shared)
+            entries_release(new_entries.data(), new_entries.size())
         raise_unless_accepted(self, answer, submission.broken_rule)
         return ticket
 
@@ -245,6 +244,22 @@ cdef class Log:
             time.sleep(0.001)  # otherwise a segment could be deleted between listing and reading
         return replay(self.directory.log_path)
 
+    def fetch(self, uint64_t first_index, uint64_t last_index, uint64_t term, uint64_t max_bytes):
+        """Read durable entries of one term back, as a node does for a member that is behind: (index, term, kind, bytes) each.
+
+        Returns at least one, and more up to ``max_bytes``. Raises StorageError if the first one cannot be read.
+        """
+        cdef vector[entry] found
+        cdef EntryRange wanted = EntryRange(first_index, last_index, term, max_bytes)
+        check_process(self)
+        if self.wal.memory:
+            raise InvalidArgument("cannot read a log in memory: it has no files")
+        try:
+            check(wal_fetch(self.wal, &self.bookmark, wanted, &found), f"reading entry {first_index}", self.directory.log_path)
+            return entry_tuples(first_index, &found)
+        finally:
+            entries_release(found.data(), found.size())
+
     @property
     def deleting(self):
         """Whether segments that a snapshot covers still wait to be deleted."""
@@ -317,36 +332,32 @@ cdef int wait_for_room(Log log) except -1:
     return 0
 
 
-cdef buffer *copy_entries(entries, vector[entry] *filled) except? NULL:
-    """Copy all payloads into one buffer, which the caller releases. Fill the entries, which only borrow it."""
-    cdef buffer *shared
-    cdef uint64_t total = 0
-    cdef uint32_t at = 0
-    cdef entry new_entry
+cdef int copy_entries(entries, vector[entry] *filled) except -1:
+    """Copy the entries into `filled`. The caller releases them, also after an exception."""
+    cdef entry_slab slab
+    cdef entry blank
     cdef bytes data
-    parts = [(item[0], item[1], item[2] if len(item) > 2 else 0) for item in entries]
-    for _, data, kind in parts:
-        if len(data) > RECORD_PAYLOAD_MAX:
-            raise InvalidArgument(f"entry too large: {len(data)} bytes; the limit is {RECORD_PAYLOAD_MAX}")
-        if not 0 <= kind < ENTRY_KINDS:
-            raise InvalidArgument(f"invalid entry kind {kind}: expected 0 to {ENTRY_KINDS - 1}")
-        total += len(data)
-    if total >= 1 << 32:
-        raise InvalidArgument(f"submission too large: {total} bytes; the limit is 4 GiB")
-    shared = buffer_new(<uint32_t>total)
-    if shared == NULL:
-        raise MemoryError
-    filled.reserve(len(parts))
-    for term, data, kind in parts:
-        new_entry.term = term
-        new_entry.length = <uint32_t>len(data)
-        new_entry.kind = kind
-        new_entry.offset = at
-        new_entry.data = shared if new_entry.length else NULL
-        memcpy(shared.bytes + at, <const char *>data, new_entry.length)
-        at += new_entry.length
-        filled.push_back(new_entry)
-    return shared
+    cdef uint32_t length
+    cdef int64_t kind
+    memset(&blank, 0, sizeof(blank))
+    slab.data = NULL
+    try:
+        for item in entries:
+            blank.term, data, kind = item[0], item[1], item[2] if len(item) > 2 else 0
+            if len(data) > RECORD_PAYLOAD_MAX:
+                raise InvalidArgument(f"entry too large: {len(data)} bytes; the limit is {RECORD_PAYLOAD_MAX}")
+            if not 0 <= kind < ENTRY_KINDS:
+                raise InvalidArgument(f"invalid entry kind {kind}: expected 0 to {ENTRY_KINDS - 1}")
+            blank.kind = <uint32_t>kind
+            filled.push_back(blank)
+            length = <uint32_t>len(data)
+            if length:
+                if not slab_has_room(&slab, length) and slab_open(&slab, buffer_new(max(length, <uint32_t>OWN_BUFFER))) < 0:
+                    raise MemoryError
+                slab_fill(&slab, &filled.back(), blank.term, <uint32_t>kind, <const char *>data, length)
+    finally:
+        slab_close(&slab)
+    return 0
 
 
 # Opening -------------------------------------------------------------------------------------------------------------
@@ -452,6 +463,9 @@ cdef int continue_log(Log log, Replayed replayed) except -1:
     wal.salt = replayed.salt
     wal.cursor = replayed.cursor
     wal.flushed = replayed.cursor.offset
+    # Whether the last run wrote its zeros is not known. Small segments are never just cleared.
+    wal.reserve_is_written = wal.identity.segment_bytes < CLEARED_SEGMENT_MIN
+    wal.written_end = wal.identity.segment_bytes if wal.reserve_is_written else 0
     wal.hard_state = wal.submitted_hard_state = replayed.replay.hard_state
     wal.requested_commit = wal.hard_state.commit
     wal.base = wal.submitted_base = replayed.replay.base

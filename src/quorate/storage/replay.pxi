@@ -12,8 +12,8 @@ damage, and raises StorageError with file, offset, reason and advice.
 """
 
 cdef enum:
-    SLAB_BYTES = 262144
-    OWN_BUFFER = 65536  # larger payloads get their own buffer, so that one entry does not keep the memory of many others
+    SLAB_BYTES = 1048568  # with the head of a buffer, it fills its pages
+    OWN_BUFFER = 65536    # larger payloads get their own buffer, so that one entry does not keep the memory of many others
 
 ADVICE = (
     "Nothing was changed. Keep a copy of the directory; then restore this node from a snapshot, or remove it from "
@@ -26,8 +26,7 @@ cdef Replay *replay_new() except NULL:
     replay.hard_state.term = replay.hard_state.vote = replay.hard_state.commit = 0
     replay.base.term = replay.base.index = 0
     replay.last = replay.start = replay.base
-    replay.slab = NULL
-    replay.slab_used = 0
+    replay.slab.data = NULL
     replay.group = 0
     replay.records = 0
     replay.began = False
@@ -35,14 +34,19 @@ cdef Replay *replay_new() except NULL:
     return replay
 
 
+cdef void replay_drop_entries(Replay *replay) noexcept nogil:
+    """Give up the entries, whose memory is then freed as soon as their other users are done with them."""
+    cdef vector[entry] dropped
+    dropped.swap(replay.entries)
+    entries_release(dropped.data(), dropped.size())
+    slab_close(&replay.slab)
+    replay.start = replay.last
+
+
 cdef void replay_free(Replay *replay) noexcept nogil:
-    cdef size_t i
-    if replay == NULL:
-        return
-    for i in range(replay.entries.size()):
-        entry_release(&replay.entries[i])
-    buffer_release(replay.slab)
-    del replay
+    if replay != NULL:
+        replay_drop_entries(replay)
+        del replay
 
 
 cdef void replay_begin(Replay *replay, const segment_header *header) noexcept nogil:
@@ -76,22 +80,16 @@ cdef int copy_entry(Replay *replay, const record *fields, const uint8_t *payload
     copy.kind = fields.kind & 0x0F
     copy.offset = 0
     copy.data = NULL
+    # The memory is mapped, because the allocator would keep the size of the whole log long after the entries are applied.
     if fields.length >= OWN_BUFFER:
-        copy.data = buffer_new(fields.length)
+        copy.data = buffer_mapped(fields.length)
         if copy.data == NULL:
             return -1
+        memcpy(copy.data.bytes, payload, fields.length)
     elif fields.length:
-        if replay.slab == NULL or SLAB_BYTES - replay.slab_used < fields.length:
-            buffer_release(replay.slab)
-            replay.slab = buffer_new(SLAB_BYTES)
-            replay.slab_used = 0
-            if replay.slab == NULL:
-                return -1
-        copy.data = buffer_retain(replay.slab)
-        copy.offset = replay.slab_used
-        replay.slab_used += fields.length
-    if fields.length:
-        memcpy(copy.data.bytes + copy.offset, payload, fields.length)
+        if not slab_has_room(&replay.slab, fields.length) and slab_open(&replay.slab, buffer_mapped(SLAB_BYTES)) < 0:
+            return -1
+        slab_fill(&replay.slab, &copy, fields.term, fields.kind & 0x0F, payload, fields.length)
     replay.entries.push_back(copy)
     return 0
 
@@ -200,6 +198,17 @@ cdef int scan_segment(Replay *replay, const uint8_t *bytes, uint64_t size, uint3
             return RECORD_GOOD
 
 
+cdef list entry_tuples(uint64_t first_index, vector[entry] *entries):
+    cdef entry *stored
+    cdef size_t i
+    cdef list tuples = []
+    for i in range(entries.size()):
+        stored = &entries[0][i]
+        payload = (<const char *>entry_bytes(stored))[:stored.length] if stored.length else b""
+        tuples.append((first_index + i, stored.term, stored.kind, payload))
+    return tuples
+
+
 def segment_files(str directory):
     """Return the names of the segment files in a log directory, by sequence number."""
     files = {}
@@ -253,16 +262,7 @@ cdef class Replayed:
 
     def entries(self):
         """Return the entries after the base: a list of (index, term, kind, bytes)."""
-        cdef entry *stored
-        cdef size_t i
-        entries = []
-        for i in range(self.replay.entries.size()):
-            stored = &self.replay.entries[i]
-            entries.append((
-                self.replay.start.index + 1 + i, stored.term, stored.kind,
-                (<char *>stored.data.bytes)[stored.offset:stored.offset + stored.length] if stored.length else b"",
-            ))
-        return entries
+        return entry_tuples(self.replay.start.index + 1, &self.replay.entries)
 
 
 cdef read_segment(Replayed self, str path, uint64_t sequence, FaultTable *faults, uint32_t *chain):

@@ -10,6 +10,11 @@ A change of segments has three steps, each durable before the next:
     3. records go into the next segment
 
 So a crash never leaves a sealed segment without a successor, or records after an unsealed one: both mean damage.
+
+A segment reads as zeros behind its last record, which tells a torn write from damage (csrc/record.h). There are two ways to get
+those zeros. Writing them doubles the traffic of the disk, but each later fdatasync is quick, because no block of the file is new.
+Having the file system clear the blocks writes nothing, but each later fdatasync must also commit its journal. So a reserve is
+written while batches are small, and cleared while they are large. If they become small again, the writer fills ahead of itself.
 """
 
 cdef enum:
@@ -17,7 +22,12 @@ cdef enum:
     COPY_MAX = 4096
     FILL_CHUNK = 262144
     # While a reserve is filled it is synced after so many bytes, so that the log's own fdatasync never waits long for it.
-    FILL_PACE = 4194304
+    FILL_SYNC_BYTES = 4194304
+    FILL_RATIO = 3      # the reserve is ready when a third of the active segment is used
+    LARGE_BATCH = 32768
+    FILL_AHEAD = 131072
+
+cdef uint64_t CLEARED_SEGMENT_MIN = 524288
 
 
 cdef string segment_path(Wal *wal, uint64_t sequence) noexcept nogil:
@@ -54,19 +64,34 @@ cdef int segment_fill(Wal *wal, int fd, uint64_t start, uint64_t end, cbool pace
     cdef uint8_t *zeros = <uint8_t *>calloc(1, FILL_CHUNK)
     cdef uint64_t since = 0
     cdef uint64_t size
+    cdef Pacer pacer
     cdef int result = 0
     if zeros == NULL:
         return -ENOMEM
+    pacer_begin(&pacer, wal, FILL_RATIO)
     while start < end and result == 0:
         size = end - start if end - start < FILL_CHUNK else FILL_CHUNK
+        if paced:
+            pacer_wait(&pacer, size)
         result = io_write_bytes(wal.faults, fd, zeros, size, start)
+        system_start_writing(fd, <int64_t>start, <int64_t>size)
         start += size
         since += size
-        if result == 0 and paced and since >= FILL_PACE and start < end:
+        if result == 0 and paced and since >= FILL_SYNC_BYTES and start < end:
             since = 0
             result = io_sync(wal.faults, fd)
     free(zeros)
     return result if result < 0 else io_fsync(wal.faults, fd)
+
+
+cdef int clear_reserve(Wal *wal, int fd) noexcept nogil:
+    """Let the whole reserve read as zeros, durably. Return 0 or -errno."""
+    cdef cbool has_large_batches
+    pthread_mutex_lock(&wal.lock)
+    has_large_batches = wal.has_large_batches
+    pthread_mutex_unlock(&wal.lock)
+    wal.reserve_is_written = not has_large_batches or io_clear(wal.faults, fd, wal.identity.segment_bytes) < 0
+    return segment_fill(wal, fd, 0, wal.identity.segment_bytes, True) if wal.reserve_is_written else io_fsync(wal.faults, fd)
 
 
 cdef int segment_build(Wal *wal) noexcept nogil:
@@ -90,7 +115,7 @@ cdef int segment_build(Wal *wal) noexcept nogil:
         if result == 0:
             result = io_allocate(wal.faults, fd, size)
     if result == 0:
-        result = segment_fill(wal, fd, 0, size, True)
+        result = clear_reserve(wal, fd)
     if result == 0:
         result = io_rename(wal.faults, temporary.c_str(), final.c_str())
     if result == 0:
@@ -112,6 +137,7 @@ cdef int segment_activate(Wal *wal, uint64_t sequence, uint32_t chain_in, int *f
     cdef int opened = wal.reserve_fd
     cdef int result
     wal.reserve_fd = -1
+    wal.written_end = wal.identity.segment_bytes if wal.reserve_is_written else 0
     header.format = SEGMENT_FORMAT
     header.sequence = sequence
     header.last_index = wal.last.index
@@ -335,6 +361,8 @@ cdef int change_segment(Wal *wal) noexcept nogil:
     info.tail = Sample(0, 0, 0)
     pthread_mutex_lock(&wal.lock)
     wal.reserve_ready = False
+    wal.has_large_batches = wal.identity.segment_bytes >= max(LARGE_BATCH * (wal.batches - wal.first_batch), CLEARED_SEGMENT_MIN)
+    wal.first_batch = wal.batches
     wal.segments.back().tail = sealed
     wal.segments.push_back(info)
     wal.active_inode = inode
@@ -386,8 +414,28 @@ cdef int log_put_hard_state(Wal *wal, const HardState *hard) noexcept nogil:
     return log_put(wal, RECORD_HARD_STATE, hard.term, hard.commit, wal.staged_vote, 8)
 
 
+cdef int fill_ahead(Wal *wal) noexcept nogil:
+    """Write zeros over the zeros behind a small batch, so that the syncs of the next ones find their blocks written."""
+    cdef uint64_t start = max(wal.written_end, wal.cursor.offset)
+    cdef uint64_t end = min(start + FILL_AHEAD, wal.identity.segment_bytes)
+    cdef string path
+    cdef int result
+    if flush(wal) < 0:
+        return -1
+    memset(wal.scratch, 0, end - start)
+    result = io_write_bytes(wal.faults, wal.fd, wal.scratch, end - start, start)
+    wal.written_end = end
+    if result < 0 and result != -ENOSPC and result != -EDQUOT:
+        path = segment_path(wal, wal.sequence)
+        return log_fail(wal, result, b"writing the log", path.c_str(), start)
+    return 0
+
+
 cdef int log_end_batch(Wal *wal) noexcept nogil:
     """Make the batch durable, with one fdatasync unless the segment changed in between."""
     if encode_staged(wal, RECORD_ENDS_BATCH) < 0:
         return -1
+    if wal.written_end < wal.cursor.offset < wal.flushed + LARGE_BATCH and not wal.working_entries.empty():
+        if fill_ahead(wal) < 0:
+            return -1
     return flush_and_sync(wal)

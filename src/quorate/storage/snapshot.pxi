@@ -126,7 +126,7 @@ cdef class SnapshotReader:
         """Read and check everything. Raises StorageError if the file is damaged."""
         cdef int result
         with nogil:
-            result = reader_prove(self.native)
+            result = reader_prove(self.native, NULL)
         raise_if_failed(result, self.native.reason, self.path, self.native.reason_offset)
 
     def close(self):

@@ -57,6 +57,9 @@ cdef Wal *wal_new() except NULL:
     wal.submitted_base.term = wal.submitted_base.index = 0
     wal.reserve_ready = wal.full = wal.blocked = wal.stopping = False
     wal.full_error = wal.error = 0
+    wal.needs_reserve = wal.has_large_batches = wal.is_hurried = wal.reserve_is_written = False
+    wal.kept_index = <uint64_t>-1
+    wal.busy_until_us = wal.written_end = wal.first_batch = 0
     wal.failed_operation = b""
     wal.error_offset = 0
     wal.batches = wal.bytes_written = 0
@@ -213,8 +216,8 @@ cdef int wal_submit(Wal *wal, Submission *submission, uint64_t *ticket) noexcept
     if not wal.memory:
         # wal_start has reserved memory for a full queue, so nothing here allocates or throws.
         wal.ops.push_back(op)
+        entries_retain(submission.entries, submission.count)
         for i in range(submission.count):
-            buffer_retain(submission.entries[i].data)
             wal.entries.push_back(submission.entries[i])
         wal.pending_bytes += bytes
         wal.pending_entries += submission.count
@@ -255,6 +258,7 @@ cdef int admit(Wal *wal, uint64_t bytes, uint64_t count, cbool essential) noexce
         return WAL_BUSY
     if waiting <= wal.active_left or (wal.reserve_ready and waiting <= wal_submission_max(wal)):
         return WAL_ACCEPTED
+    wal.needs_reserve = not wal.reserve_ready
     return WAL_FULL if wal.full else WAL_BUSY
 
 
@@ -293,6 +297,22 @@ cdef int wal_wait(Wal *wal, uint64_t ticket, double seconds) noexcept nogil:
     answer = 1 if wal.completion.ticket >= ticket else -1 if wal.error else 0
     pthread_mutex_unlock(&wal.lock)
     return answer
+
+
+cdef void wal_keep_after(Wal *wal, uint64_t index) noexcept nogil:
+    """Keep the entries after this index for wal_fetch, even if the base is later. A restart forgets them."""
+    pthread_mutex_lock(&wal.lock)
+    wal.kept_index = index
+    pthread_mutex_unlock(&wal.lock)
+
+
+cdef uint64_t wal_file_bytes(Wal *wal) noexcept nogil:
+    """Return the size of the segments that are complete."""
+    cdef uint64_t count
+    pthread_mutex_lock(&wal.lock)
+    count = wal.segments.size()
+    pthread_mutex_unlock(&wal.lock)
+    return (count - 1) * wal.identity.segment_bytes if count else 0
 
 
 # The writer ---------------------------------------------------------------------------------------------------------
@@ -346,7 +366,7 @@ cdef int write_batch(Wal *wal) noexcept nogil:
 cdef void drop_covered_segments(Wal *wal) noexcept nogil:
     """Give segments that the durable base covers to the preallocator. Call it with the lock."""
     cdef size_t count = 0
-    while count + 1 < wal.segments.size() and wal.segments[count + 1].last_index <= wal.base.index:
+    while count + 1 < wal.segments.size() and wal.segments[count + 1].last_index <= min(wal.base.index, wal.kept_index):
         wal.obsolete.push_back(wal.segments[count].sequence)
         count += 1
     if count:
@@ -356,7 +376,7 @@ cdef void drop_covered_segments(Wal *wal) noexcept nogil:
 
 cdef void *run_writer(void *context) noexcept nogil:
     cdef Wal *wal = <Wal *>context
-    cdef uint64_t bytes
+    cdef uint64_t bytes, now
     cdef size_t i
     cdef int result
     pthread_mutex_lock(&wal.lock)
@@ -373,8 +393,8 @@ cdef void *run_writer(void *context) noexcept nogil:
         bytes = 0
         for i in range(wal.working_ops.size()):
             bytes += wal.working_ops[i].bytes
-        for i in range(wal.working_entries.size()):
-            entry_release(&wal.working_entries[i])
+        entries_release(wal.working_entries.data(), wal.working_entries.size())
+        now = monotonic_us()
 
         pthread_mutex_lock(&wal.lock)
         wal.pending_bytes -= bytes
@@ -387,6 +407,8 @@ cdef void *run_writer(void *context) noexcept nogil:
             wal.completion.index = wal.last.index
             wal.batches += 1
             wal.bytes_written += bytes
+            if not wal.working_entries.empty():
+                wal.busy_until_us = now + BUSY_US
             sample_batch(wal)
             drop_covered_segments(wal)
         wal.working_ops.clear()
@@ -417,15 +439,20 @@ cdef int remove_segment(Wal *wal, uint64_t sequence, cbool recycle) noexcept nog
     """
     cdef string path = segment_path(wal, sequence)
     cdef string temporary = reserve_path(wal)
-    cdef int result
+    cdef int result, fd = -1
     temporary.append(<const char *>b".new")
     if recycle:
         result = io_rename(wal.faults, path.c_str(), temporary.c_str())
     else:
+        fd = open_for_discard(path.c_str())
         result = io_unlink(wal.faults, path.c_str())
-    if result < 0 and result != -ENOENT:
-        return result
-    return io_sync_directory(wal.faults, wal.directory.c_str(), wal.directory_fd)
+    if result == 0 or result == -ENOENT:
+        result = io_sync_directory(wal.faults, wal.directory.c_str(), wal.directory_fd)
+    if result == 0:
+        discard_file(wal, fd)
+    elif fd >= 0:
+        io_close(fd)
+    return result
 
 
 cdef void *run_preallocator(void *context) noexcept nogil:
@@ -464,6 +491,7 @@ cdef void *run_preallocator(void *context) noexcept nogil:
             wal.obsolete.erase(wal.obsolete.begin())
         if build:
             wal.reserve_ready = built == 0
+            wal.needs_reserve = False
             wal.full = built < 0
             wal.full_error = built
             if built == 0:

@@ -44,8 +44,24 @@ cdef extern from "item.h" nogil:
     void store_be64(void *at, uint64_t x)
     uint64_t load_be64(const void *at)
 
+cdef extern from "pool.h" nogil:
+    ctypedef struct pool:
+        pass
+    ctypedef struct pool_figures:
+        uint64_t used
+        uint64_t surplus
+        uint64_t slabs
+    bint pool_collect(pool *blocks, uint64_t budget)
+    pool_figures pool_measure(const pool *blocks)
+    uint64_t pool_lasting_surplus(pool *blocks)
+    void pool_begin_sweep(pool *blocks)
+    bint pool_sweep(pool *blocks)
+    bint pool_begin_draining(pool *blocks, uint64_t least)
+    void pool_end_draining(pool *blocks)
+
 cdef extern from "tree.h" nogil:
     enum:
+        TREE_HOLDS
         TREE_TABLES
     ctypedef struct tree_node:
         pass
@@ -83,6 +99,12 @@ cdef extern from "tree.h" nogil:
     uint64_t forest_count(const forest *trees, uint32_t table)
     uint64_t forest_bytes(const forest *trees)
     forest_figures forest_measure(const forest *trees)
+    void forest_release(forest *trees, const item *row)
+    pool *forest_pool(forest *trees)
+    void forest_begin_moving(forest *trees)
+    int forest_move_rows(forest *trees, uint32_t table, uint64_t budget)
+    item *forest_moved_copy(forest *trees, const item *row)
+    uint64_t forest_held_bytes(const forest *trees, uint64_t revision)
     uint32_t forest_free_holds(const forest *trees)
     forest_hold *forest_keep(forest *trees)
     const tree_version *forest_held(const forest_hold *hold)

@@ -150,6 +150,19 @@ cdef struct History:
     uint64_t bytes
     uint64_t since  # all events after this revision are here
 
+cdef enum: # TidyPhase
+    TIDY_RESTING = 0
+    TIDY_MOVING_KEYS = 1
+    TIDY_MOVING_EVENTS = 2
+    TIDY_SWEEPING = 3
+
+# How far giving memory back has come (tidy.pxi).
+cdef struct Tidying:
+    uint8_t phase         # TidyPhase
+    bint may_move_rows    # a sweep may have left slabs half empty
+    uint64_t due_us       # of the next look at the surplus
+    uint64_t next_event   # position in the history
+
 # What one client uses (clients.pxi).
 cdef struct Client:
     uint64_t bytes     # of the keys that it wrote last, and of the values in QUEUE of its sessions
@@ -204,6 +217,7 @@ cdef struct StoreState:
     cpp_set[string] *due    # permits whose first waiter fits, which the next entry grants; built from PERMITS and QUEUE
     uint32_t granted        # waiters that the current entry has granted
     History history
+    Tidying tidying
     sink body               # of the current result
     sink reason             # why the last command was malformed
 
@@ -239,6 +253,10 @@ cdef int event_add(
 ) except -1 nogil
 cdef void history_trim(StoreState *store) noexcept nogil
 cdef void history_clear(StoreState *store, uint64_t since) noexcept nogil
+
+# Take one step toward giving unused memory back (tidy.pxi). Returns whether the next step should follow at once; otherwise call
+# it about once a second, or more often. `now` is in microseconds. With `is_urgent`, no memory is kept for later use.
+cdef int store_tidy(StoreState *store, uint64_t now, bint is_urgent) except -1 nogil
 
 
 cdef inline Session *session_of(StoreState *store, uint64_t id) noexcept nogil:

@@ -1,5 +1,5 @@
 # distutils: language = c++
-# distutils: sources = csrc/buffer.c csrc/command.c csrc/forest.c csrc/tree.c
+# distutils: sources = csrc/buffer.c csrc/command.c csrc/forest.c csrc/pool.c csrc/tree.c
 """The replicated state machine: one module, made of the files below. Read them in this order.
 
 To follow a command from its log entry to its result, begin in apply.pxi. Nothing here depends on files, sockets, clocks or
@@ -42,6 +42,7 @@ include "permits.pxi"    # the queue of all locks, semaphores and elections
 include "apply.pxi"      # from log entries to results: begin here
 include "watch.pxi"      # events after a revision
 include "snapshot.pxi"   # the whole state as bytes, and back
+include "tidy.pxi"       # giving memory back to the system
 include "read.pxi"       # reads as bytes, for remote clients
 include "reader.pxi"     # reads as objects, for threads of this process
 include "store.pxi"      # the Python class for a store

@@ -182,11 +182,12 @@ cdef int event_add(
     return 0
 
 
-cdef inline void drop_oldest(History *history) noexcept nogil:
+cdef inline void drop_oldest(StoreState *store) noexcept nogil:
+    cdef History *history = &store.history
     cdef Event *event = &history.all[history.first & (history.size - 1)]
     history.bytes -= item_cost(event.row)
     history.since = event.revision
-    item_release(event.row)
+    forest_release(store.trees, event.row)
     history.first += 1
     # The rows that are released next have probably left the CPU caches.
     prefetch(history.all[(history.first + 8) & (history.size - 1)].row)
@@ -200,11 +201,11 @@ cdef void history_trim(StoreState *store) noexcept nogil:
         or history.bytes > store.limits[<int> LIMIT_HISTORY_BYTES]
         or history.all[history.first & (history.size - 1)].revision <= history.since
     ):
-        drop_oldest(history)
+        drop_oldest(store)
 
 
 cdef void history_clear(StoreState *store, uint64_t since) noexcept nogil:
     cdef History *history = &store.history
     while history.end > history.first:
-        drop_oldest(history)
+        drop_oldest(store)
     history.since = since

@@ -166,6 +166,7 @@ cdef class Store:
                 "nodes": measured.nodes,
                 "node_bytes": measured.node_bytes,
                 "retired": measured.retired,
+                "slabs": pool_measure(forest_pool(self.store.trees)).slabs,
                 "events": self.store.history.end - self.store.history.first,
                 "event_bytes": self.store.history.bytes,
             }
@@ -188,6 +189,13 @@ cdef class Store:
         with nogil, self.lock:
             left = forest_reclaim(self.store.trees, budget)
         return left
+
+    def tidy(self, uint64_t now_us) -> bool:
+        """Take one step toward giving unused memory back to the system. Returns whether the next one is due at once."""
+        cdef bint has_more
+        with nogil, self.lock:
+            has_more = store_tidy(self.store, now_us, False)
+        return has_more
 
     def watch(
         self, object start=b"", object end=b"", *, object after=None, bint keys=True, bint permits=False

@@ -36,6 +36,8 @@ cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
     send_messages(loop, &update.messages)
     if update.has_chunk:
         receive_chunk(loop, &update)
+    if not update.fetches.empty():
+        fetch_entries(loop, &update)
     if not update.messages_after.empty():
         if loop.disk.durable_ticket >= loop.disk.wanted_ticket:
             send_messages(loop, &update.messages_after)

@@ -62,7 +62,7 @@ cdef Replica restore_replica(object storage):
 
 
 cdef RaftLog recover_log(object storage):
-    """Return the log that the files contain, without a copy of its payloads. It begins after the snapshot of the store."""
+    """Return the log that the files contain, and take its payloads over. It begins after the snapshot of the store."""
     cdef RaftLog raft_log
     cdef Log log = storage.log
     cdef Replay *replay
@@ -98,6 +98,7 @@ cdef RaftLog recover_log(object storage):
             if configuration_decode(entry_bytes(&new_entry), new_entry.length, &configuration) != <Py_ssize_t>new_entry.length:
                 raise StorageError(f"entry {index} is not a valid configuration", file=storage.directory.log_path)
             log_append_configuration(&raft_log.log, index, &configuration)
+    replay_drop_entries(replay)
     return raft_log
 
 
@@ -161,22 +162,22 @@ cdef class NodeRun:
         self.seen_names = (0, {})
         self.log = storage.log
         identity = storage.identity
+        recovered = recover_log(storage)
         self.replica = restore_replica(storage)
         self.reader = reader_new(self.replica.store.trees, self.replica)
-        recovered = recover_log(storage)
         endpoints = endpoints_by_log(recovered, endpoints)
         self.raft = Raft(
             id, voters=voters, seed=seed, now=clock_microseconds(), config=config, hard_state=storage.restart.hard_state,
             log=recovered, applied=self.replica.store.applied_index, incarnation=identity.incarnation,
             places=endpoints, history=read_note(storage, HISTORY_NOTE), acknowledged=read_pair(storage, ACKNOWLEDGED_NOTE),
+            evict=self.log.durable,
         )
         loop.core = self.raft.core
         loop.disk.wal = self.log.wal
         loop.store = self.replica.store
         loop.applied.index = self.replica.store.applied_index
         loop.speeds.is_enabled = self.raft.config.move_slow_leader
-        open_snapshots(loop, storage, config, seed)
-        loop.snapshots.growth_max = log_growth_max
+        open_snapshots(loop, storage, config, seed, log_growth_max)
         # Late answers to requests of an earlier run must not match those of this one.
         loop.raft.last_id = secrets.randbits(62) | 1
         loop.disk.written_commit = storage.restart.hard_state[2]
@@ -274,7 +275,7 @@ cdef class NodeRun:
         identity = storage.identity
         cdef Raft raft = Raft(
             identity.node, voters=voters, seed=loop.queries.seed, now=clock_microseconds(), config=self.raft.config,
-            incarnation=identity.incarnation, places=endpoints, history=b"",
+            incarnation=identity.incarnation, places=endpoints, history=b"", evict=storage.log.durable,
         )
         with self.closing:
             if self.alive:
@@ -290,7 +291,7 @@ cdef class NodeRun:
                 memcpy(loop.peers.cluster, <const char *>(<bytes>identity.cluster), 16)
                 for other, endpoint in endpoints.items():
                     loop.members.given[other] = endpoint
-                open_snapshots(loop, storage, raft.config, loop.queries.seed)
+                open_snapshots(loop, storage, raft.config, loop.queries.seed, loop.snapshots.growth_max)
                 follow_configuration(loop)
             finally:
                 loop_resume(loop, self.thread_name)

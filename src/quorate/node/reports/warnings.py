@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import queue
 import time
 import weakref
@@ -102,7 +103,15 @@ class CounterChanges:
 class WarningLog:
     """The thread that writes warnings about a running node. It does not keep the node alive, and ends with it."""
 
-    def __init__(self, run: Any, name: str, losses: LossReporter, expected: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        run: Any,
+        name: str,
+        losses: LossReporter,
+        expected: Collection[str] = (),
+        data_dir: str | os.PathLike[str] | None = None,
+    ) -> None:
+        self._data_dir = data_dir
         self._expected = expected  # counters that are no cause for a warning
         self._losses = losses
         self._check_memory_above = CAPACITY_MIN
@@ -160,7 +169,7 @@ class WarningLog:
         """Warn if the store has outgrown the memory limit, and again whenever it has grown by a tenth."""
         if store_bytes > self._check_memory_above:
             self._check_memory_above = store_bytes + store_bytes // 10
-            budget = find_budget(is_durable=is_durable)
+            budget = find_budget(is_durable=is_durable, data_dir=self._data_dir)
             if budget is not None and store_bytes > budget.capacity:
                 self._warn(f"this process may run out of memory: {describe_shortage(budget.capacity, store_bytes)}")
 

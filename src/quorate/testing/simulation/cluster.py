@@ -322,6 +322,7 @@ class SimCluster(World):
             "operations": 0 if self.clients is None else self.clients.completed,
             "snapshots": self.snapshots,
             "snapshots_installed": self.installs,
+            "entries_fetched": self.fetched,
             "changes": self.membership.done,
             "majority_forgot": self._checkers_after_loss() is not None or self._count_reunions() > 0,
             "reunions": self._count_reunions(),

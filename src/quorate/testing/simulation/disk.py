@@ -47,6 +47,7 @@ class Disk:
     """What is durable, and the records that are written but not yet synced."""
 
     __slots__ = (
+        "_kept",
         "_received",
         "_unsynced",
         "acknowledged",
@@ -77,6 +78,8 @@ class Disk:
         """The arguments of these names for the next start of the core."""
         self._received: Snapshot | None = None
         """The newest snapshot file that came from a leader."""
+        self._kept: dict[int, Any] = {}
+        """Entries before ``first`` that the running process may still read, by index."""
         self._unsynced: list[tuple[Any, ...]] = []
 
     # -- what is durable
@@ -92,6 +95,12 @@ class Disk:
             return True
         position = index - self.first
         return position < len(self.entries) and self.entries[position].term == term
+
+    def read(self, index: int) -> Any:
+        """Return a durable entry, or None if it is gone."""
+        return (
+            self.entries[index - self.first] if 0 <= index - self.first < len(self.entries) else self._kept.get(index)
+        )
 
     def has_voted(self, term: int, candidate: int) -> bool:
         """Return whether the disk rules out a vote for another candidate in this term."""
@@ -150,8 +159,8 @@ class Disk:
         if self._received is None or snapshot.index > self._received.index:
             self._received = snapshot
 
-    def save_own(self, snapshot: Snapshot) -> None:
-        """Store the node's own snapshot durably, and drop the entries that it covers."""
+    def save_own(self, snapshot: Snapshot, base: int | None = None) -> None:
+        """Store the node's own snapshot durably. Of the entries that it covers, keep those after ``base``."""
         if self.snapshot is not None and snapshot.index <= self.snapshot.index:
             return
         if not self.holds(snapshot.index, snapshot.term):
@@ -159,6 +168,8 @@ class Disk:
                 f"snapshot {snapshot.index}@{snapshot.term} covers entries that are not durable in the log"
             )
         self._use_snapshot(snapshot)
+        if base is not None:
+            self._kept = {index: self.read(index) for index in range(base + 1, snapshot.index + 1)}
         del self.entries[: snapshot.index + 1 - self.first]
         self.first = snapshot.index + 1
 
@@ -205,6 +216,8 @@ class Disk:
         # the whole log is discarded.
         position = snapshot.index - self.first
         if 0 <= position < len(self.entries) and self.entries[position].term == snapshot.term:
+            # The core keeps its log if that has caught up while the snapshot was installed.
+            self._kept = self._kept | dict(enumerate(self.entries[: position + 1], self.first))
             del self.entries[: position + 1]
         else:
             self.entries.clear()

@@ -20,6 +20,7 @@ from quorate.raft import (
     CONFIGURATION,
     Applied,
     Compact,
+    Fetched,
     HistoryReport,
     Persisted,
     Raft,
@@ -44,6 +45,8 @@ RESULTS_KEPT: Final = 4_096
 """How many results of its state machine a node remembers, for requests whose index is reported late."""
 REPORTING_TYPES: Final = frozenset({"AppendEntries", "Heartbeat", "HeartbeatResponse"})
 """The messages by which a core can learn that a disk went back."""
+FETCH_ENDS_EARLY: Final = 0.02
+"""The chance that reading the log fails at an entry."""
 
 
 class Environment(Protocol):
@@ -65,6 +68,7 @@ class Environment(Protocol):
     elections: int
     snapshots: int
     installs: int
+    fetched: int
     """Counters for the statistics of the run."""
 
     def at(self, true: int, handle: Callable[[Any], None], what: Any) -> None:
@@ -78,6 +82,9 @@ class Environment(Protocol):
 
     def compares_history(self) -> bool:
         """Draw whether a process compares histories, or behaves like one of an earlier release."""
+
+    def evicts(self) -> bool:
+        """Draw whether a process keeps only a tail of its log in memory, and takes turns for its snapshots."""
 
     def install_fails(self) -> bool:
         """Draw whether a received snapshot cannot be installed."""
@@ -122,6 +129,7 @@ class SimNode:
         "_compares_history",
         "_environment",
         "_events",
+        "_evicts",
         "_inbox",
         "_incoming",
         "_installed",
@@ -234,6 +242,7 @@ class SimNode:
         now = self._local_time()
         mutation: dict[str, Any] = {} if environment.mutation is None else {"mutation": environment.mutation}
         self._compares_history = environment.compares_history()
+        self._evicts = environment.evicts()
         self.is_outvoted = False
         self.raft = Raft(
             self.id,
@@ -248,6 +257,7 @@ class SimNode:
             incarnation=self.incarnation,
             history=disk.history if self._compares_history else None,
             acknowledged=disk.acknowledged,
+            evict=self._evicts,
             **mutation,
         )
         self.commit = self.applied
@@ -417,6 +427,8 @@ class SimNode:
             environment.read_answered(self, read)
         for proposal in update.proposals:
             environment.proposal_answered(self, proposal)
+        for fetch in update.fetches:
+            environment.after(self._random.randint(*self.disk_us), self._fetch, (self.life, fetch))
         self.deadline = update.deadline
 
     def _check_progress(self, update: Any) -> None:
@@ -548,6 +560,26 @@ class SimNode:
             for message in unsent.popleft()[1]:
                 self._send(message)
 
+    def _fetch(self, asked: tuple[int, Any]) -> None:
+        """Read evicted entries from the disk. Now and then that fails, or yields fewer than the core allows."""
+        life, fetch = asked
+        if life != self.life:
+            return
+        entries: list[Any] = []
+        size = 0
+        for index in range(fetch.first_index, fetch.last_index + 1):
+            entry = self.disk.read(index)
+            if entry is None or entry.term != fetch.term:
+                if index >= self.raft.log.first_index:
+                    raise Violation("evicted entries are on disk", f"node {self.id} has {entry} for {fetch}")
+                break
+            size += len(entry.data)
+            if self._random.random() < FETCH_ENDS_EARLY or (entries and size > fetch.max_bytes):
+                break
+            entries.append(entry)
+        self._environment.fetched += len(entries)
+        self.feed(lambda now: Fetched(fetch.id, fetch.peer, entries, now=now))
+
     # -- the state machine
 
     def _apply_later(self, batch: tuple[int, list[Any]]) -> None:
@@ -590,7 +622,11 @@ class SimNode:
         environment = self._environment
         every = environment.snapshot_every
         last = 0 if self.disk.snapshot is None else self.disk.snapshot.index
-        if self.raft is None or self._is_snapshotting or not every or self.applied - last < every:
+        if self.raft is None or self._is_snapshotting or not every:
+            return
+        # As a real node does, wait for the turn, but not for long.
+        has_turn = not self._evicts or self.raft.take_turn(self.applied - last >= every)
+        if self.applied - last < (every if has_turn else every + every // 4):
             return
         index = self.applied
         snapshot = Snapshot(
@@ -618,10 +654,15 @@ class SimNode:
             self._environment.after(1_000, self._save_snapshot, saved)
             return
         self._save_history(snapshot)
-        disk.save_own(snapshot)
+        base = None
+        if self._evicts:
+            base = snapshot.index - self._environment.raft_config.compaction_tail
+            base = max(min(base, self.raft.base_for_peers), snapshot.index - self._environment.snapshot_every, 0)
+        disk.save_own(snapshot, base)
         self._is_snapshotting = False
         self._environment.snapshots += 1
-        self.step(Compact(snapshot.index, len(snapshot.data), digest=snapshot.digest, now=self._local_time()))
+        now = self._local_time()
+        self.step(Compact(snapshot.index, len(snapshot.data), digest=snapshot.digest, base=base, now=now))
 
     def _save_history(self, snapshot: Snapshot) -> None:
         newest = self.disk.snapshot

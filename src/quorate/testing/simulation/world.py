@@ -53,7 +53,7 @@ class World:
         self._heap: list[tuple[int, int, Callable[[Any], None], Any]] = []
         self._planned = 0
         self._random = random.Random(f"{seed}/cluster")
-        self.steps = self.elections = self.snapshots = self.installs = 0
+        self.steps = self.elections = self.snapshots = self.installs = self.fetched = 0
 
         self.requests: dict[int, Request] = {}
         """Proposals and reads whose outcome is open, by id."""
@@ -86,6 +86,8 @@ class World:
         """Whether the first configuration names the incarnation of each member."""
         self._releases = random.Random(f"{seed}/releases")
         self._mixes_releases = not profile.rollback and self._releases.random() < profile.mixed_releases
+        self._evictions = random.Random(f"{seed}/evictions")
+        self._eviction_share = self._evictions.choice([0.0, 0.7, 1.0])
         self.faults_active = False
         """Whether faults may begin now."""
 
@@ -166,6 +168,10 @@ class World:
     def compares_history(self) -> bool:
         """Draw whether a process compares histories, or behaves like one of an earlier release."""
         return not self._mixes_releases or self._releases.random() < 0.6
+
+    def evicts(self) -> bool:
+        """Draw whether a process keeps only a tail of its log in memory, and takes turns for its snapshots."""
+        return self._evictions.random() < self._eviction_share
 
     def install_fails(self) -> bool:
         """Draw whether a received snapshot cannot be installed."""

@@ -22,6 +22,11 @@ cdef inline void set_log_full(Loop *loop, bint is_full) noexcept nogil:
     loop.core.log_full = is_full
 
 
+cdef inline void set_wants_turn(Loop *loop, bint is_wanted) noexcept nogil:
+    """Tell the core whether a snapshot is due or is being written."""
+    loop.core.wants_turn = is_wanted
+
+
 cdef int step_later(Loop *loop, const Event *event) except -1 nogil:
     """Queue an event that arose during a step. The core takes one event at a time."""
     loop.raft.own_events.push_back(event[0])

@@ -148,7 +148,7 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     count += put_number(out, b"disk.sync_p99_us", disk.sync_p99_us)
     count += put_number(out, b"memory.resident", system_resident_bytes())
     count += put_number(out, b"memory.log_bytes", loop.core.log.payload_bytes)
-    count += put_number(out, b"memory.log_entries", loop.core.log.last_index - loop.core.log.snapshot_index)
+    count += put_number(out, b"memory.log_entries", loop.core.log.last_index - loop.core.log.evicted_index)
     count += put_followers(out, loop)
     count += put_latency(out, loop)
     count += put_number(out, b"history.differs", history.differs)
@@ -249,7 +249,7 @@ cdef int publish_stats(Loop *loop) except -1 nogil:
     status.store_bytes = forest_bytes(store.trees)
     status.store_version = store.cluster_version
     memcpy(status.limits, store.limits, sizeof(store.limits))
-    status.log_entries = loop.core.log.last_index - loop.core.log.snapshot_index
+    status.log_entries = loop.core.log.last_index - loop.core.log.evicted_index
     status.log_bytes = loop.core.log.payload_bytes
     publish_followers(loop.core, status)
     status.history = history_stats(loop.core)

@@ -2,7 +2,8 @@
 
 The snapshot writer writes the snapshots of this node. That takes seconds for a large store, from a version that is held while
 more entries are applied. The snapshot transfer reads chunks for followers, writes received chunks, and builds a store from a
-complete file. It is a thread of its own, so that a follower does not wait while this node writes a snapshot.
+complete file. It also reads entries that are no longer in memory. It is a thread of its own, so that a follower does not wait while
+this node writes a snapshot. Both yield to the log (storage/pacing.pxi).
 
 Both take jobs from a queue and return them through another one. Neither touches anything else of the loop. They take the GIL
 only to put the reason of a failure into words. A file gets its name only when it is durable and was read back from the disk, so
@@ -13,6 +14,8 @@ cdef enum:
     FILE_BLOCK_BYTES = 262144  # read or written between two checks whether the node stops
     READERS_MAX = 4            # open snapshots that are being sent; their files may be deleted meanwhile
     READER_IDLE_SECONDS = 10   # after which unused readers are closed
+    WRITING_RATIO = 4          # the log grows by at most a quarter of a snapshot while that is written
+    SENDING_RATIO = 3
 
 
 # Failures
@@ -78,6 +81,15 @@ cdef void drop_file(Snapshots *snapshots, FileWriter **file) noexcept nogil:
         writer_free(writer)
 
 
+cdef void remove_old_snapshot(Snapshots *snapshots, uint64_t index, uint64_t term) noexcept nogil:
+    cdef string path = snapshot_file(snapshots.directory, index, term, b"snap")
+    cdef int fd = open_for_discard(path.c_str())
+    if snapshot_remove(snapshots.faults, snapshots.directory, index, term) == 0:
+        discard_file(snapshots.wal, fd)
+    elif fd >= 0:
+        io_close(fd)
+
+
 cdef int finish_file(Snapshots *snapshots, SnapshotJob *job, FileWriter **file) except -1 nogil:
     """Give a checked file its name, and delete the previous snapshot."""
     cdef FileWriter *writer = <FileWriter *>file[0]
@@ -98,7 +110,9 @@ cdef int finish_file(Snapshots *snapshots, SnapshotJob *job, FileWriter **file) 
             return fail_job(job, -EINVAL, b"storing the snapshot in memory")
     elif job.old_index and job.old_index != job.index:
         # If this fails, the new snapshot is still valid, and the next start deletes the old one.
-        snapshot_remove(snapshots.faults, snapshots.directory, job.old_index, job.old_term)
+        remove_old_snapshot(snapshots, job.old_index, job.old_term)
+    if not writer.memory:
+        job.free_bytes = system_free_bytes(writer.fd)
     file[0] = NULL
     writer_free(writer)
     return 0
@@ -129,6 +143,8 @@ cdef int write_snapshot(SnapshotWorker *worker, SnapshotJob *job) except -1 nogi
     cdef uint8_t *block
     cdef int64_t size = 1
     cdef int result = 0
+    cdef Pacer pacer
+    pacer_begin(&pacer, worker.snapshots.wal, WRITING_RATIO)
     begin_file(worker.snapshots, job, &job.file)
     block = <uint8_t *>malloc(FILE_BLOCK_BYTES)
     if block == NULL:
@@ -139,6 +155,7 @@ cdef int write_snapshot(SnapshotWorker *worker, SnapshotJob *job) except -1 nogi
             break
         size = snapshot_read(content, block, FILE_BLOCK_BYTES)
         if size > 0:
+            pacer_wait(&pacer, <uint64_t>size)
             result = writer_append(job.file, block, <uint64_t>size)
             if result < 0:
                 fail_job(job, result, job.file.reason)
@@ -156,13 +173,15 @@ cdef int seal_snapshot(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil
     """Make a written file durable, check it, and give it its name."""
     cdef FileWriter *file = job.file
     cdef FileReader *reader
+    cdef Pacer pacer
     cdef int result = writer_seal(file)
     if result < 0:
         fail_job(job, result, file.reason)
     elif not file.memory:
         reader = open_sealed_file(worker.snapshots, job, file)
         if reader != NULL:
-            result = reader_prove(reader)
+            pacer_begin(&pacer, worker.snapshots.wal, WRITING_RATIO)
+            result = reader_prove(reader, &pacer)
             if result < 0:
                 fail_job(job, result, reader.reason)
             reader_free(reader)
@@ -176,11 +195,20 @@ cdef int seal_snapshot(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil
 # The snapshot transfer
 
 
+cdef void close_reader(SnapshotWorker *worker, FileReader *reader) noexcept nogil:
+    """Close a snapshot that was being sent. If a newer one has replaced it, that deletes the file."""
+    if not worker.snapshots.in_memory:
+        discard_file(worker.snapshots.wal, reader.fd)
+        reader.fd = -1
+    reader_free(reader)
+
+
 cdef void close_readers(SnapshotWorker *worker) noexcept nogil:
     """Close the files of all snapshots that are being sent."""
     while not worker.readers.empty():
-        reader_free(worker.readers.back())
+        close_reader(worker, worker.readers.back())
         worker.readers.pop_back()
+    worker.sending.clear()
 
 
 cdef FileReader *reader_of(SnapshotWorker *worker, SnapshotJob *job) except? NULL nogil:
@@ -202,7 +230,9 @@ cdef FileReader *reader_of(SnapshotWorker *worker, SnapshotJob *job) except? NUL
         job.fd = -1
     else:
         path = snapshot_file(worker.snapshots.directory, job.index, job.term, b"snap")
-        fd = io_open(faults, path.c_str(), O_RDONLY)
+        fd = io_open(faults, path.c_str(), O_RDWR)  # discard_file shortens it
+        if fd == -EACCES:
+            fd = io_open(faults, path.c_str(), O_RDONLY)
     reader.reason = b"opening the snapshot"
     result = fd if fd < 0 else reader_open(reader, fd)
     if result == 0 and (reader.head.id != job.id or reader.content != job.size):
@@ -213,7 +243,7 @@ cdef FileReader *reader_of(SnapshotWorker *worker, SnapshotJob *job) except? NUL
         reader_free(reader)
         return NULL
     if worker.readers.size() == READERS_MAX:
-        reader_free(worker.readers.front())
+        close_reader(worker, worker.readers.front())
         worker.readers.erase(worker.readers.begin())
     worker.readers.push_back(reader)
     return reader
@@ -226,6 +256,10 @@ cdef int read_chunk(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
     cdef int64_t got
     if reader == NULL:
         return 0
+    if job.offset == 0 or not worker.sending.count(job.message.receiver):
+        pacer_begin(&worker.sending[job.message.receiver], worker.snapshots.wal, SENDING_RATIO)
+    pacer_wait(&worker.sending[job.message.receiver], job.message.length)
+    worker.read_at = clock_microseconds()
     new_entry.term = 0
     new_entry.kind = 0
     new_entry.offset = 0
@@ -241,6 +275,22 @@ cdef int read_chunk(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
     job.data = EntryRef(new_entry)
     buffer_release(new_entry.data)  # the job has a reference of its own
     return 0
+
+
+cdef int read_entries(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
+    """Read entries for a follower from the log."""
+    cdef EntryRange wanted = EntryRange(job.fetch.first_index, job.fetch.last_index, job.fetch.term, job.fetch.max_bytes)
+    cdef vector[entry] found
+    cdef size_t i
+    cdef int result
+    if worker.bookmarks.size() > MEMBERS_MAX:
+        worker.bookmarks.clear()  # some are of former members
+    result = wal_fetch(worker.snapshots.wal, &worker.bookmarks[job.fetch.peer], wanted, &found)
+    job.entries.reserve(found.size())
+    for i in range(found.size()):
+        job.entries.push_back(EntryRef(found[i]))
+    entries_release(found.data(), found.size())
+    return fail_job(job, result, b"reading the log for a follower") if result < 0 else 0
 
 
 cdef int write_chunk(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
@@ -356,6 +406,8 @@ cdef int run_job(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
         return 0
     if job.kind == JOB_READ_CHUNK:
         return read_chunk(worker, job)
+    if job.kind == JOB_FETCH:
+        return read_entries(worker, job)
     if job.kind == JOB_WRITE_CHUNK:
         return write_chunk(worker, job)
     if job.kind == JOB_INSTALL:
@@ -407,18 +459,16 @@ cdef void job_free(Snapshots *snapshots, SnapshotJob *job) noexcept nogil:
 
 
 cdef SnapshotJob *next_job(SnapshotWorker *worker) noexcept nogil:
-    """Wait for a job. NULL: the thread has to end."""
+    """Wait for a job. NULL: the thread has to end, or it is time to look for unused readers."""
     cdef SnapshotJob *job = NULL
-    cdef timespec until
+    cdef timespec until = seconds_from_now(1)
     pthread_mutex_lock(&worker.lock)
     while worker.jobs.empty() and not flag_get(&worker.stopping):
         if worker.readers.empty():
             pthread_cond_wait(&worker.has_work, &worker.lock)
-            continue
-        until = seconds_from_now(READER_IDLE_SECONDS)
-        if condition_wait_until(&worker.has_work, &worker.lock, &until) != 0:
-            close_readers(worker)
-    if not flag_get(&worker.stopping):
+        elif condition_wait_until(&worker.has_work, &worker.lock, &until) != 0:
+            break
+    if not worker.jobs.empty() and not flag_get(&worker.stopping):
         job = worker.jobs.front()
         worker.jobs.pop_front()
     pthread_mutex_unlock(&worker.lock)
@@ -439,12 +489,13 @@ cdef void worker_main(void *context) noexcept nogil:
     cdef SnapshotWorker *worker = <SnapshotWorker *>context
     cdef SnapshotJob *job
     # This gives the thread a state, which keeps an exception until it is converted to text.
-    while True:
+    while not flag_get(&worker.stopping):
         job = next_job(worker)
-        if job == NULL:
-            break
-        run_job_safely(worker, job)
-        return_job(worker.snapshots, job)
+        if job != NULL:
+            run_job_safely(worker, job)
+            return_job(worker.snapshots, job)
+        if not worker.readers.empty() and clock_microseconds() - worker.read_at > <uint64_t>READER_IDLE_SECONDS * 1000000:
+            close_readers(worker)
     close_readers(worker)
     drop_file(worker.snapshots, &worker.receiving)
 

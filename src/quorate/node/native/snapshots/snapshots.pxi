@@ -1,4 +1,4 @@
-"""Snapshots as the loop sees them: when one is due, what is sent, what arrives, and what the log may forget.
+"""Snapshots as the loop sees them: how one is made, what is sent, what arrives, and what the log may forget.
 
 The rules (docs/reference/raft.md, "Snapshots"):
 
@@ -21,7 +21,7 @@ cdef uint64_t SNAPSHOT_BACKOFF_MIN_US = 1000000   # after a failure
 cdef uint64_t SNAPSHOT_BACKOFF_MAX_US = 60000000
 
 
-cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed) except -1:
+cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed, uint64_t growth_max) except -1:
     """Prepare the snapshots of a node. `storage` must stay open until the threads have stopped.
 
     A node without entries may call this again for another storage. Its threads have never had a job.
@@ -46,6 +46,9 @@ cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed
     memcpy(snapshots.cluster, <const char *>(<bytes>identity.cluster), 16)
     snapshots.node, snapshots.incarnation = identity.node, identity.incarnation
     snapshots.log_bytes = config.snapshot_log_bytes
+    snapshots.growth_max = growth_max
+    if storage.directory is not None and is_in_memory(storage.directory.path):
+        snapshots.kept_max = 8 * growth_max
     snapshots.random = seed | 1
     if meta is not None:
         with storage.snapshots.open(term=meta.term, index=meta.index) as reader:
@@ -99,26 +102,47 @@ cdef void clear_snapshots(Loop *loop) noexcept nogil:
 # Compacting the log
 
 
-cdef int report_snapshot(Loop *loop) except -1 nogil:
-    """Tell the core about the newest snapshot. Followers get it, and the log before it may be removed."""
+cdef int report_snapshot(Loop *loop, uint64_t base, uint64_t kept) except -1 nogil:
+    """Tell the core about the newest snapshot, which followers get from now on.
+
+    A restart will need only the log after `base`. The entries after `kept` can still be sent to followers.
+    """
     cdef Snapshots *snapshots = loop.snapshots
+    cdef uint64_t base_term = 0
+    cdef bint is_in_log = log_term(&loop.core.log, base, &base_term)
     cdef Event event
     event.type = COMPACT
     event.index = snapshots.index
     event.size = snapshots.size
     event.digest = snapshots.id
+    event.mode = 1
+    event.ticket = kept
     loop_step(loop, &event)
-    if loop.core.log.snapshot_index > snapshots.base_index:
-        snapshots.base_index = loop.core.log.snapshot_index
-        snapshots.base_term = loop.core.log.snapshot_term
+    wal_keep_after(snapshots.wal, loop.core.log.snapshot_index)
+    if is_in_log and base > snapshots.base_index and loop.core.own_snapshot_index == snapshots.index:
+        snapshots.base_index = base
+        snapshots.base_term = base_term
         snapshots.base_due = True
-    return loop.core.own_snapshot_index == snapshots.index
+    return 0
+
+
+cdef int release_kept_log(Loop *loop) except -1 nogil:
+    """Free the segments that were kept for members, when none has needed them for a while or the disk is full."""
+    cdef Snapshots *snapshots = loop.snapshots
+    if base_for_peers(loop.core) < snapshots.base_index and not loop.disk.full:
+        snapshots.kept_needed_at = loop.core.now_us
+    elif loop.core.now_us - snapshots.kept_needed_at > KEPT_IDLE_US or loop.disk.full:
+        report_snapshot(loop, snapshots.base_index, snapshots.base_index)
+        snapshots.base_due = True  # the log looks for segments to delete after each write
+    return 0
 
 
 cdef int report_first_snapshot(Loop *loop) except -1 nogil:
     """Tell the core which snapshot the node started with."""
-    if loop.snapshots.index:
-        report_snapshot(loop)
+    cdef uint64_t base
+    if loop.snapshots.index > loop.core.own_snapshot_index:
+        base = tail_base(loop.core, loop.snapshots.index)
+        report_snapshot(loop, base, base)
     return 0
 
 
@@ -172,6 +196,8 @@ cdef int begin_snapshot(Loop *loop, uint64_t now) except -1 nogil:
     job.term = term
     job.id = new_snapshot_id(snapshots)
     job.begun_at = now
+    job.base_index = tail_base(loop.core, job.index)
+    snapshots.held_index = job.index
     copy_configuration(job, configuration, configuration_index)
     snapshots.own = PROGRESS_WORKING
     snapshots.log_covered = snapshots.log_since
@@ -244,8 +270,7 @@ cdef int snapshot_sealed(Loop *loop, SnapshotJob *job) except -1 nogil:
     snapshots.stats.made += 1
     snapshots.stats.last_us = clock_microseconds() - job.begun_at
     pthread_mutex_unlock(&loop.shared.lock)
-    report_snapshot(loop)
-    return 0
+    return report_snapshot(loop, job.base_index, kept_base(loop, job.base_index, job.free_bytes))
 
 
 cdef void count_one(Loop *loop, uint64_t *counter) noexcept nogil:
@@ -301,6 +326,34 @@ cdef int chunk_read(Loop *loop, SnapshotJob *job) except -1 nogil:
     if send_message(&loop.peers, &job.message, clock_microseconds()) == PEERS_QUEUED:
         count_one(loop, &snapshots.stats.chunks_sent)
     return 0
+
+
+cdef int fetch_entries(Loop *loop, const Update *update) except -1 nogil:
+    """Have the entries read that followers need, and that are no longer in memory."""
+    cdef SnapshotJob *job
+    cdef size_t i
+    for i in range(update.fetches.size()):
+        job = new_job(JOB_FETCH)
+        job.fetch = update.fetches[i]
+        worker_put(&loop.snapshots.transfer, job)
+    return 0
+
+
+cdef int entries_fetched(Loop *loop, SnapshotJob *job) except -1 nogil:
+    """Pass the entries that were read to the core, which sends them. Without any, it sends a snapshot instead."""
+    cdef Event event
+    if job.result and job.fetch.first_index > loop.core.log.snapshot_index:  # else they were compacted meanwhile
+        note_failure(loop, job)
+        loop.snapshots.unreadable_index = max(loop.snapshots.unreadable_index, job.fetch.first_index + 1)
+    pthread_mutex_lock(&loop.shared.lock)
+    loop.snapshots.stats.entries_fetched += job.entries.size()
+    pthread_mutex_unlock(&loop.shared.lock)
+    event.type = FETCHED
+    event.ticket = job.fetch.id
+    event.id = job.fetch.peer
+    event.index = job.fetch.first_index
+    event.entries.swap(job.entries)
+    return loop_step(loop, &event)
 
 
 # Receiving
@@ -373,6 +426,8 @@ cdef int maybe_install(Loop *loop) except -1 nogil:
     cdef SnapshotJob *job
     if loop.disk.durable_ticket < snapshots.incoming_ticket or snapshots.own == PROGRESS_ENDING:
         return 0
+    if snapshots.own == PROGRESS_WORKING and snapshots.growth_max:
+        return 0  # the memory limit has no room for a third version of the store
     if snapshots.incoming_index <= snapshots.index:
         # A snapshot of this node is newer by now, and its file must stay.
         abandon_incoming(snapshots)
@@ -419,6 +474,7 @@ cdef int snapshot_installed(Loop *loop, SnapshotJob *job) except -1 nogil:
         snapshots.base_index = job.index
         snapshots.base_term = job.term
         snapshots.base_due = False
+        wal_keep_after(snapshots.wal, job.index)
         move_log_base(loop, job.index, job.term)
     if fresh.applied_index > store.applied_index:
         # Readers see a single change. Watches learn that events are missing when they ask for more.
@@ -486,6 +542,8 @@ cdef int finish_job(Loop *loop, SnapshotJob *job) except -1 nogil:
     cdef Snapshots *snapshots = loop.snapshots
     if job.kind == JOB_READ_CHUNK:
         return chunk_read(loop, job)
+    if job.kind == JOB_FETCH:
+        return entries_fetched(loop, job)
     if job.kind == JOB_WRITE_CHUNK:
         return chunk_written(loop, job)
     if job.kind == JOB_INSTALL:
@@ -528,7 +586,6 @@ ctypedef int (*job_function)(Loop *loop, SnapshotJob *job) noexcept nogil
 cdef int snapshots_tick(Loop *loop) except -1 nogil:
     """Process finished jobs, and begin a snapshot if one is due. Once a turn."""
     cdef Snapshots *snapshots = loop.snapshots
-    cdef uint64_t now
     if flag_get(&snapshots.has_done):
         finish_jobs(loop)
     if snapshots.own == PROGRESS_WRITTEN:
@@ -539,27 +596,24 @@ cdef int snapshots_tick(Loop *loop) except -1 nogil:
         # The log has caught up without the snapshot. Without this, the core would never stop waiting for its last chunk.
         abandon_incoming(snapshots)
         refuse_incoming(loop, snapshots.incoming_index)
+    if loop.core.log.snapshot_index < snapshots.base_index <= loop.core.own_snapshot_index:
+        release_kept_log(loop)
     if snapshots.base_due and submit_log_base(loop, snapshots.base_index, snapshots.base_term):
         snapshots.base_due = False
-    # A full disk is a reason too: a shorter log may free a segment.
-    if snapshots.own == PROGRESS_NONE and snapshots.log_bytes and not loop.disk.lost and (
-        snapshots.log_since >= max(snapshots.log_bytes, snapshots.size) or (loop.disk.full and snapshots.log_since)
-    ):
-        now = clock_microseconds()
-        if now >= snapshots.retry_at:
-            begin_snapshot(loop, now)
-    # Until the snapshot is complete, new entries and the values that they replace all stay in memory.
-    set_log_full(loop, snapshots.own != PROGRESS_NONE and snapshots.growth_max != 0
-                 and snapshots.log_since > snapshots.log_covered + snapshots.growth_max)
+    if snapshot_may_begin(loop):
+        begin_snapshot(loop, clock_microseconds())
+    limit_growth(loop)
     if snapshots.reclaiming:
         reclaim_memory(loop)
+    # A snapshot that arrives will need memory for a second store.
+    snapshots.is_tidying = store_tidy(loop.store, loop.core.now_us, snapshots.incoming != PROGRESS_NONE)
     return 0
 
 
 cdef bint snapshots_busy(Loop *loop) noexcept nogil:
     """Return whether there is work that no event will wake the loop for."""
     cdef Snapshots *snapshots = loop.snapshots
-    return snapshots.reclaiming and not snapshots.idle
+    return (snapshots.reclaiming and not snapshots.idle) or snapshots.is_tidying
 
 
 cdef object snapshots_status(Loop *loop):
@@ -574,6 +628,7 @@ cdef object snapshots_status(Loop *loop):
     return {
         "index": seen.index, "bytes": seen.bytes, "made": seen.made, "installed": seen.installed, "failed": seen.failed,
         "chunks_sent": seen.chunks_sent, "chunks_received": seen.chunks_received, "log_bytes": seen.log_bytes,
+        "log_base": seen.log_base, "entries_fetched": seen.entries_fetched,
         "last_seconds": seen.last_us / 1e6, "making": bool(seen.making), "receiving": bool(seen.receiving),
         "trouble": (<bytes>words).decode(errors="replace") or None,
     }
@@ -585,5 +640,6 @@ cdef void publish_snapshots(Loop *loop) noexcept nogil:
     snapshots.stats.index = snapshots.index
     snapshots.stats.bytes = snapshots.size
     snapshots.stats.log_bytes = snapshots.log_since
+    snapshots.stats.log_base = loop.core.log.snapshot_index
     snapshots.stats.making = snapshots.own != PROGRESS_NONE
     snapshots.stats.receiving = snapshots.incoming != PROGRESS_NONE

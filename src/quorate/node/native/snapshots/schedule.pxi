@@ -1,0 +1,71 @@
+"""When a snapshot is due, how urgent it is, and how much of the log it replaces.
+
+A snapshot is due when the log has grown by an *interval*: the size of the last snapshot, or `snapshot_log_bytes` if that is more.
+A voter then waits for its turn (raft/snapshots.pxi), but only for a quarter of an interval.
+
+While the snapshot is written, the log grows, and the rows that new entries replace stay in memory for it. The writer is paced by
+the log (storage/pacing.pxi). If either grows too far all the same, the pauses end. Under a memory limit, writes then wait at
+last. node/memory.py relies on these shares.
+"""
+
+cdef enum:
+    SMALL_STORE_BYTES = 4194304  # its snapshot disturbs nobody, and needs no turn
+    KEPT_INTERVALS = 8           # of the log, at most, for members that are catching up
+    KEPT_IDLE_US = 1000000
+
+
+cdef inline uint64_t snapshot_interval(const Snapshots *snapshots) noexcept nogil:
+    return max(snapshots.log_bytes, snapshots.size)
+
+
+cdef bint snapshot_may_begin(Loop *loop) noexcept nogil:
+    """Return whether to begin a snapshot now, and ask for a turn if one is needed."""
+    cdef Snapshots *snapshots = loop.snapshots
+    cdef uint64_t interval = snapshot_interval(snapshots)
+    cdef bint is_due, is_pressing, needs_turn
+    if snapshots.own != PROGRESS_NONE:
+        return False
+    # A shorter log may free a segment of a full disk.
+    is_pressing = (loop.disk.full and snapshots.log_since) or snapshots.unreadable_index > snapshots.index
+    is_due = (
+        snapshots.log_bytes and not loop.disk.lost and (is_pressing or snapshots.log_since >= interval)
+        and clock_microseconds() >= snapshots.retry_at
+    )
+    needs_turn = is_due and forest_bytes(loop.store.trees) > SMALL_STORE_BYTES
+    set_wants_turn(loop, needs_turn)
+    if not needs_turn or is_pressing:
+        return is_due
+    return has_turn(loop.core) or snapshots.log_since >= interval + interval // 4
+
+
+cdef void limit_growth(Loop *loop) noexcept nogil:
+    """Hurry a snapshot for which too much is kept, and let writes wait for it if the memory limit demands that."""
+    cdef Snapshots *snapshots = loop.snapshots
+    cdef uint64_t growth_max = snapshots.growth_max
+    cdef uint64_t growth, held
+    cdef bint is_hurried = False, is_full = False
+    if snapshots.own != PROGRESS_NONE:
+        growth = snapshots.log_since - snapshots.log_covered
+        # What only a backup holds must not stop writes, because its client may read as slowly as it likes.
+        held = forest_held_bytes(loop.store.trees, snapshots.held_index) if snapshots.own == PROGRESS_WORKING else 0
+        is_hurried = held > forest_bytes(loop.store.trees) // 3 + SMALL_STORE_BYTES
+        if growth_max:
+            is_hurried = is_hurried or growth > growth_max // 4 or held > growth_max // 2
+            is_full = growth > growth_max or held > 2 * growth_max
+    set_log_full(loop, is_full)
+    if is_hurried != snapshots.is_hurried:
+        snapshots.is_hurried = is_hurried
+        wal_hurry(snapshots.wal, is_hurried)
+
+
+cdef uint64_t kept_base(Loop *loop, uint64_t base, uint64_t free_bytes) noexcept nogil:
+    """Return up to where the core may forget the log: `base`, or less for a member that is catching up, if there is room."""
+    cdef Snapshots *snapshots = loop.snapshots
+    cdef uint64_t interval = snapshot_interval(snapshots)
+    cdef uint64_t file_bytes = wal_file_bytes(snapshots.wal)
+    # Until the next snapshot has replaced this one, the disk needs room for it and for up to two more intervals of the log.
+    if loop.disk.full or free_bytes < 4 * interval or file_bytes > KEPT_INTERVALS * interval:
+        return base
+    if snapshots.kept_max and file_bytes > snapshots.kept_max:
+        return base
+    return min(base, base_for_peers(loop.core))
