@@ -86,7 +86,6 @@ async def of_zookeeper(settings: dict[str, Any]) -> AsyncIterator[Operations]:
     kazoo.start(TIMEOUT)
     for number in range(NAMES):
         kazoo.ensure_path(f"/service/{number}")
-    locks = [kazoo.Lock(f"/service/{number}") for number in range(NAMES)]
 
     async def answer(result: Any) -> None:
         done = loop.create_future()
@@ -95,10 +94,12 @@ async def of_zookeeper(settings: dict[str, Any]) -> AsyncIterator[Operations]:
         result.get()
 
     def lock(number: int) -> None:
-        locks[number].acquire(timeout=TIMEOUT)
-        while locks[number].is_acquired:  # kazoo does not repeat a release whose connection was lost
+        contender = kazoo.Lock(f"/service/{number}")
+        contender.assured_path = True  # saves the request that a lock in regular use would not make either
+        contender.acquire(timeout=TIMEOUT)
+        while contender.is_acquired:  # kazoo does not repeat a release whose connection was lost
             with suppress(ConnectionLoss):
-                locks[number].release()
+                contender.release()
 
     with ThreadPoolExecutor(32) as threads:  # kazoo has no lock for asyncio
         yield Operations(
@@ -126,6 +127,10 @@ async def measure(operations: Operations, ended: asyncio.Future[float]) -> Sampl
                 await asyncio.sleep(RETRY_SECONDS)
         samples[name].append((due - began, time.perf_counter() - due))
 
+    def forget(task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and task.exception() is None:  # a failure is raised at the end
+            running.discard(task)
+
     for tick in itertools.count():
         due = began + tick * TICK
         await asyncio.sleep(due - time.perf_counter())
@@ -136,7 +141,7 @@ async def measure(operations: Operations, ended: asyncio.Future[float]) -> Sampl
             if tick % every == offset:
                 task = asyncio.create_task(timed(name, tick // every, due))
                 running.add(task)
-                task.add_done_callback(lambda task: task.exception() or running.discard(task))
+                task.add_done_callback(forget)
     await asyncio.gather(*running)
     return samples
 

@@ -30,14 +30,6 @@ BULK_KEYS = 64
 BULK_VALUE = bytes(13_000)
 
 
-def until(condition: Callable[[], Any]) -> None:
-    deadline = time.monotonic() + 5 * TIMEOUT
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError("the cluster did not recover")
-        time.sleep(0.1)
-
-
 class System(ABC):
     """A running cluster. ``servers`` has the members that are processes of their own."""
 
@@ -56,10 +48,12 @@ class System(ABC):
 
     def leader(self) -> int:
         """Wait until all members run, agree on a leader, and have caught up. Return the leader."""
-        seen: list[int | None] = []
-        until(lambda: seen.append(self.agreed_leader()) or seen[-1] is not None)
-        assert seen[-1] is not None
-        return seen[-1]
+        deadline = time.monotonic() + 5 * TIMEOUT
+        while (leader := self.agreed_leader()) is None:
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{self.title} did not recover: {(self.folder / 'log').read_text()[-1000:]}")
+            time.sleep(0.1)
+        return leader
 
     def follower(self) -> int:
         leader = self.leader()

@@ -140,10 +140,11 @@ def _chunks(node: NativeClient, revision: int, timeout: float, progress: Progres
         pace.wait(len(chunk), applied)
 
 
-def _chunk(node: NativeClient, offset: int, revision: int, timeout: float) -> tuple[int, bytes | None]:
+def _chunk(node: NativeClient, offset: int, revision: int, timeout: float) -> tuple[int, bytes]:
     """Return the index that the node has applied by now, and the piece at an offset."""
     try:
-        return node.ask(Kind.QUERY, backup_query(offset, min_revision=revision), timeout).wait()
+        applied, piece = node.ask(Kind.QUERY, backup_query(offset, min_revision=revision), timeout).wait()
+        return applied, piece or b""
     except InvalidArgument:
         raise Unsupported("it runs an older version; upgrade it, or stop it and save its directory") from None
     except Overloaded:
