@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
+import tracemalloc
 from collections.abc import Callable
 
 import pytest
@@ -144,3 +145,33 @@ def test_missing_rows_are_none() -> None:
     assert reader.permit("k") is None
     assert reader.range() == ([], False)
     assert repr(reader) == "Reader(revision=0, keys=0)"
+
+
+def test_other_threads_run_while_a_large_range_becomes_objects() -> None:
+    store, count = Store(), 40_000
+    for number in range(count):
+        store.apply(number + 1, 1, c.put(b"%0200d" % number, b""))
+    kept: list[object] = []
+    seen: list[int] = []
+
+    def watch_memory(done: threading.Event) -> None:
+        while not done.wait(0.0001):
+            seen.append(tracemalloc.get_traced_memory()[0])
+
+    def scan(is_well: Callable[[], bool]) -> None:
+        # A result is freed in one step, so only a scan that is under way shows a part of one.
+        for _ in range(50):
+            before = tracemalloc.get_traced_memory()[0]
+            kept.append(store.reader.range(keys_only=True))
+            size = tracemalloc.get_traced_memory()[0] - before
+            if any(size / 10 < memory - before < size * 9 / 10 for memory in seen):
+                return
+            seen.clear()
+            kept.clear()
+        pytest.fail("no other thread ran during a scan")
+
+    tracemalloc.start()
+    try:
+        run_with_readers(scan, watch_memory)
+    finally:
+        tracemalloc.stop()

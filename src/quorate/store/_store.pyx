@@ -19,6 +19,7 @@ from libcpp.pair cimport pair
 from libcpp.queue cimport priority_queue
 from libcpp.unordered_map cimport unordered_map
 from libcpp.vector cimport vector
+from posix.unistd cimport usleep
 
 from dataclasses import replace
 from quorate.errors import Compacted, InvalidArgument, InvariantBroken, NodeFailed, Overloaded, StorageError

@@ -4,6 +4,10 @@ A read pins the published version, retains the rows, unpins the version, and the
 half an entry, and never delays the thread that applies. A value becomes `bytes` when it is read.
 """
 
+cdef enum:
+    ROWS_PER_GIL = 8192  # objects that a read creates before it lets other threads run
+
+
 cdef inline bytes bytes_of(const uint8_t *at, Py_ssize_t length):
     return PyBytes_FromStringAndSize(<const char *> at, length)
 
@@ -264,6 +268,9 @@ cdef class Reader:
             if cut < 0:
                 raise MemoryError
             for i in range(rows.count):
+                if (i + 1) % ROWS_PER_GIL == 0:
+                    with nogil:
+                        usleep(1)  # without a pause, this thread would have the GIL again before another one wakes
                 if keys_only:
                     keys.append(bytes_of(item_key(rows.rows[i]), rows.rows[i].key_length))
                 else:
