@@ -23,6 +23,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Final, Literal, Protocol, TypeVar, final
 
 from quorate._forks import after_fork
@@ -38,6 +39,7 @@ __all__ = [
     "die_with_parent",
     "exchange_names",
     "expand_home",
+    "find_siblings",
     "forget_cached",
     "identify_network",
     "is_in_memory",
@@ -344,3 +346,30 @@ def poll_child(child: int) -> int | Literal["running", "stopped"]:
         if os.waitid(os.P_PID, child, os.WSTOPPED | os.WNOHANG):
             return "stopped"
     return "running"
+
+
+def find_siblings() -> dict[int, float]:
+    """Return the ages in seconds of the other processes with this parent and this command, by their ids.
+
+    These are the other workers of the server that has started this process. Without /proc, none are found.
+    """
+    ages = {}
+    with contextlib.suppress(OSError):
+        own_command = _command_of(os.getpid())
+        lists = Path(f"/proc/{os.getppid()}/task").glob("*/children")
+        for sibling in {int(word) for children in lists for word in children.read_bytes().split()} - {os.getpid()}:
+            with contextlib.suppress(OSError):  # it has just ended
+                if _command_of(sibling) == own_command:
+                    ages[sibling] = _age_of(sibling)
+    return ages
+
+
+def _command_of(process: int) -> bytes:
+    """Return the command line, without the descriptors that multiprocessing writes there. A zombie has none."""
+    return re.sub(rb"(tracker_fd|pipe_handle)=\d+", b"", Path(f"/proc/{process}/cmdline").read_bytes())
+
+
+def _age_of(process: int) -> float:
+    fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
+    started_at = int(fields[19]) / os.sysconf("SC_CLK_TCK")  # `starttime` in proc_pid_stat(5)
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - started_at

@@ -40,7 +40,7 @@ nodes:
     - --raft=heartbeat_ms=100
     - --raft=election_timeout_min_ms=1000
     - --raft=election_timeout_max_ms=2000
-  # The store may grow to about a sixth of the memory limit.
+  # The store may grow to about three tenths of the memory limit.
   # Set no CPU limit, because a throttled node misses heartbeats.
   resources:
     requests: {cpu: 500m, memory: 1Gi}

@@ -25,9 +25,8 @@ from typing import Final, final
 from quorate._forks import after_fork, resume_in_child
 from quorate._inherited import DaemonThread
 from quorate._paths import real_directory, real_socket
-from quorate._system import SOCKET_PATH_BYTES_MAX
+from quorate._system import SOCKET_PATH_BYTES_MAX, find_siblings
 from quorate.api.file_lock import FileLock
-from quorate.api.siblings import find_siblings
 from quorate.client.background import dispatcher_of
 from quorate.engine.interrupts import guarded
 from quorate.errors import ConfigError, QuorateError

@@ -171,7 +171,7 @@ def serve(
     log = configure_logging(sys.stderr, level=log_level, log_format=log_format)
     for variable, known in misspelled_variables(click.get_current_context().command):
         log.warning(f"unknown environment variable {variable} is ignored; did you mean {known}?")
-    memory = find_budget(is_durable=durability == "fsync")
+    memory = find_budget(is_durable=durability == "fsync", data_dir=data_dir)
     defaults: dict[str, Any] = {} if memory is None else memory.raft_defaults()
     options: dict[str, Any] = {
         "listen": listen, "data_dir": data_dir, "durability": durability, "secret": secret, "insecure": insecure,
