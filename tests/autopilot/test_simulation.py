@@ -137,6 +137,7 @@ GATE: dict[str, tuple[Story, int]] = {
     "autoscaling": (alone(routines.replace_all, 3), 2),
     "larger size": (alone(routines.visit_with_larger_size, 3), 4),
     "recycling": (alone(routines.recycle_often, 5), 2),
+    "recycled leaders": (alone(routines.die_beside_recycling, 4), 3),
     "restarts": (alone(routines.restart_often, 5), 2),
     "full disk": (alone(losses.keep_disk_full, 4), 2),
     "lasting lag": (alone(losses.keep_lagging, 3), 3),

@@ -140,6 +140,19 @@ def recycle_often(world: World) -> Script:
     require(history.configuration.index == before, "recycling", f"the members have followed {machine}")
 
 
+def die_beside_recycling(world: World) -> Script:
+    """A voter dies while the leader keeps changing its process, so that no term lasts for ``replace_after``."""
+    history = world.history
+    dead = next(machine for machine in members_alone(world) if machine.id in history.configuration.incoming)
+    world.discard(dead)
+    deadline = world.clock.now + 4 * world.replace_after
+    while dead.id in history.configuration.incoming:
+        require(world.clock.now < deadline, "recycling", f"{dead} keeps its vote")
+        yield world.replace_after / 2
+        if world.leader:
+            yield from faults.change_process(world, world.leader.machine)
+
+
 def restart_often(world: World) -> Script:
     """A node is stopped in order again and again. That is no flapping, so its vote is back when it is ready."""
     history, (machine, *_) = world.history, members_alone(world)

@@ -200,6 +200,8 @@ class Roster(NamedTuple):
 
     Any other such node was removed before, and so by a person. Release 0.9.0 does not keep this list.
     """
+    silences: tuple[tuple[int, int], ...] = ()
+    """The id of each silent voter, and the seconds that leaders have counted. It stays empty without shared nodes."""
 
 
 def to_json(value: Any) -> Any:

@@ -1,6 +1,6 @@
 """The leader's part: it measures the health of the members over time, and carries out what the policy decides.
 
-A governor lives for one term, so a new leader counts everything from its own election.
+A governor lives for one term, so a new leader counts from its own election. Only the roster outlasts it.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ class Governor:
         self._changed_at = now
         self._last_decision: tuple[object, float] = None, -math.inf
         self._holdouts: list[str] = []
+        self._earlier_silences: dict[int, int] | None = None  # as the roster had them at the election
 
     def step(self, own: Card, view: View, now: float) -> float:
         """Make at most one change, and return the seconds until the next step."""
@@ -102,6 +103,8 @@ class Governor:
         self._note_members(members, now)
         if view.is_settled:
             self._note_dismissals(set(members))
+            if self._earlier_silences is None:
+                self._earlier_silences = dict(view.roster.silences) if view.roster else {}
         self._take_attendance(members, view.membership.last_index, now)
         # The leader exchanges messages with all that it hears, whatever a card has said a moment ago.
         heard = {id for id in members if self._histories[id].answers and id != own.id}
@@ -217,6 +220,7 @@ class Governor:
             trouble_seconds=history.trouble_seconds(now),
             is_failing=history.is_failing(now),
             arrival_seconds=now - history.arrived_at,
+            earlier_silence=0.0 if member.match else (self._earlier_silences or {}).get(member.id, 0),
         )
 
     def _find_troubles(self, situation: Situation, now: float) -> Iterator[tuple[int, str]]:

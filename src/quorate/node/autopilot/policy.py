@@ -38,6 +38,7 @@ def decide(situation: Situation) -> Decision | None:
     for rule in (_move, _step_aside, _take_vote, _admit, _forget, _give_vote, _spread_votes, _drop_vote):
         if decision := rule(situation):
             return decision if decision.roster or roster == situation.roster else decision._replace(roster=roster)
+    roster = roster._replace(silences=_silences(situation))
     return _let_stop(situation, roster) or (None if roster == situation.roster else Decision("", roster=roster))
 
 
@@ -194,8 +195,9 @@ def _why_gone(situation: Situation, member: Member, silence_max: float) -> str:
     """Return why the cluster no longer counts on a member, or nothing."""
     if member.is_leaving:
         return "was stopped"
-    if not member.answers and member.silence >= silence_max:
-        return f"has been silent for {member.silence:.0f} s"
+    silence = member.earlier_silence + member.silence
+    if not member.answers and silence >= silence_max:
+        return f"has been silent for {silence:.0f} s"
     namesakes = [other for other in situation.members if other.name == member.name and other.answers]
     if member.answers:  # it may have returned before its successor took over
         is_displaced = any((other.is_voter, other.id) > (member.is_voter, member.id) for other in namesakes)
@@ -411,6 +413,16 @@ def _fixed_ids(situation: Situation) -> tuple[int, ...] | None:
         return None
     ids = dict.fromkeys((*last.fixed_ids, *(member.id for member in situation.members if member.id not in RANDOM_IDS)))
     return tuple(ids)[-REMOVED_MAX:]
+
+
+def _silences(situation: Situation) -> tuple[tuple[int, int], ...]:
+    """Return `Roster.silences`. If web servers recycle the leader's process, no term may last for ``replace_after``."""
+    is_recycled = any(voter.card and voter.card.is_continued for voter in situation.voters)
+    return tuple(
+        (voter.id, int(min(voter.earlier_silence + voter.silence, situation.replace_after)))
+        for voter in situation.voters
+        if voter.earlier_silence or (is_recycled and not voter.answers and voter.silence >= 1)
+    )
 
 
 def _updated_roster(situation: Situation) -> Roster:

@@ -42,6 +42,8 @@ class Member(NamedTuple):
     """Whether it has such trouble now, and has had some for most of ``replace_after``."""
     arrival_seconds: float = math.inf
     """The time since it came, if this leader has known it as a newcomer."""
+    earlier_silence: float = 0.0
+    """The seconds that earlier leaders have noted in the roster, unless it has answered this one."""
 
     @property
     def is_leaving(self) -> bool:
