@@ -167,8 +167,13 @@ def main() -> None:
     for kind in map(SYSTEMS.__getitem__, options.systems):
         if missing := kind.peer and kind.peer.missing():
             print(f"skipping {kind.title}: {'; '.join(missing)}", file=sys.stderr)
-        else:
+            continue
+        try:
             result["systems"][kind.title] = live_a_day(kind, options)
+        except Exception:
+            if kind.peer is None:
+                raise
+            logging.getLogger(__name__).exception("skipping %s, which has failed", kind.title)
     if options.plot:
         plot(result, options.plot)
     return print(json.dumps(result) if options.json else render(result))

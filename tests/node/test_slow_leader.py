@@ -5,7 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import subprocess
+import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -88,3 +91,26 @@ def test_slow_leader_stays(tmp_path, case):
         assert not any(leader.status()["slow_leader"].values())
         for faults in cluster.faults.values():
             faults.clear()
+
+
+@pytest.mark.slow
+@pytest.mark.exclusive
+@pytest.mark.timeout(900)
+def test_full_load_beside_busy_loops_moves_no_leader():
+    seconds = 600
+    with ProcessCluster() as cluster, contextlib.ExitStack() as stack:
+        end = time.monotonic() + seconds
+        spin = f"import time\nend = time.monotonic() + {seconds}\nwhile time.monotonic() < end: pass"
+        for _ in range(os.cpu_count()):
+            stack.callback(stack.enter_context(subprocess.Popen([sys.executable, "-c", spin])).kill)
+
+        def flood(client):
+            puts = 0
+            while time.monotonic() < end:
+                with contextlib.suppress(QuorateError):  # an election under this load is no move
+                    puts += len(client.put_many((f"key/{number}", bytes(100)) for number in range(5000)))
+            return puts
+
+        with ThreadPoolExecutor(2) as threads:
+            assert all(threads.map(flood, [cluster.client(), cluster.client()]))
+        assert [sum(cluster.status(name)["slow_leader"].values()) for name in cluster.names] == [0, 0, 0]
