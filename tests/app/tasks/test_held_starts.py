@@ -12,7 +12,11 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, end_session, until
 from app.tasks.test_enqueue import names
 from app.tasks.test_queues import Shop
-from quorate.app.delivery import start_sender
+from quorate.app.admin.connection import open_admin
+from quorate.app.admin.run_reader import open_runs
+from quorate.app.admin.run_rows import RunFilter
+from quorate.app.admin.runs import select_for_cancel
+from quorate.app.delivery import relay, start_sender
 from quorate.app.tasks.dispatch import admission, held_starts
 from quorate.app.tasks.dispatch.worker_queues import WorkerQueues
 from quorate.app.tasks.intake import turns
@@ -49,6 +53,7 @@ async def serve(shop, count=1):
     async with quorate.aio.local() as client, contextlib.AsyncExitStack() as stack:
         workers = [await stack.enter_async_context(shop.app.run(client, name=name, ttl=30)) for name in "abcde"[:count]]
         stack.callback(shop.release.set)
+        shop.client = client
         shares = [4 // count or 1] * min(count, 4)
         await until(lambda: [n for one in workers if (n := len(one.host.owned_by_component["work"]))], shares)
         await until(lambda: all(len(one.watcher.table.claims.get("work", ())) == 4 for one in workers))
@@ -132,6 +137,46 @@ async def test_cancel_reaches_a_held_start(patient):
             await shop.work.at("unwanted").result(timeout=PATIENCE)
         shop.release.set()
         await until(lambda: shop.begun, ["long", "wanted"])
+
+
+async def hold_a_burst(shop, workers, monkeypatch):
+    """Fill two workers, and enqueue more tasks than the relay sends while their starts are held. Return their ids."""
+    monkeypatch.setattr(turns, "PAGE_ROWS", 4)
+    monkeypatch.setattr(relay, "OPEN_STARTS_MAX", 4)
+    await shop.start("long1")
+    await shop.start("long2")
+    await until(lambda: sorted(shop.begun), ["long1", "long2"])
+    await enqueue(shop.work, *names(30))
+    await until(lambda: count_held(*workers) >= 4)
+    return names(30)
+
+
+@in_event_loop
+async def test_cancel_reaches_the_last_task_of_a_burst_before_it_begins(patient, monkeypatch):
+    shop = Shop()
+    async with serve(shop, 2) as workers:
+        run = shop.work.at((await hold_a_burst(shop, workers, monkeypatch))[-1], timeout=PATIENCE)
+        await run.cancel()
+        with pytest.raises(q.Canceled):
+            await run.result(timeout=PATIENCE)
+
+
+@in_event_loop
+async def test_last_task_of_a_burst_gets_its_status_without_waiting_for_room(patient, monkeypatch):
+    shop = Shop()
+    async with serve(shop, 2) as workers:
+        run = shop.work.at((await hold_a_burst(shop, workers, monkeypatch))[-1], timeout=PATIENCE)
+        assert (await run.status()).stage == "waiting"
+
+
+@in_event_loop
+async def test_cancel_with_a_filter_finds_a_burst_before_it_begins(patient, monkeypatch):
+    shop = Shop()
+    async with serve(shop, 2) as workers:
+        ids = await hold_a_burst(shop, workers, monkeypatch)
+        async with open_admin(shop.client, shop.app.name) as admin, open_runs(admin) as reader:
+            selection = await select_for_cancel(reader, RunFilter("work", stage="waiting"))
+        assert len(selection.runs) == len(ids)
 
 
 @in_event_loop

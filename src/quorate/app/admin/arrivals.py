@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final, NoReturn
@@ -29,7 +30,8 @@ from quorate.app.tasks.intake.listing import estimate_row_count, find_folders, n
 from quorate.app.tasks.intake.pending import EarlierRows
 from quorate.app.tasks.intake.relay import RELAY
 from quorate.app.tasks.intake.rows import INCOMING, task_of
-from quorate.errors import NoSuchRun, Unreachable, Unsupported
+from quorate.app.workflows.operations.control import RunControl
+from quorate.errors import NoSuchRun, QuorateError, Unreachable, Unsupported
 
 __all__ = ["describe_omissions", "wait_for_arrivals", "wait_for_run_with_id"]
 
@@ -37,6 +39,8 @@ POLL_SECONDS: Final = 0.1
 STALL_SECONDS: Final = 30.0
 """The wait ends with an error if no task has arrived for this long."""
 PAGE_ROWS: Final = 128
+HURRY_TIMEOUT: Final = 0.5
+"""This is short, because the next request probably reaches another owner, which may not be stalled."""
 
 
 async def wait_for_arrivals(
@@ -57,6 +61,8 @@ async def wait_for_arrivals(
     async def count_rows() -> int:
         counts = [await _ask_outbox(admin, relay, "count_rows", rows) for relay, rows in last_rows.items() if rows]
         folders = [folder for folder, rows in enqueued.items() if not await rows.are_gone()]
+        tasks = set(map(task_of, folders)).union(*(last_rows.values() if any(counts) else ()))
+        await asyncio.gather(*[_hurry(reader, task) for task in tasks])
         return int(sum(counts)) + max(await estimate_row_count(admin.client, folders), len(folders))
 
     await _wait_for_none(admin, count_rows, on_progress)
@@ -114,6 +120,14 @@ async def _describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
     cause = "" if admin.table.workers else "no worker runs, so "
     lack = "has no run" if count == 1 and not has_outbox else "have no runs"
     return f"{cause}this leaves out {' and '.join(parts)}, which {lack} yet" if parts else ""
+
+
+async def _hurry(reader: AppRuns, task: str) -> None:
+    """Ask for the status of a run that does not exist, which hurries its task; see ``tasks/dispatch/hurries.py``."""
+    admin = reader.admin
+    if not reader.has_no_owners(task):
+        with contextlib.suppress(QuorateError):
+            await RunControl(admin.name, admin.caller(), admin.table, HURRY_TIMEOUT).status(task, secrets.token_hex(12))
 
 
 async def _wait_for_none(

@@ -137,6 +137,12 @@ class HeldStarts:
             while lane:
                 self._answer(place, lane[0], None)
 
+    def release(self, task: str) -> None:
+        """Let the starts of one task enter the backlog."""
+        for place, lane in list(self.lanes.items()):
+            for start in [start for start in lane if start.task == task]:
+                self._answer(place, start, None)
+
     def _answer(self, place: tuple[int, str], start: _Start, permit: TaskPermit | None) -> None:
         self.lanes[place].remove(start)
         if not self.lanes[place]:

@@ -26,6 +26,7 @@ from quorate.app.tasks.children.pool import Processes, TaskChildren
 from quorate.app.tasks.dispatch.admission import CHILDREN, THREADS, Admission, TaskPermit
 from quorate.app.tasks.dispatch.dispatcher import QueueDispatcher
 from quorate.app.tasks.dispatch.execution import AttemptFactory, Execution, ExecutorParts, SparePlaces
+from quorate.app.tasks.dispatch.hurries import Hurries
 from quorate.app.tasks.dispatch.link import QueueLink
 from quorate.app.tasks.dispatch.messages import Nudge, Offers, QueueRequest, TaskRow
 from quorate.app.tasks.dispatch.messenger import Messenger
@@ -102,6 +103,7 @@ class WorkerQueues:
         self._seen_changes: object = None
         self._may_hold = {task.name: (-1, False) for task in tasks if _has_only_queue_bounds(task, step_pools[task])}
         """The tasks whose starts may be held, each with the table's revision and the last result of ``_is_spread``."""
+        self._hurries = Hurries(environment.tasks, self._table, messenger, pending)
         self._may_advise = any(program.task_step.queue.concurrency is None for program in tasks)
         clients.count_waiting_tasks = self._count_at_limit
         environment.runtime.threads.on_lent = self._admission.note_lent_thread
@@ -250,11 +252,16 @@ class WorkerQueues:
     ) -> Awaitable[TaskPermit | None] | None:
         """See :class:`PermitSource`."""
         link = self._links.get(self.offers[task].queue)
-        if link is None or task not in self._may_hold or self._parts.clock.is_manual:
+        if link is None or task not in self._may_hold or self._parts.clock.is_manual or self._hurries.is_hurried(task):
             return None
         if self._may_hold[task][0] != self._table.revision:
             self._may_hold[task] = self._table.revision, self._is_spread(task)
         return link.starts.wait(task, priority, group, due, activation) if self._may_hold[task][1] else None
+
+    def hurry(self, task: str) -> None:
+        """See :class:`PermitSource`."""
+        if task in self._may_hold and not self._parts.clock.is_manual:
+            self._hurries.hurry(self.offers[task].queue, task)
 
     def _is_spread(self, task: str) -> bool:
         """Return whether each worker that may execute a task owns slots of it. Any other would be left idle."""
@@ -294,6 +301,9 @@ class WorkerQueues:
         if isinstance(request, Nudge):
             if request.queue in self._links:
                 self._links[request.queue].note_waiting(request.waiting)
+                if request.hurried in self._may_hold:
+                    self._hurries.note_nudge(request.hurried)
+                    self._links[request.queue].starts.release(request.hurried)
             return None
         if request.queue not in self._dispatchers:
             raise Moved(f"the workers of the queue {request.queue} have changed; try again")

@@ -72,6 +72,9 @@ class PermitSource(Protocol):
     ) -> Awaitable[AttemptPermit | None] | None:
         """Return a short wait for the permit of a start from a row, or None if such starts do not wait for room."""
 
+    def hurry(self, task: str) -> None:
+        """Let the enqueued rows of a task become runs without waiting for room, because a request has found no run."""
+
     def adopt(self, token: str) -> AttemptPermit | None:
         """Return the permit with which this worker has asked for a run that it owns, unless it has given up."""
 

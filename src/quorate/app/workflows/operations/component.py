@@ -291,11 +291,18 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def cancel(self) -> None:
         """Store a cancellation request."""
+        self._hurry_if_absent(self._driver or await self._load())
         await self._request(events.CancelRequest())
+
+    def _hurry_if_absent(self, driver: Driver) -> None:
+        """Keep a run that may be enqueued from waiting behind a burst; see ``tasks/dispatch/hurries.py``."""
+        if driver.stored.record is None and self.engine.queues is not None:
+            self.engine.queues.hurry(self.__quorate_program__.name)
 
     @read
     async def status(self) -> WorkflowStatus:
         """Return the status."""
+        self._hurry_if_absent(self._driver or await self._load())
         status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._require_record())
         if record.is_queued:
             reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
