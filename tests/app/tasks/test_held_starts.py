@@ -196,6 +196,24 @@ async def test_pause_holds_for_held_starts(patient):
 
 
 @in_event_loop
+async def test_held_start_keeps_its_place_if_a_pause_comes_just_before_its_attempt(patient, monkeypatch):
+    shop = Shop()
+    async with serve(shop) as (worker,):
+        await fill(shop)
+        await enqueue(shop.work, "a", "b", "c")
+        await until(lambda: count_held(worker), 3)
+        with monkeypatch.context() as patch:
+            patch.setattr(admission.TaskPermit, "begin", lambda self: self._admission.allow(()))  # as a pause does
+            shop.release.set()
+            await until(lambda: count_waiting(shop), 3)
+        await shop.queue.pause()
+        await until(lambda: bool(worker.watcher.table.pauses))
+        await shop.queue.resume()
+        await until(lambda: len(shop.begun), 4)
+        assert shop.begun == ["long", "a", "b", "c"]
+
+
+@in_event_loop
 async def test_waiting_run_does_not_pass_more_urgent_starts(patient, monkeypatch):
     shop, sleep = Shop(), asyncio.sleep
 

@@ -225,6 +225,8 @@ def _start(run: RunState, event: Start) -> None:
     if run.phase == "starting":
         if event.has_permit:
             note_first_attempt(run, None)
+            if event.options is not None and event.options.since:
+                run.change(due=event.options.since)  # its place in the backlog, if a pause or a crash sends it there
         run.awaits, run.outcomes, run.has_permit = run.commit, [(INPUT, input)], event.has_permit
 
 
