@@ -65,7 +65,7 @@ def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
     cluster = recover_directory(directory, configuration=sole_voter, fold=fold, base=base)
     with contextlib.suppress(StorageError):  # a damaged record only keeps the old members from following
         # The record of a mount point has stayed in place.
-        old = load_record(Path(cluster.kept)) or load_record(directory)
+        old = (load_record(Path(cluster.kept)) if cluster.kept else None) or load_record(directory)
         if old is not None and old.cluster and old.id == cluster.identity.node:
             note_recovery(directory, old)
     if cluster.old_index >= base:
