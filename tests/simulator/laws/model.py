@@ -217,6 +217,7 @@ class Model:
         names = program.execute(version, library.NAMES | _FakeQuorate(self).names())
         run = names[segment.history.workflow](segment.history.id)
         order = names["Order"](token=input_entry.value["token"], round=input_entry.value.get("round", 0))
+        outer_loop = asyncio._get_running_loop()  # an audit asks for a model from inside a simulated process
         asyncio._set_running_loop(self._loop)
         try:
             self._main = self._loop.create_task(self._run(run, order))
@@ -226,7 +227,7 @@ class Model:
         except Mismatch as mismatch:
             self.mismatch = str(mismatch)
         finally:
-            asyncio._set_running_loop(None)
+            asyncio._set_running_loop(outer_loop)
 
     # Outcomes
 
