@@ -49,6 +49,7 @@ SUBJECTS = {
         "rest": ("operations.rest:main", "the cost of an idle cluster, and of a restart"),
         "footprint": ("operations.footprint:main", "memory and written bytes of a node, next to etcd and Redis"),
         "autopilot": ("operations.autopilot:main", "founding, healing and scaling with peers; puts next to members"),
+        "recycling": ("operations.recycling:main", "requests to a shared node while gunicorn recycles its workers"),
         "tls": ("operations.tls:main", "a cluster with a secret next to one without"),
         "greedy": ("operations.greedy:main", "an honest client next to a greedy one"),
         "backup": ("operations.backup:main", "puts during a backup of a million keys"),

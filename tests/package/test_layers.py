@@ -12,7 +12,7 @@ SOURCE = Path(__file__).parents[2] / "src" / "quorate"
 
 LAYERS = [
     {"_csrc", "_forks", "_inherited", "_posix", "_process_one", "_system", "_system_calls"}
-    | {"errors", "limits", "version", "config", "_old_names", "_paths", "_switches", "_untraced"},
+    | {"errors", "limits", "version", "config", "_cached", "_old_names", "_paths", "_switches", "_untraced"},
     {"ring", "raft"},
     {"storage"},
     {"store"},

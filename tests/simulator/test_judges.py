@@ -105,7 +105,7 @@ async def hold_nothing(state, name):
     return None
 
 
-def ignore_options(run, options):
+def ignore_options(run, options, limit_token):
     return None
 
 

@@ -217,7 +217,10 @@ class Node:
 
         With ``peers``, the node first hands its vote on, which takes at most ten seconds.
 
-        A shared node goes on in another process that has started it. Otherwise the candidates of its clients step
+        A shared node goes on in another process that has started it, and keeps its vote. Only the last process hands
+        the vote on; if a server is just replacing its other workers, it first waits up to 20 seconds for one of those.
+
+        If the node is not shared, the candidates of its clients step
         down first; called from one of their callbacks, this returns at once, and the node stops afterwards.
         """
         step_down_before(

@@ -7,10 +7,10 @@ without it. But what commands keep in such an attribute exists only in the log.
 from __future__ import annotations
 
 import dis
-import functools
 import itertools
 from typing import Final, final
 
+from quorate._cached import cached_property
 from quorate.replicated.bytecode import CONSTRUCTORS, Body, bodies_from, classes_near, special_methods
 from quorate.replicated.machine import commands_of
 
@@ -35,13 +35,13 @@ class Usage:
         self._classes = classes
         self._filled_by_reads: dict[str, bool] = {}
 
-    @functools.cached_property
+    @cached_property
     def _bodies(self) -> list[Body]:
         """The code that commands may run, except constructors, which also run when a snapshot is loaded."""
         classes = classes_near(self._classes)
         return list(bodies_from({*commands_of(self._class), *special_methods(classes) - CONSTRUCTORS}, classes))
 
-    @functools.cached_property
+    @cached_property
     def _bodies_with_constructors(self) -> list[Body]:
         """The same, with the constructors of all objects that a command may create."""
         classes = [cls for cls in classes_near(self._classes) if cls not in self._class.__mro__]
@@ -51,7 +51,7 @@ class Usage:
         """Return whether a command may read or write an attribute of an instance. Deleting it does not count."""
         return any(_may_load(body, name) or _may_store(body, name) for body in self._bodies)
 
-    @functools.cached_property
+    @cached_property
     def _bodies_of_reads(self) -> list[Body]:
         """The code of all other methods. It includes the helpers that these share with commands."""
         methods = {name for cls in self._classes for base in cls.__mro__ for name in vars(base)}

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, final
 
 import msgspec
 
+from quorate._cached import cached_property
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.indexes import ask_search
 from quorate.app.admin.offline import known_programs, open_offline_store
@@ -21,7 +22,6 @@ from quorate.app.admin.readers import Reader, WorkerReader
 from quorate.app.admin.run_rows import DJANGO_PREFIX, RunFilter, RunRow, describe_call, make_row
 from quorate.app.core._core import slot_of
 from quorate.app.core.batches import in_batches, read_each
-from quorate.app.core.cached import cached_property
 from quorate.app.core.names import list_names
 from quorate.app.core.records.head import Head, decode_head
 from quorate.app.core.records.runs import INPUT, NEXT_OWNER, JournalEntry, RunRecord, is_for_next_owner

@@ -12,8 +12,8 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar, final, g
 
 import msgspec
 
+from quorate._cached import cached_property
 from quorate.app.core._core import KEY_BYTES_MAX, BaseDefinition, slot_of
-from quorate.app.core.cached import cached_property
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import Declaration, Offer, Slot
 from quorate.app.model.component import Component

@@ -20,9 +20,9 @@ from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
+from quorate._cached import cached_property
 from quorate.app.core import rules
 from quorate.app.core.batches import guarded_rows_max, in_batches
-from quorate.app.core.cached import cached_property
 from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import PLANS, Candidates, Table, Worker

@@ -25,10 +25,10 @@ from typing import (
 
 import msgspec
 
+from quorate._cached import cached_property
 from quorate._forks import after_fork
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import Step, StepContext, new_message, new_message_id
-from quorate.app.core.cached import cached_property
 from quorate.app.core.durations import CALL_TIMEOUT, Duration, to_seconds
 from quorate.app.core.records.call_id import fingerprint
 from quorate.app.core.records.messages import StoredMessage

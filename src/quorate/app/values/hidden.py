@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar, final, get_args
 
 import msgspec
 
-from quorate.app.core.cached import cached_property
+from quorate._cached import cached_property
 from quorate.app.values import flags
 from quorate.app.values.annotations import (
     cached_by_annotation,

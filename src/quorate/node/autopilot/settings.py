@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import logging
 import re
@@ -10,6 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from quorate._cached import cached_property
 from quorate._switches import check_switch
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError
@@ -43,7 +43,7 @@ class Settings:
     is_continued: bool = False
     """See `Card`."""
 
-    @functools.cached_property
+    @cached_property
     def peers_hash(self) -> str:
         """A short text by which nodes with the same ``peers`` recognize each other."""
         return hashlib.blake2b(",".join(sorted(self.peers)).lower().encode(), digest_size=8).hexdigest()

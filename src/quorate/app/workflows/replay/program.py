@@ -15,8 +15,8 @@ from typing import Any, Final, Literal, NamedTuple, Protocol, TypeAlias, final
 
 import msgspec
 
+from quorate._cached import cached_property
 from quorate.app.core._core import StepContext
-from quorate.app.core.cached import cached_property
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.records.runs import FirstAttempt, JournalEntry, RunRecord
 from quorate.app.limits.limit import Limit

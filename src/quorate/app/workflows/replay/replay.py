@@ -24,10 +24,10 @@ from typing import Any, Final, NoReturn, final
 
 import msgspec
 
+from quorate._cached import cached_property
 from quorate.app.calling.reference import Calls, Reference
 from quorate.app.core import rules
 from quorate.app.core._core import BaseReplay, target_of
-from quorate.app.core.cached import cached_property
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry, Kind
 from quorate.app.model.clock import Clock
 from quorate.app.model.context import Context, Runtime, current

@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple, final
 
 import msgspec
 
-from quorate.app.core.cached import cached_property
+from quorate._cached import cached_property
 from quorate.app.core.records.runs import INPUT, Error, JournalEntry
 from quorate.app.values.exceptions import members_of
 from quorate.app.workflows.journal.kept import find_saved_key, find_unused_outcomes, has_same_arguments
