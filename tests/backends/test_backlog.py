@@ -185,7 +185,8 @@ async def test_bulk_cancel_does_not_list_the_backlog_at_each_poll(deployments, s
     async with two_clients(deployments.new(service, "plain")) as (writer, reader, tap):
         names, polls = await store(writer, LANES["groups"], 99), []
         await store(writer, [lane_for("other", 0, "")], 1)
-        runs = SimpleNamespace(admin=SimpleNamespace(name="shop", client=reader, table=Table()), relays=[])
+        admin = SimpleNamespace(name="shop", client=reader, table=Table())
+        runs = SimpleNamespace(admin=admin, relays=[], has_no_owners=lambda task: True)
         waiting = asyncio.create_task(
             arrivals.wait_for_arrivals(runs, ["mail"], lambda left: polls.append((left, tap.mentions(max(names)))))
         )
