@@ -28,9 +28,12 @@ def test_copy_of_a_running_sole_voter_does_not_start(fleet):
         fleet.start("b")
 
 
-def test_copies_of_a_sole_voter_at_new_addresses_report_two_clusters(fleet):
+def test_copies_of_a_sole_voter_at_new_addresses_report_two_clusters(fleet, monkeypatch):
     copy_sole_voter(fleet)
-    fleet.run("ab")
+    with monkeypatch.context() as patch:
+        # If one copy led before the other had elected itself, that other one would withdraw instead.
+        patch.setattr("quorate.node.autopilot.duplicates.choose_unused", lambda *_: ())
+        fleet.run("ab")
     until(lambda: all(node.status()["other_cluster"]["nodes"] for node in fleet.nodes.values()), PATIENCE)
     shown = invoke("status", "--url", fleet.url("ab"), cwd=fleet.folder)
     assert shown.exit_code == 1

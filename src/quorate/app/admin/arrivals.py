@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any, Final, NoReturn
@@ -19,6 +18,7 @@ import msgspec
 from quorate.app.admin.connection import Admin
 from quorate.app.admin.run_reader import AppRuns
 from quorate.app.admin.run_rows import RunFilter
+from quorate.app.core.entropy import random_id
 from quorate.app.core.names import list_names
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.database.relay import define_relay
@@ -127,7 +127,7 @@ async def _hurry(reader: AppRuns, task: str) -> None:
     admin = reader.admin
     if not reader.has_no_owners(task):
         with contextlib.suppress(QuorateError):
-            await RunControl(admin.name, admin.caller(), admin.table, HURRY_TIMEOUT).status(task, secrets.token_hex(12))
+            await RunControl(admin.name, admin.caller(), admin.table, HURRY_TIMEOUT).status(task, random_id(12))
 
 
 async def _wait_for_none(
