@@ -313,13 +313,13 @@ def test_decision(situation: Situation, expected: str) -> None:
 
 
 @table({
-    "silence": (cluster("abc", "d", c=silent(60)), "d takes the vote of c, which has been silent for 60 s"),
-    "no disk": (cluster("abc", "d", c=MEMORY), "d takes the vote of c, which has no disk"),
-    "host": (cluster("abc", "d", bc=ONE_HOST), "d takes the vote of c, which is too close to other voters"),
-    "zone": (cluster("abc", "d", bc=zone("x"), d=MEMORY), "which is too close to other voters"),
-    "crashes": (cluster("abc", "d", c=silent(1) | FAILING), "which has long failed to stay up"),
-    "disk": (cluster("abc", "d", c=BEHIND | FAILING), "which has long failed to store entries"),
-    "link": (cluster("abc", "d", c=cut_from("b") | FAILING), "which has long failed to connect with every voter"),
+    "silence": (cluster("abc", "d", c=silent(60)), "d becomes a voter in place of c, which has been silent for 60 s"),
+    "no disk": (cluster("abc", "d", c=MEMORY), "d becomes a voter in place of c, which has no disk"),
+    "host": (cluster("abc", "d", bc=ONE_HOST), "which shares a host or a zone with other voters"),
+    "zone": (cluster("abc", "d", bc=zone("x"), d=MEMORY), "which shares a host or a zone with other voters"),
+    "crashes": (cluster("abc", "d", c=silent(1) | FAILING), "which has been down for most of `replace_after`"),
+    "disk": (cluster("abc", "d", c=BEHIND | FAILING), "unable to store entries for most of `replace_after`"),
+    "link": (cluster("abc", "d", c=cut_from("b") | FAILING), "another voter for most of `replace_after`"),
 })  # fmt: skip
 def test_reason(situation: Situation, expected: str) -> None:
     decision = decide(situation)

@@ -15,8 +15,8 @@ from polling import until
 
 def test_call_that_begins_before_the_founding_succeeds(fleet):
     with fleet.start("a").client() as client:
-        fleet.waits("a", "3 nodes to found a cluster")
-        with pytest.raises(quorate.NoQuorum, match="3 nodes to found a cluster"):
+        fleet.waits("a", "3 nodes to form a cluster")
+        with pytest.raises(quorate.NoQuorum, match="3 nodes to form a cluster"):
             fleet.nodes["a"].wait_ready(0.5)
         written = client.submit(quorate.op.put("key", b"early"), timeout=PATIENCE)
         fleet.run("bc")

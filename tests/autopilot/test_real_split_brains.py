@@ -113,7 +113,7 @@ def test_empty_node_with_other_peers_says_who_has_called_and_founds_nothing(proc
     be_patient(processes)
     processes.place("b")
     processes.start("b", "--size=1", "--peers", processes.address("b"))
-    processes.waits("b", f"the cluster of the node at {processes.address('a')}, which has called it")
+    processes.waits("b", f"the cluster of the node at {processes.address('a')}, which has contacted it")
     assert processes.card("b")["cluster"] == ""
 
 

@@ -10,7 +10,7 @@ These files have no clock, socket, disk or thread, and run unchanged in the simu
     host.py        what the other files need from a node
     discovery.py   whose cards to read, and what they said
     bootstrap.py   how empty nodes agree on one new cluster
-    spread.py      which nodes should vote, by their zones, hosts and disks
+    spread.py      which nodes should be voters, by their zones, hosts and disks
     health.py      whether a member stays up, stores entries, and reaches the voters
     situation.py   what the policy is told, and what it answers
     policy.py      the next change of the members, as a function of their health

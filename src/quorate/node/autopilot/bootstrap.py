@@ -1,10 +1,10 @@
-"""How empty nodes agree on one new cluster: single-decree Paxos, in which a quorum is all nodes that ``peers`` yields.
+"""How empty nodes agree on one new cluster: single-decree Paxos, whose quorum is every node named by ``peers``.
 
 A majority would not do. Two of three nodes may have lost their disks, and the silent third may have the data. So two
 clusters need two views that share no node with an intact disk.
 
-A view can still miss all nodes with data. So members call every address that might be an empty node's, a founding
-first waits long enough to be called, and a node that was called takes no part in one.
+A view can still miss all nodes with data. So members contact every address that might be an empty node's. Empty
+nodes wait long enough for that before they form a cluster, and a node that was contacted takes no part in forming one.
 
 The cards are the messages. A promise on any card acts as the proposer's request for promises, and a proposal on any
 card as its request to accept, because only the proposer of a ballot can have begun either.
@@ -47,7 +47,7 @@ def find_quorum(own: Card, discovery: Discovery) -> list[Card]:
 
 
 def find_obstacle(quorum: Sequence[Card], discovery: Discovery) -> str:
-    """Return what these nodes must wait for before they found a cluster, or nothing."""
+    """Return what these nodes must wait for before they form a cluster, or nothing."""
     if discovery.unknown_names:
         return f"an address for {', '.join(discovery.unknown_names)}"
     if not discovery.peers:
@@ -60,7 +60,7 @@ def find_obstacle(quorum: Sequence[Card], discovery: Discovery) -> str:
         if not card.size:
             return f"{card.name} to have the setting `peers` too"
         if card.caller:
-            return f"the cluster of the node at {card.caller}, which has called {card.name}"
+            return f"the cluster of the node at {card.caller}, which has contacted {card.name}"
         if not card.may_found:
             return f"the cluster that {card.name} expects"
         if not card.address:
@@ -68,11 +68,12 @@ def find_obstacle(quorum: Sequence[Card], discovery: Discovery) -> str:
         if names.count(card.name) > 1:
             return f"distinct names: several nodes are called {card.name}, so set `name` on each"
     size = max(card.size for card in quorum)
+    awaited = f"{size} nodes to form a cluster (the setting `size`)"
     if len(quorum) < size:
-        return f"{size} nodes to found a cluster (the setting `size`), but `peers` yields only {', '.join(names)}"
+        return f"{awaited}, but the only nodes at the addresses in `peers` are {', '.join(names)}"
     if sum(card.may_vote for card in quorum) < size:
         unwilling = ", ".join(card.name for card in quorum if not card.may_vote)
-        return f"{size} nodes to found a cluster (the setting `size`), besides those with voter=false: {unwilling}"
+        return f"{awaited}, not counting those with voter=false: {unwilling}"
     return ""
 
 
@@ -86,7 +87,7 @@ def first_voters(record: Record) -> tuple[Founder, ...]:
 
 @final
 class Proposer:
-    """The attempts of one node to found a cluster."""
+    """The attempts of one node to form a cluster."""
 
     def __init__(self, generator: Random) -> None:
         self._generator = generator

@@ -1,7 +1,7 @@
 """What a node knows about the other nodes: where they may be, and the last card from each address.
 
 One answer of DNS is not the list of peers, because some servers return only a few addresses, and resolvers cache
-them. So a node knows an address at *first hand* for a while after DNS has yielded it, or after a node with the same
+them. So a node knows an address at *first hand* for a while after DNS has returned it, or after a node with the same
 setting ``peers`` has answered or knocked there. Empty nodes show these addresses on their cards. Nobody passes on
 what it has only read there, so a dead address is soon forgotten everywhere.
 """
@@ -60,7 +60,7 @@ class Discovery:
         self.listen_advice = ""
         """Why the peers cannot reach the address on which this node listens, or nothing."""
         self.unknown_names: Sequence[str] = ()
-        """The names in ``peers`` that yield none."""
+        """The names in ``peers`` that do not resolve."""
         self.resolved_at = -math.inf
         self.answers: dict[str, Answer] = {}
         self.knock = Message()
@@ -109,7 +109,7 @@ class Discovery:
     def first_hand(self) -> tuple[str, ...]:
         """Return the addresses for this node's card.
 
-        DNS may yield an address that works only from this host. So for a node that answers, this is the address that
+        DNS may return an address that works only from this host. So for a node that answers, this is the address that
         the node announces.
         """
         announced = (card.address if (card := self.card_at(address)) else address for address in self._first_hand)

@@ -39,7 +39,7 @@ ROSTER_KEY: Final = b".quorate/peers"
 
 
 class Ballot(NamedTuple):
-    """An attempt to found a cluster. Later attempts compare higher."""
+    """An attempt to form a cluster. Later attempts compare higher."""
 
     round: int = 0
     proposer: int = 0
@@ -54,7 +54,7 @@ class Founder(NamedTuple):
 
 
 class Proposal(NamedTuple):
-    """A cluster that may be founded, or that was."""
+    """A cluster that empty nodes may form, or have formed."""
 
     ballot: Ballot
     cluster: str
@@ -69,7 +69,7 @@ class Record(NamedTuple):
     promised: Ballot = Ballot()
     accepted: Proposal | None = None
     cluster: str = ""
-    """The cluster to which the node belongs. From then on it founds no other."""
+    """The cluster to which the node belongs. From then on it forms no other."""
     predecessors: tuple[str, ...] = ()
     """The clusters from which that one was recovered, the oldest first."""
     is_removed: bool = False
@@ -123,7 +123,7 @@ class Card(NamedTuple):
     is_paused: bool = False
     """Of the leader: its policy waits until all members have the setting."""
     spares: tuple[int, ...] = ()
-    """Of the leader: the learners to which no vote is due."""
+    """Of the leader: the learners that stay learners for now."""
     refused: tuple[tuple[int, str], ...] = ()
     """Of the leader: nodes that it does not admit, each with "removed", "namesake", "small" or "full"."""
     peers_hash: str = ""
@@ -131,7 +131,7 @@ class Card(NamedTuple):
     known: tuple[str, ...] = ()
     """Of an empty node: the addresses of the peers that it knows at first hand."""
     caller: str = ""
-    """Of an empty node: the address of a node with data, because of which it founds no cluster."""
+    """Of an empty node: the address of a node with data, because of which it forms no cluster."""
     withdrawal: str = ""
     """As in `Record`."""
     unused: tuple[tuple[int, int], ...] = ()

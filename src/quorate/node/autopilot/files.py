@@ -40,8 +40,10 @@ def load_record(directory: Path) -> Record | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     if last_line != b"crc32c %08x\n" % checksum(line):
-        advice = "The file is damaged or was edited. Delete it: the node then forgets only whether it must stay out, "
-        advice += "the predecessors of its cluster, and a founding that is not finished"
+        advice = (
+            "The file is damaged or was edited. Delete it: the node then forgets only whether it is barred from its "
+            "cluster, from which clusters that one was recovered, and any unfinished attempt to form a cluster"
+        )
         raise StorageError("the checksum is wrong", file=str(file), advice=advice)
     fields = json.loads(line)
     if fields["format"] > FORMAT:
@@ -90,7 +92,7 @@ def prepare(directory: DataDirectory, name: str, generator: Random) -> Record:
         cluster = identity.cluster.hex()
         if replay(directory.log_path).last[1]:
             record = Record(identity.node, name, cluster=cluster, has_log=True)
-        else:  # it has the id of a list of members, which may never have founded a cluster
+        else:  # it has the id of a list of members, which may never have formed a cluster
             record = new_record(name, generator)._replace(abandons=cluster)
             save_record(path, record)
     # Nobody relies on an id that has promised nothing, and the directory may be a copy, as in a machine's image.

@@ -93,7 +93,7 @@ class Governor:
         self.is_paused = bool(names)
         if names != self._holdouts and now - self._elected_at >= FRESH_SECONDS:
             self._holdouts = names
-            paused = f"members change only by command until these run with the setting `peers`: {', '.join(names)}"
+            paused = f"automatic membership changes are paused until these members have `peers`: {', '.join(names)}"
             self._host.log(logging.INFO, paused if names else "all members have the setting `peers`")
 
     def _observe(self, own: Card, view: View, now: float) -> Situation:
@@ -234,4 +234,4 @@ class Governor:
                 names = sorted(member.name for member in situation.members if member.id in unreached)
                 yield voter.id, f"cannot reach {', '.join(names)}"
             elif voter.answers and self._histories[voter.id].is_flapping(now):
-                yield voter.id, "keeps going away"
+                yield voter.id, "keeps disconnecting"

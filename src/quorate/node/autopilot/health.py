@@ -16,7 +16,7 @@ from quorate.node.autopilot.host import View
 __all__ = ["History", "Links", "find_cuts"]
 
 STEADY_SECONDS: Final = (0.3, 1.0, 5.0, 20.0, 60.0)
-"""How long a learner must have answered before it gets a vote, by the number of its recent absences."""
+"""How long a learner must have answered before it becomes a voter, by the number of its recent absences."""
 FORGIVE_SECONDS: Final = 300.0
 """The absences of a node are forgotten when it has neither gone nor come for this long."""
 FLAPPING_ABSENCES: Final = 3
@@ -109,7 +109,7 @@ class History:
         elapsed = now - self._counted_at
         self._debt = min(max(self._debt + (elapsed if self._has_trouble else -elapsed), 0.0), self._replace_after / 2)
         if is_voter != self._is_voter:
-            if self.answers and self._is_voter and self.is_failing(now):  # it must not get the vote straight back
+            if self.answers and self._is_voter and self.is_failing(now):  # it must not be promoted again at once
                 self.absences += 1
             self._is_voter, self._debt = is_voter, 0.0
         if not self._debt:
@@ -127,12 +127,12 @@ class History:
         return self._has_trouble and now - self._debt_since >= self._replace_after
 
     def is_steady(self, now: float) -> bool:
-        """Return whether the node has answered for long enough to get a vote."""
+        """Return whether the node has answered for long enough to become a voter."""
         since = max(self._changed_at, self._trouble_changed_at) if self.absences else self._changed_at
         return now - since >= STEADY_SECONDS[min(self.absences, len(STEADY_SECONDS) - 1)]
 
     def is_flapping(self, now: float) -> bool:
-        """Return whether the node keeps going away, for longer than it stays."""
+        """Return whether the node keeps disconnecting, and is away for longer than it stays."""
         return self.absences >= FLAPPING_ABSENCES and self._debt > 0 and not self.is_steady(now)
 
     def is_obsolete(self, now: float) -> bool:

@@ -24,10 +24,10 @@ ASK_SECONDS: Final = 2.0
 
 
 def resolve(peers: Iterable[str], *, prefers_ipv6: bool = False) -> tuple[list[str], list[str]]:
-    """Return all addresses that ``peers`` yields, and the names that yield none.
+    """Return all addresses to which ``peers`` resolves, and the names that do not resolve.
 
-    Of a name with both kinds of addresses, only one kind counts. Nodes seldom listen on both, and a founding waits for
-    every address.
+    Of a name with both kinds of addresses, only one kind counts. Nodes seldom listen on both, and a new cluster needs
+    an answer from every address.
     """
     addresses, unknown_names = [], []
     for peer in map(parse_address, peers):

@@ -45,7 +45,7 @@ NO_CLUSTER: Final = bytes(16)
 
 @final
 class PeerNode(NativeNode):
-    """A node that founds or joins its cluster by itself. `quorate.Node` and `NativeNode` describe the arguments."""
+    """A node that forms or joins its cluster by itself. `quorate.Node` and `NativeNode` describe the arguments."""
 
     leaves_at_stop = True
     # Addresses pass from node to node, so members often call an empty node or a new one in place of a former member.
@@ -102,7 +102,7 @@ class PeerNode(NativeNode):
     # Start and stop
 
     def wait_for_own_name(self, is_canceled: Callable[[], bool]) -> bool:
-        """See `NativeNode`. The default address to listen on depends on what ``peers`` yields."""
+        """See `NativeNode`. The default address to listen on depends on the addresses of ``peers``."""
         if self._may_choose_ipv6 and not self.running and has_only_ipv6(resolve(self.settings.peers)[0]):
             self._choose_ipv6()
         return super().wait_for_own_name(is_canceled)
@@ -188,7 +188,7 @@ class PeerNode(NativeNode):
             stop_in_order_at_end(self)
 
     def stop(self, *, hand_over: float = 1.0, leave_seconds: float = math.inf) -> None:
-        """Hand this node's vote on, which takes at most ten seconds, and stop. ``hand_over=0`` stops at once."""
+        """Let the leader replace this node, which takes at most ten seconds, and stop. ``hand_over=0`` skips that."""
         try:
             if hand_over > 0 and leave_seconds > 0 and self._runner is not None and self.running:
                 self._runner.leave()
@@ -256,7 +256,7 @@ class PeerNode(NativeNode):
         # A node that has found its own address may be a member there already.
         if not self._may_choose_ipv6 or self._runner is None or self._runner.pilot.discovery.own_address:
             return False
-        self._runner.log(logging.INFO, "listening on IPv6, because `peers` yields no other addresses")
+        self._runner.log(logging.INFO, "listening on IPv6, because `peers` resolves only to IPv6 addresses")
         self._runner.pilot.phase = Phase.ENDED
         self._choose_ipv6()
         self.restart(self._record)
@@ -311,7 +311,7 @@ class PeerNode(NativeNode):
         return "a process to run it" if card is None else card.waits_for
 
     def wait_ready(self, timeout: float = 10.0) -> None:
-        """Wait until this node has caught up, and no vote is due to it. Raises NoQuorum with what it waits for."""
+        """Wait until this node has caught up, and is a voter or stays a learner. Raises NoQuorum with the reason."""
         deadline = time.monotonic() + timeout
         while waits_for := self.waits_for():
             if time.monotonic() >= deadline:

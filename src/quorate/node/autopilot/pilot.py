@@ -1,10 +1,10 @@
 """The life of a node with ``peers``.
 
-    EMPTY ── founds or finds a cluster ──► JOINING ── has its vote, or needs none ──► READY
-                                              ▲                                         │
-                                              └─────────── is no longer a member ───────┘
+    EMPTY ── forms or finds a cluster ──► JOINING ── is a voter, or stays a learner ──► READY
+                                             ▲                                            │
+                                             └──────────── is no longer a member ─────────┘
 
-    any of them ── leave() ──► LEAVING ── has handed its vote on, or cannot ──► ENDED
+    any of them ── leave() ──► LEAVING ── has been replaced, or cannot be ──► ENDED
 
 A node with data begins at JOINING. A node that recovers its cluster, or follows a recovered one, ends and is started
 again by its host. A node that must not go on, and has no cluster to follow, *withdraws*: it stays at JOINING, and
@@ -36,16 +36,16 @@ CLAIM_SECONDS: Final = 2 * LOOK_SECONDS
 HOLD_SECONDS: Final = 2.0
 """How long a node that starts with data may ask its peers before it votes or campaigns."""
 LEAVE_SECONDS: Final = 7.5
-"""How long a node tries to hand its vote on. The rest of ten seconds is for a last request and the node's end."""
+"""How long a node that stops waits to be replaced. The rest of ten seconds is for a last request and its end."""
 WARN_SECONDS: Final = 5.0
 """The reason of a wait is logged when the wait has lasted this long, and at most this often."""
 REFUSALS: Final = {
     "removed": "a new data directory, because a person has removed it from the cluster; empty the directory to rejoin",
-    "namesake": "the member with the same name to fall silent; if both nodes should run, set `name` on each",
+    "namesake": "the member with the same name to stop answering; if both nodes should run, set `name` on each",
     "small": "a store that fits into its memory limit; give it as much memory as the members need, or delete data",
     "copy": f"a person, because its data directory is a copy of another node's; {duplicates.ADVICE}; but if no other "
     "node has the data any more, run `quorate recover --url` on this one",
-    "full": f"one of the {MEMBERS_MAX} places in the cluster; further processes should be clients",
+    "full": f"room in the cluster, which is limited to {MEMBERS_MAX} members; further processes should be clients",
 }
 
 
@@ -85,7 +85,7 @@ class Pilot:
         self._unused: tuple[tuple[int, int], ...] = ()
         self._occupants: dict[str, tuple[int, str]] = {}  # the id and recorded address of the member at an address
         self._caller, self._caller_until = "", -math.inf  # a node with data that has called this empty one
-        self._quorum: list[int] = []  # the empty nodes that could found a cluster
+        self._quorum: list[int] = []  # the empty nodes that could form a cluster
         self._started_at = self._quorum_since = now
         self._holds_votes = bool(record.cluster)
         self._leaderless_since: float | None = now
@@ -186,8 +186,9 @@ class Pilot:
         if caller := self._find_caller(now):
             self._quorum = []
             return (
-                f"the cluster of the node at {caller}, which has called it; to join that cluster, use its `peers`, and "
-                "let this node reach it; to found another one, stop those calls, and restart this node"
+                f"the cluster of the node at {caller}, which has contacted it; to join that cluster, use its `peers`, "
+                "and let this node reach it; to form a separate one, keep that cluster from contacting this address, "
+                "and restart this node"
             )
         quorum = bootstrap.find_quorum(self.card, discovery)
         obstacle = bootstrap.find_obstacle(quorum, discovery)
@@ -199,9 +200,9 @@ class Pilot:
             record = self._proposer.advance(record, quorum, now)
             if record.accepted != self.record.accepted and now - self._quorum_since < bootstrap.SEARCH_SECONDS:
                 discovery.note_news(now)  # so the cards stay fresh, and would show a call
-                return "a call from an existing cluster, before it founds one"
+                return "an existing cluster to contact it, before it forms a new one"
         if record.cluster:
-            self._enter(record, f"founding a cluster of {', '.join(sorted(card.name for card in quorum))}")
+            self._enter(record, f"forming a cluster of {', '.join(sorted(card.name for card in quorum))}")
         else:
             self._save(record)
         return obstacle or "its peers to agree to a new cluster"
@@ -371,13 +372,13 @@ class Pilot:
         discovery = self.discovery
         if self.record.is_removed:  # a person has added it again
             self._save(self.record._replace(is_removed=False))
-        # The leader notices a new address before an empty node there could found a cluster.
+        # The leader notices a new address before an empty node there could form a cluster.
         discovery.resolve(now, LOOK_SECONDS / 2 if view.leader == self.record.id else CALM_SECONDS)
         answer = discovery.answers.get(self.card.leader_address)
         if self.phase is not Phase.READY or (answer is not None and answer.serial != self.card.serial):
             discovery.ask_leader([self.card.leader_address], len(view.membership.members), now)
         if self.phase is Phase.JOINING and view.is_settled:
-            # While the roster has its last stop, the leader may still give its vote away.
+            # While the roster has its last stop, the leader may still demote it.
             is_marked = view.roster is not None and self.record.id in dict(view.roster.stopped)
             if self._may_be_ready(view) and (not is_marked or self._is_policy_paused(view)):
                 self.phase = Phase.READY
@@ -385,7 +386,7 @@ class Pilot:
             return "the leader to let it stop"
         if self.record.claims:
             return "the answers of its peers, to learn whether its former cluster still has a leader"
-        return "" if self.phase is Phase.READY else "its vote, or the end of the log"
+        return "" if self.phase is Phase.READY else "its log to catch up, or its promotion to voter"
 
     def _may_be_ready(self, view: View) -> bool:
         """Return whether the leader lets this node report ready. A voter that has only restarted need not ask."""
@@ -414,7 +415,7 @@ class Pilot:
             return True
         if now - self._left_at < LEAVE_SECONDS:
             return False
-        self._host.log(logging.WARNING, "stopping as a member, because the leader found no successor in time")
+        self._host.log(logging.WARNING, "stopping while still a member, because the leader did not replace it in time")
         return True
 
     def _leader_card(self, view: View) -> Card | None:
@@ -449,7 +450,7 @@ class Pilot:
         members = {(member.id, member.address) for member in view.membership.members if member.id not in absent}
         members.add((own.id, own.address))
         recorded = dict(members)
-        # A member may have recorded a name, while `peers` yields its number. Its card tells that once.
+        # A member may have recorded a name, while `peers` resolves to its IP address. Its card tells that once.
         for address in discovery.peers:
             card = discovery.card_at(address)
             if card is not None and card.cluster == own.cluster and card.id in recorded:
@@ -474,7 +475,7 @@ class Pilot:
         verdicts = [run for _, card in discovery.cards() if card.cluster == own.cluster for run in card.unused]
         # Two copies of a sole voter both lead. They are two clusters, and neither stops.
         if (own.id, own.run) in verdicts and not leads and not self.record.withdrawal:
-            self._withdraw("copy", "its data directory is a copy of that of a running member")
+            self._withdraw("copy", "its data directory is a copy of a running member's")
         alarm = len(proven), duplicates.describe_duplicates(proven)
         if not proven and self.record.withdrawal == "copy":
             alarm = 1, f"the data directory of {own.name} at {own.address} is a copy; {duplicates.ADVICE}"

@@ -1,8 +1,8 @@
 """The next change of the members, as a pure function of the members and their health.
 
-`decide` lists the rules in the order of their urgency. Each returns one change or None. The rules about votes share one
-idea: `_outgoing` says which voters must go, `_spares` says which learners could vote, and `_plan` asks `spread.py` for
-the best voters among the others and those spares. Each rule then takes one step toward that plan.
+`decide` lists the rules in the order of their urgency. Each returns one change or None. The rules about voters share
+one idea: `_outgoing` says which voters must go, `_spares` says which learners could be promoted, and `_plan` asks
+`spread.py` for the best voters among the others and those spares. Each rule then takes one step toward that plan.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from quorate.node.cluster.membership import ADD, DEMOTE, MOVE, PROMOTE, REMOVE
 __all__ = ["Decision", "Member", "Situation", "decide", "holdouts", "is_vote_due", "may_be_ready", "refusal"]
 
 NAMESAKE_SECONDS: Final = 3.0
-"""The silence after which a member yields its name, its place or its vote to a node that has just come."""
+"""The silence after which a node that has just come may replace a member, by name, for room, or as a voter."""
 EVEN_SECONDS: Final = 5.0
 """How long an even number of voters may last. In a rollout, the missing one often returns sooner."""
 CONNECT_SECONDS: Final = 5.0
@@ -51,7 +51,7 @@ def holdouts(situation: Situation) -> list[str]:
 
 
 def is_vote_due(situation: Situation) -> bool:
-    """Return whether a learner will get a vote in a moment. One that has to wait because it has flapped will not."""
+    """Return whether a learner will be promoted in a moment. One that has to wait because it has flapped will not."""
     if holdouts(situation):
         return False
     successors = [learner for learner in _successors(situation) if learner.is_caught_up]
@@ -108,7 +108,7 @@ def _step_aside(situation: Situation) -> Decision | None:
 
 
 def _take_vote(situation: Situation) -> Decision | None:
-    """Pass on the vote of a member that is gone, leaving or failing, or end that vote if enough others remain."""
+    """Replace a voter that is gone, leaving or failing, or only demote it if enough others remain."""
     outgoing = _outgoing(situation)
     if not outgoing:
         return None
@@ -140,7 +140,7 @@ def _admit(situation: Situation) -> Decision | None:
 
 
 def _forget(situation: Situation) -> Decision | None:
-    """Remove a learner that is gone. For a node that leaves, this is the sign that no vote can reach it any more."""
+    """Remove a learner that is gone. For a node that leaves, this is the sign that it cannot be promoted any more."""
     for learner in situation.learners:
         if why := _why_gone(situation, learner, FORGET_SECONDS):
             return _remove(situation, learner, why)
@@ -153,18 +153,20 @@ def _give_vote(situation: Situation) -> Decision | None:
     if not plan.grows or any(_has_missed_arrival(situation, voter) for voter in _staying(situation)):
         return None
     new = min(plan.incoming, key=lambda spare: _flaws_after(situation, new=spare))
-    return _change_votes(situation, f"{new.name} gets a vote, because {len(plan.voters)} nodes can vote", new=new)
+    reason = f"{new.name} becomes a voter, because there are enough nodes for {len(plan.voters)} voters"
+    return _change_votes(situation, reason, new=new)
 
 
 def _spread_votes(situation: Situation) -> Decision | None:
-    """Move a vote to a learner at a better place."""
+    """Replace a voter by a learner at a better place."""
     plan = _plan(situation, _spares(situation, is_urgent=False))
     swaps = [(old, new) for old in plan.surplus for new in plan.incoming]
     if not swaps or not _is_calm(situation):
         return None
     old, new = min(swaps, key=lambda swap: _flaws_after(situation, old=swap[0], new=swap[1]))
     gains_disk = situation.place_of(new).is_durable > situation.place_of(old).is_durable
-    return _pass_vote(situation, plan, old, new, "has no disk" if gains_disk else "is too close to other voters")
+    why = "has no disk" if gains_disk else "shares a host or a zone with other voters"
+    return _pass_vote(situation, plan, old, new, why)
 
 
 def _drop_vote(situation: Situation) -> Decision | None:
@@ -184,7 +186,7 @@ def _let_stop(situation: Situation, roster: Roster) -> Decision | None:
     cards = [voter.card for voter in situation.voters if voter.card and voter.is_leaving and not voter.is_stopped]
     if not cards or _successors(situation) or len(situation.voters) > situation.size:
         return None
-    reason = f"no learner can take the vote of {', '.join(card.name for card in cards)}, which stops as a voter"
+    reason = f"no learner can replace {', '.join(card.name for card in cards)}, which stops while still a voter"
     return Decision(reason, roster=roster._replace(stopped=(*roster.stopped, *((card.id, card.run) for card in cards))))
 
 
@@ -208,7 +210,7 @@ def _why_gone(situation: Situation, member: Member, silence_max: float) -> str:
 
 
 def _why_outgoing(situation: Situation, voter: Member) -> str:
-    """Return why a voter should lose its vote even without a spare, or nothing."""
+    """Return why a voter should be demoted even without a spare, or nothing."""
     if why := _why_gone(situation, voter, situation.replace_after):
         return why
     if _is_overdue(situation, voter):
@@ -217,12 +219,12 @@ def _why_outgoing(situation: Situation, voter: Member) -> str:
 
 
 def _outgoing(situation: Situation) -> list[tuple[Member, str]]:
-    """Return the voters that should lose their votes, each with the reason."""
+    """Return the voters that should be demoted, each with the reason."""
     reasons = [(voter, _why_outgoing(situation, voter)) for voter in situation.voters]
     rest = [voter for voter, why in reasons if not why]
     outgoing = [(voter, why) for voter, why in reasons if why]
     if any(voter.is_leaving for voter, _ in outgoing) and 2 * sum(voter.answers for voter in rest) <= len(rest):
-        outgoing += [(voter, "is silent while others stop") for voter in rest if not voter.answers]
+        outgoing += [(voter, "is silent while other voters are stopping") for voter in rest if not voter.answers]
     return outgoing or _yielding(situation)
 
 
@@ -231,8 +233,8 @@ def _yielding(situation: Situation) -> list[tuple[Member, str]]:
     failing = [voter for voter in situation.voters if voter.is_failing]
     for voter in sorted(failing, key=lambda voter: (-len(voter.cut_from), not (voter.card and voter.card.unreached))):
         if any(spare.is_steady and _can_vote_now(spare, {voter.id}) for spare in _eligible(situation)):
-            trouble = "to stay up" if not voter.answers else "to store entries" if not voter.is_caught_up else ""
-            return [(voter, f"has long failed {trouble or 'to connect with every voter'}")]
+            trouble = "down" if not voter.answers else "unable to store entries" if not voter.is_caught_up else ""
+            return [(voter, f"has been {trouble or 'cut off from another voter'} for most of `replace_after`")]
     return []
 
 
@@ -252,12 +254,12 @@ def _is_overdue(situation: Situation, voter: Member) -> bool:
 
 
 def _is_urgent(situation: Situation) -> bool:
-    """Return whether a node waits until a vote has moved, in order to stop or to be ready."""
+    """Return whether a node waits until a voter has been replaced, in order to stop or to be ready."""
     return any((voter.is_leaving and voter.is_working) or _is_overdue(situation, voter) for voter in situation.voters)
 
 
 def _is_calm(situation: Situation) -> bool:
-    """Return whether all voters work. Only then may a vote move that does not have to."""
+    """Return whether all voters work. Only then may a voter be replaced that could stay."""
     return all(voter.is_working for voter in situation.voters)
 
 
@@ -265,13 +267,13 @@ def _is_calm(situation: Situation) -> bool:
 
 
 def _eligible(situation: Situation) -> list[Member]:
-    """Return the learners that run, stay, and accept a vote."""
+    """Return the learners that run, stay, and may become voters."""
     willing = [learner for learner in situation.learners if learner.answers and learner.card and learner.card.may_vote]
     return [learner for learner in willing if not _why_gone(situation, learner, math.inf)]
 
 
 def _successors(situation: Situation) -> list[Member]:
-    """Return the learners that can take a vote now, or are expected to soon."""
+    """Return the learners that can become voters now, or are expected to soon."""
     outgoing = {voter.id for voter, _ in _outgoing(situation)}
     return [
         learner
@@ -282,7 +284,7 @@ def _successors(situation: Situation) -> list[Member]:
 
 
 def _spares(situation: Situation, *, is_urgent: bool) -> list[Member]:
-    """Return the learners that can take a vote now. An unsteady one is better than a voter that is about to go."""
+    """Return the learners that can become voters now. An unsteady one is better than a voter that is about to go."""
     outgoing = {voter.id for voter, _ in _outgoing(situation)}
     ready = [learner for learner in _eligible(situation) if learner.is_checked and _can_vote_now(learner, outgoing)]
     steady = [learner for learner in ready if learner.is_steady]
@@ -307,7 +309,7 @@ class _Plan(NamedTuple):
 
     voters: list[Member]
     incoming: list[Member]
-    """Those of them that have no vote yet."""
+    """Those of them that are still learners."""
     surplus: list[Member]
     """The present voters that are not among them, although they could stay."""
 
@@ -347,12 +349,12 @@ def _voters_after(situation: Situation, old: Member | None, new: Member | None) 
 
 
 def _pass_vote(situation: Situation, plan: _Plan, old: Member, new: Member | None, why: str) -> Decision | None:
-    """Return the next step in taking the vote of ``old``, and giving it to ``new`` if there is one."""
+    """Return the next step in demoting ``old``, and promoting ``new`` if there is one."""
     if old.id == situation.leader and (heir := _heir(plan.voters)):
         return Decision(f"{heir.name} takes the leadership, because {old.name} {why}", transfer_to=heir.id)
     if new is None:
-        return _change_votes(situation, f"{old.name} loses its vote, because it {why}", old=old)
-    reason = f"{new.name} takes the vote of {old.name}, which {why}"
+        return _change_votes(situation, f"{old.name} is demoted to a learner, because it {why}", old=old)
+    reason = f"{new.name} becomes a voter in place of {old.name}, which {why}"
     if len(situation.members) + len(situation.voters) - 1 > MEMBERS_MAX:
         # A joint configuration lists the voters twice, and that would not fit. So the old voter goes later.
         return _make_room(situation) or _change_votes(situation, reason, new=new)
@@ -374,7 +376,7 @@ def _make_room(situation: Situation) -> Decision | None:
     silent = [learner for learner in situation.learners if not learner.answers and learner.silence >= NAMESAKE_SECONDS]
     if not silent:
         return None
-    return _remove(situation, max(silent, key=lambda learner: learner.silence), "is silent, and its place is needed")
+    return _remove(situation, max(silent, key=lambda learner: learner.silence), "is silent, and the cluster is full")
 
 
 def _remove(situation: Situation, learner: Member, why: str) -> Decision:
@@ -382,7 +384,8 @@ def _remove(situation: Situation, learner: Member, why: str) -> Decision:
     # late write of an earlier leader fail.
     roster = situation.roster or _updated_roster(situation)
     roster = roster._replace(sizes=tuple(entry for entry in roster.sizes if entry[0] != learner.id))
-    return Decision(f"{learner.name} is forgotten, because it {why}", ((REMOVE, learner.id, "", ""),), roster=roster)
+    reason = f"{learner.name} is no longer a member, because it {why}"
+    return Decision(reason, ((REMOVE, learner.id, "", ""),), roster=roster)
 
 
 # The roster
@@ -429,7 +432,7 @@ def _updated_roster(situation: Situation) -> Roster:
     roster, size = situation.roster or Roster(situation.cluster), situation.size
     stopped = {member.id for member in situation.members if member.is_stopped}
     return roster._replace(
-        # A new leader counts silence anew, and must not let a member that is gone raise the size again.
+        # A new leader counts silence from zero, and must not let a member that is gone raise the size again.
         sizes=tuple(sorted((id, min(own, size)) for id, own in situation.sizes.items())),
         removed=_removed(situation),
         stopped=tuple(entry for entry in roster.stopped if entry[0] in stopped),

@@ -74,7 +74,7 @@ def living_clusters(cards: Sequence[Card]) -> list[Card]:
     A cluster does not count if it was recovered into another one, or if it has no data while another has.
     """
     replaced = {cluster for card in cards for cluster in card.predecessors}
-    # A node with a list of members has an id before its cluster is founded.
+    # A node with a list of members has an id before its cluster has formed.
     founded = [card for card in cards if card.cluster and card.cluster not in replaced and (card.size or card.has_data)]
     best = [card for card in founded if card.has_data] or founded
     return list({card.cluster: card for card in sorted(best, key=lambda card: len(card.predecessors))}.values())

@@ -137,7 +137,7 @@ class Runner:
                 self._wait_for_news(glance, time.monotonic() + pause)
             except (QuorateError, OSError) as error:  # noqa: PERF203
                 if self._run.alive:  # a busy loop or a full disk may pass
-                    self._complain(f"cannot look after the members for now: {error}")
+                    self._complain(f"cannot manage the members for now: {error}")
                     self._rest()
             except Exception as error:
                 self._report_error(error)
@@ -160,7 +160,7 @@ class Runner:
     def _report_error(self, error: Exception) -> None:
         """Raise the alarm for a fault of this program. The node goes on, because it serves its data without a pilot."""
         name, now = self.pilot.record.name, time.monotonic()
-        report = f"{name} cannot look after the members, because of a fault in Quorate; please report it: {error!r}"
+        report = f"{name} cannot manage the members, because of a fault in Quorate; please report it: {error!r}"
         if report != self._last_error:
             _log.error(report, exc_info=error, extra={"fields": {"node": name}})
         self._error_count, self._last_error, self._error_at = self._error_count + 1, report, now
@@ -292,8 +292,8 @@ class Runner:
         is_unreachable = network.has_only_ipv6(peers) and ":" not in listening.host and not self._settings.advertise
         if is_unreachable and not self._owner.listen_on_ipv6():
             discovery.listen_advice = (
-                f"an address at which its peers can reach it, because `peers` yields only IPv6 addresses, but it "
-                f"listens on {listening}; set `listen` to [::]:{listening.port}"
+                f"an address at which its peers can reach it, because `peers` resolves only to IPv6 addresses, but "
+                f"it listens on {listening}; set `listen` to [::]:{listening.port}"
             )
 
     def ask(self, address: str, knock: Message) -> None:
@@ -363,7 +363,7 @@ class Runner:
         except QuorateError as error:
             self._failures += 1
             if self._failures > 3:  # a few are usual around an election
-                self._complain(f"cannot carry out a change ({decision.reason or 'of the roster'}): {error}")
+                self._complain(f"cannot carry out a change ({decision.reason or 'of .quorate/peers'}): {error}")
         else:
             self._failures = 0
             if decision.reason:
@@ -385,7 +385,7 @@ class Runner:
                 raise
             return
         if status is not Status.OK:
-            raise Rejected("the roster has changed meanwhile")
+            raise Rejected("the key .quorate/peers has changed meanwhile")
 
     def log(self, level: int, text: str) -> None:
         """See `Host`."""

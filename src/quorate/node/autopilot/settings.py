@@ -64,7 +64,7 @@ def parse_settings(
     """Return checked settings, or raise ConfigError. None stands for the default."""
     size = Settings.size if size is None else size
     if type(size) is not int or not 1 <= size <= MEMBERS_MAX:
-        raise ConfigError(f"invalid size {size!r}: expected the number of nodes that found the cluster, such as 3")
+        raise ConfigError(f"invalid size {size!r}: expected the number of nodes that form the cluster, such as 3")
     replace_after = Settings.replace_after if replace_after is None else replace_after
     if type(replace_after) not in (int, float) or not replace_after > 0:
         raise ConfigError(f"invalid replace_after {replace_after!r}: expected a number of seconds above 0")

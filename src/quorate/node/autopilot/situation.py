@@ -27,7 +27,7 @@ class Member(NamedTuple):
     is_caught_up: bool = True
     """Whether it has the recent entries, and room for more."""
     is_steady: bool = True
-    """Whether it has answered for long enough to be trusted with a vote. That takes longer after each absence."""
+    """Whether it has answered for long enough to be trusted as a voter. That takes longer after each absence."""
     is_checked: bool = True
     """Whether the leader has just read its card, and so would know if it were leaving or could not reach a voter."""
     is_stopped: bool = False
@@ -67,7 +67,7 @@ class Situation(NamedTuple):
     roster: Roster | None
     replace_after: float
     unchanged_seconds: float
-    """The time since the last change of the members. A learner that has just joined may soon get a vote."""
+    """The time since the last change of the members. A learner that has just joined may soon become a voter."""
     store_bytes: int = 0
     former_roster: Roster | None = None
     """The last roster that the leader has seen, if its key is gone, or belongs to the cluster before a recovery."""
@@ -76,12 +76,12 @@ class Situation(NamedTuple):
 
     @property
     def voters(self) -> list[Member]:
-        """The members with a vote."""
+        """The voting members."""
         return [member for member in self.members if member.is_voter]
 
     @property
     def learners(self) -> list[Member]:
-        """The members without a vote."""
+        """The non-voting members."""
         return [member for member in self.members if not member.is_voter]
 
     @property

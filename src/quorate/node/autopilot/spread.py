@@ -1,7 +1,7 @@
 """Which nodes should vote, so that the loss of one zone, one host or all memory leaves a majority.
 
 This file is pure, and knows nothing of health. `policy.py` offers it the nodes that can vote, and then moves toward its
-choice one change at a time. A founding takes the choice as it is.
+choice one change at a time. A new cluster takes the choice as it is.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Place(NamedTuple):
 
 
 class Candidate(NamedTuple):
-    """A node that has a vote, or could get one."""
+    """A voter, or a node that could become one."""
 
     id: int
     place: Place
@@ -40,11 +40,11 @@ class Flaws(NamedTuple):
     missing_disks: int
     """How many more voters with disks would make a majority. A node without one never returns from a crash."""
     zone_excess: int
-    """By how many votes the zones exceed what the cluster can lose."""
+    """By how many voters the zones exceed what the cluster can lose."""
     host_excess: int
     memory_voters: int
     zone_votes: tuple[int, ...]
-    """The votes of each zone, the most first."""
+    """The number of voters in each zone, the most first."""
     host_votes: tuple[int, ...]
 
     @property
@@ -132,7 +132,7 @@ def _choose(candidates: Sequence[Candidate], count: int) -> list[Candidate]:
 
     chosen = list(range(count))
     while True:
-        # All hosts without a vote are alike, and so are all such zones. Of nodes that are alike, the first will do.
+        # All hosts without a voter are alike, and so are all such zones. Of nodes that are alike, the first will do.
         hosts, zones = {ranked[rank].place.host for rank in chosen}, {"", *(ranked[rank].place.zone for rank in chosen)}
         others: dict[object, int] = {}
         for rank, (_, (host, zone, is_durable), _) in enumerate(ranked):
