@@ -19,6 +19,8 @@ A comment on the line before the block says otherwise:
     The block is written to this file, and not run.
 ``<!-- figures vary -->``
     Numbers in the output are examples, and so is the node that leads.
+``<!-- eventually -->``
+    Figures vary, and a command with output is repeated until it prints that output.
 ``<!-- replaces the workers -->``
     Each ``quorate app run`` that is still running is interrupted first.
 ``<!-- not run: REASON -->``
@@ -49,6 +51,8 @@ SECRET = f"quorate1 cluster {64 * '5'}\n"
 """The secret that readers copy to each machine."""
 BLOCK = re.compile(r"(?:^<!-- ([^\n]*?) -->\n)?^```(\w+)\n(.*?)^```$", re.M | re.S)
 EACH = "abc"
+MACHINES = "abcd"
+"""The machines that can run a node, in the order of their addresses."""
 PROMPT = re.compile(r"^(\w*)\$ (.*)$")
 SERVER = re.compile(r"^quorate (serve|up|app run)\b(?!.* -- )")
 SYSTEMCTL = re.compile(r"^systemctl (enable --now|start|stop|restart) quorate$")
@@ -164,12 +168,12 @@ class Page:
     def _run(self, block: Block) -> None:
         if block.mark.startswith(("not run:", "command:")):
             return
-        self.varies = block.mark == "figures vary"
+        self.varies = block.mark in ("figures vary", "eventually")
         if block.mark == "replaces the workers":
             for machine, command in [key for key in self.servers if key[1].startswith("quorate app run")]:
                 assert self.end(machine, command, signal.SIGINT) == 0, command
         if block.mark.startswith("file: "):
-            for machine in ("", *EACH):
+            for machine in ("", *MACHINES):
                 path = self.machine(machine) / self.to_test_names(block.mark.removeprefix("file: "), machine)
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_text(self.to_test_names(block.text, machine), encoding="utf-8")
@@ -186,7 +190,18 @@ class Page:
             for step, following in zip(listed, [*listed[1:], None], strict=True):
                 for machine in EACH if step.machine == "each" else [step.machine]:
                     checked = following is None or following.command != "echo $?"
-                    self.shell(Step(machine, step.command, step.output), checked=checked)
+                    run = self.repeat if block.mark == "eventually" and step.output else self.shell
+                    run(Step(machine, step.command, step.output), checked=checked)
+
+    def repeat(self, step: Step, *, checked: bool) -> None:
+        """Run a command again and again until it prints what the page shows."""
+        deadline = time.monotonic() + PATIENCE
+        while time.monotonic() < deadline:
+            with suppress(AssertionError):
+                self.shell(step, checked=checked)
+                return
+            time.sleep(0.05)
+        self.shell(step, checked=checked)
 
     def start(self, machine: str, arguments: list[str], output: int = subprocess.PIPE) -> subprocess.Popen[bytes]:
         return subprocess.Popen(
@@ -206,7 +221,7 @@ class Page:
                 self.end(step.machine, "systemd", signal.SIGTERM)
             if service[1] != "stop":
                 # The machines share one host, so each needs the name and the address that would be its defaults.
-                own = f"--name {step.machine} --listen 10.0.0.{EACH.index(step.machine) + 1}:7400"
+                own = f"--name {step.machine} --listen 10.0.0.{MACHINES.index(step.machine) + 1}:7400"
                 command = f"quorate serve --config /etc/quorate/quorate.toml {own}"
                 self.serve(step, "systemd", command, "/etc/quorate/cluster.key")
             return

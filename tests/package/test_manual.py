@@ -21,13 +21,11 @@ PLACES = {"/etc/quorate": "{machine}/etc", "/var/lib/quorate": "{machine}/var", 
 """Directories in the pages, and their replacements in the test."""
 GUIDE_WORDS_MAX = 1550
 """A page of the guide has one topic."""
-SEQUELS = {"docs/guide/production.md": ["docs/guide/backup.md"]}
-"""Pages whose examples go on with the machines of another page."""
-EXAMPLES = [
-    page
-    for page, text in PAGES.items()
-    if any(map(is_run, blocks(text))) and not any(page in sequels for sequels in SEQUELS.values())
-]
+INSTALLATION = PAGES["docs/guide/run-a-cluster.md"].partition("\n## Set the cluster's id\n")[0]
+"""The part of that guide that starts three servers."""
+SEQUELS = {"docs/guide/backup.md", "docs/guide/recover-a-cluster.md"}
+"""Pages whose examples use those servers."""
+EXAMPLES = [page for page, text in PAGES.items() if any(map(is_run, blocks(text)))]
 
 
 def anchors(text: str) -> set[str]:
@@ -59,9 +57,10 @@ def test_examples_work_as_shown(page: str, tmp_path: Path) -> None:
             names = {f"127.0.0.1:{7400 + number}": address for number, address in enumerate(cluster.members.values())}
             url = cluster.url
         session = stack.enter_context(Page(tmp_path, TREE, url, names | PLACES))
-        for part in page, *SEQUELS.get(page, []):
-            for block in blocks(PAGES[part]):
-                session.run(block, f"{part}, line {block.line}")
+        for block in blocks(INSTALLATION) if page in SEQUELS else ():
+            session.run(block, f"docs/guide/run-a-cluster.md, line {block.line}")
+        for block in blocks(PAGES[page]):
+            session.run(block, f"{page}, line {block.line}")
 
 
 @pytest.mark.parametrize("page", [page for page in PAGES if page.startswith("docs/guide/")])

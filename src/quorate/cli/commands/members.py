@@ -51,7 +51,7 @@ def list_(url: str | None, timeout: float, as_json: bool) -> None:
         ]
         for member in listed
     ]  # fmt: skip
-    out.print(fitted(out, ["id", "name", "address", "part", "lag"], rows, left=4, spare=("id",)))
+    out.print(fitted(out, ["id", "name", "address", "role", "lag"], rows, left=4, spare=("id",)))
     for member in listed:
         if member.trouble:
             out.print(visible(f"{member.name}: {member.trouble}"))
