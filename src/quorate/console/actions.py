@@ -70,14 +70,14 @@ async def plan_action(client: Client, apps: Apps, query: Query) -> Action:
         case "pause_limit":
             return Action(
                 f"Pause the limit {query['limit']} of {query['app']}",
-                "Its holders go on, and nothing else starts until you resume it, even after a restart.",
+                "Running work continues, and nothing else starts until you resume it, even after a restart.",
                 link("limits", app=query["app"], limit=query["limit"]),
                 lambda: _pause(apps, query, math.inf),
             )
         case "resume_limit":
             return Action(
                 f"Resume the limit {query['limit']} of {query['app']}",
-                "Its waiters go on, also if the program has asked for the pause.",
+                "It grants permits again, even if the program itself has paused it.",
                 link("limits", app=query["app"], limit=query["limit"]),
                 lambda: _pause(apps, query, None),
             )
@@ -127,8 +127,8 @@ async def _plan_release(client: Client, query: Query) -> Action:
     else:
         title = f"Release {subject} from the holder with token {token}"
         consequence = (
-            "The next waiter gets it at once. The holder goes on until it notices, so only resources that check the "
-            "fencing token are safe. A holder that runs Quorate 0.8 may have a full lease without saying so."
+            "The next waiter gets it at once. The holder keeps running until it notices, so only resources that "
+            "check the fencing token are safe. A holder that runs Quorate 0.8 may have a full lease without saying so."
         )
     back = link("coordination", namespace=query.get("namespace"))
     return Action(title, consequence, back, lambda: client.lock(name).force_release("released in the console", token))
@@ -222,7 +222,7 @@ async def _plan_resume(apps: Apps, query: Query) -> Action:
 
     return Action(
         f"Resume {_name_run(query)}",
-        "It is replayed with the present code, and the steps that made it fail get fresh attempts. If the cause "
+        "It is replayed with the current code, and the steps that made it fail get fresh attempts. If the cause "
         f"remains, it soon stops again.{await _describe_effects(apps, query, None)}{note}",
         link("runs", app=app, workflow=workflow, id=id),
         resume,

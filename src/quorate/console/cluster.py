@@ -163,7 +163,7 @@ class Monitor:
             if member["lag"] > LAG_ENTRIES:
                 yield f"Member {name} is {member['lag']:,} entries behind. Check its disk and network."
             if not member["leader"] and member["uptime"] > SILENT_SECONDS:
-                yield f"Member {name} runs, but hears from no leader."
+                yield f"Member {name} is running, but has no contact with a leader."
         for report in second_cluster_reports(self._members.values()):
             yield f"{report[0].upper()}{report[1:]}."
         for alarm in history_alarms(list(self._members.values())):

@@ -92,8 +92,8 @@ def test_operators_repair_misfits_and_their_changes_update_indexes(url, store, s
         until(lambda: shell.json("find orders Order")["indexes"][0]["misfits"])
         [index] = shell.json("find orders Order")["indexes"]
         assert (index["state"], index["visited_keys"], index["misfits"][0]["key"]) == ("building", 4, "odd")
-        assert "cannot take Order 'odd'" in shell.run("find orders Order by_customer", code=1).stderr
-        assert "cannot take" in shell.run("state set orders Order k0 5", code=None).stderr
+        assert "cannot index Order 'odd'" in shell.run("find orders Order by_customer", code=1).stderr
+        assert "cannot index" in shell.run("state set orders Order k0 5", code=None).stderr
         shell.run("state set orders Order odd", '{"customer": "7", "cents": 0}')
         wait_for_builds(shell, "complete")
         assert found(shell, "by_customer 7") == ["odd", "k1"]

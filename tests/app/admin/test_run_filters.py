@@ -215,7 +215,7 @@ def test_failures_are_grouped_and_a_bounded_read_says_so(shell, mixed, monkeypat
     )
     assert (groups(), groups("--queue mails"), groups("--limit 1")) == ([letters, mails], [mails], [letters])
     assert shell.run("runs failures office").stdout.count("raise OSError(what)") == 2
-    assert "is no failure" in shell.run("runs failures office --stage waiting", code=2).stderr
+    assert "has not failed" in shell.run("runs failures office --stage waiting", code=2).stderr
     monkeypatch.setattr(run_search, "PAGE_RUNS", 1)
     monkeypatch.setitem(failures.group_failures.__kwdefaults__, "runs_max", 1)
     report = shell.json("runs failures office")
@@ -356,7 +356,7 @@ def test_mistakes_in_filters_are_named(shell, office):
         ("cancel office --status failed", "can be canceled"),
         ("cancel office --queue mail", "expected one of mails, prints"),
         ("cancel office shop.tasks.mail --status open", "expected one of letter, mail"),
-        ("resume office --stage retrying", "goes on by itself"),
+        ("resume office --stage retrying", "continues by itself"),
         ("list office --older-than soon", "not a valid"),
         ("list office --older-than 1e300", "not in the range"),
         ("list office --older-than nan", "nan"),

@@ -140,7 +140,7 @@ async def test_write_is_refused_if_the_index_cannot_take_it(result, text):
     async with run_app(app):
         await order.at("k").put(Record("a", 0))
         for method in (order.at("k").put, order.at("k").put_plainly):
-            with pytest.raises((CallFailed, InvalidArgument), match=f"the index picky cannot take .*{text}"):
+            with pytest.raises((CallFailed, InvalidArgument), match=f"the index picky cannot index .*{text}"):
                 await method(Record("a", 1))
         assert await listed(order.picky.find()) == [("k", await order.at("k").get())] == [("k", Record("a", 0))]
 
@@ -205,7 +205,7 @@ async def test_build_shows_misfits_does_the_rest_and_completes_after_repairs(mon
     async with filled(10) as workers:
         await workers.start(app)
         assert await eventually(order.by_customer.count) == 10
-        assert "visited 10 keys, and cannot take Order 'k0' (ZeroDivisionError" in await refusal(order.inverse)
+        assert "visited 10 keys, and cannot index Order 'k0' (ZeroDivisionError" in await refusal(order.inverse)
         assert "and 2 more" in await refusal(order.inverse)
         assert len(await rows(workers, "search/Order/inverse/")) == 7
         await order.at("k0").delete()

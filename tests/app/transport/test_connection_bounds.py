@@ -297,7 +297,7 @@ async def test_incomplete_messages_of_one_connection_are_bounded(port, monkeypat
     reader, writer = await port.raw(greets=True)
     writer.write(b"".join(part(number) for number in range(21)))
     await wait_for_end(reader)
-    assert "more in parts than is allowed" in caplog.text
+    assert "more data in partial messages than is allowed" in caplog.text
     await until(lambda: port.budget.incomplete_bytes, 0)
 
 
@@ -384,7 +384,7 @@ async def test_unsent_bytes_of_all_connections_are_bounded(port, is_encrypted, m
     caller = port.caller()
     first, second = await caller.connect("first", port.address), await caller.connect("second", other.address)
     calls = [echo(first, bytes(MIB)) for _ in range(3)]
-    with pytest.raises(Overloaded, match="does not keep up"):
+    with pytest.raises(Overloaded, match="is not keeping up"):
         echo(first, b"1")
     calls += [echo(second, b"1"), echo(second, bytes(MIB))]
     with pytest.raises(Overloaded):

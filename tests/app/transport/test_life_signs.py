@@ -219,7 +219,7 @@ async def test_worker_does_not_blame_a_stranger_for_its_own_freeze(monkeypatch):
         with socket.create_connection(("127.0.0.1", await port.start("127.0.0.1", 0))):
             visitor, was_awaited = await thawed
             with visitor.socket:
-                await until(lambda: refusals == ["it did not greet in time"])
+                await until(lambda: refusals == ["it sent no handshake in time"])
         assert was_awaited
 
 

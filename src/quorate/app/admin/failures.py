@@ -100,7 +100,7 @@ async def group_failures(
     filter = filter or RunFilter()
     states = [state for state in STATES if _allows(filter, state)]
     if not states:
-        raise InvalidArgument(f"a run that is {filter.stage or filter.status} is no failure: leave that condition out")
+        raise InvalidArgument(f"a run that is {filter.stage or filter.status} has not failed: leave that condition out")
     sources = []
     for workflow in await reader.select_workflows(filter):
         for state in () if workflow in skipped else states:

@@ -81,7 +81,7 @@ async def open_removal(admin: Admin, url: str, component: str | None, job: str |
             raise record.other_store(admin.name)
         if (component or "").startswith(PREFIX) and (await removal.count())["items"]:
             raise Rejected(
-                f"cannot remove {removal.target}, because runs wait for it or hold its places: start a worker, and "
+                f"cannot remove {removal.target}, because runs wait for it or hold its permits: start a worker, and "
                 "let them end or cancel them"
             )
         yield removal

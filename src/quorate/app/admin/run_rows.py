@@ -115,7 +115,7 @@ class RunFilter:
     def for_resume(self) -> RunFilter:
         """Return the filter for a resume, which selects stuck runs unless it has a status. Raises InvalidArgument."""
         if self.stage:
-            raise InvalidArgument(f"a task that is {self.stage} goes on by itself: select stuck or failed runs")
+            raise InvalidArgument(f"a task that is {self.stage} continues by itself: select stuck or failed runs")
         if self.status not in ("", *RESUMABLE):
             raise InvalidArgument(f"invalid status {self.status!r}: only stuck and failed runs can be resumed")
         return replace(self, status=self.status or "stuck")

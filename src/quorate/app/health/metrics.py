@@ -220,7 +220,7 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
         return GaugeMetricFamily(f"quorate_app_{name}", text, labels=("app", *labels))
 
     info = gauge("info", "The version of the program that this worker runs.", "version")
-    health = gauge("health", "1 for the present verdict, by what this worker knows.", "status")
+    health = gauge("health", "1 for the current status, as this worker sees it.", "status")
     reasons = gauge("health_reason", "1 for each reason why the app is not healthy.", "component", "reason")
     store = gauge("store_up", "Whether the last probe of the store has succeeded.")
     unowned = gauge("unowned_slots", "Slots of the whole app without an owner.", "component")
@@ -233,7 +233,7 @@ def _collect_health(sources: list[Source]) -> Iterator[Any]:
         "waiting_steps": gauge("limit_waiting_steps", "Steps and blocks that wait for a permit.", "limit"),
         "admitted_runs": gauge("limit_admitted_runs", "Runs that hold a permit.", "limit"),
         "queued_runs": gauge("limit_queued_runs", "Runs that wait for a permit.", "limit"),
-        "oldest_seconds": gauge("limit_oldest_wait_seconds", "The longest present wait for a permit.", "limit"),
+        "oldest_seconds": gauge("limit_oldest_wait_seconds", "The longest current wait for a permit.", "limit"),
     }
     queues: dict[str, Sequence[QueueLoad]] = {}
     for app, version, _, workers in sources:

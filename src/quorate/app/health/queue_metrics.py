@@ -21,12 +21,12 @@ def collect_queues(queues_by_app: Mapping[str, Sequence[QueueLoad]]) -> Iterator
         return GaugeMetricFamily(f"quorate_app_{name}", text, labels=("app", "queue", *labels))
 
     backlog = gauge("queue_backlog", "The tasks of a queue in each stage.", "stage")
-    oldest = gauge("queue_oldest_wait_seconds", "The longest present wait of an incoming or waiting task.")
+    oldest = gauge("queue_oldest_wait_seconds", "The longest current wait of an incoming or waiting task.")
     behind = gauge("queue_behind_seconds", "The wait beyond which the queue is behind.")
     paused = gauge("queue_paused", "Whether the whole queue is paused.")
     workers = gauge("queue_workers", "The workers that execute the queue.")
     task_backlog = gauge("task_backlog", "The runs of a task in each stage.", "task", "stage")
-    task_oldest = gauge("task_oldest_wait_seconds", "The longest present wait of a run of a task.", "task")
+    task_oldest = gauge("task_oldest_wait_seconds", "The longest current wait of a run of a task.", "task")
     for app, queues in queues_by_app.items():
         has_task_labels = sum(len(queue.tasks) for queue in queues) <= LABELED_TASKS_MAX
         for queue in queues:

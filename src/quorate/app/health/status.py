@@ -326,7 +326,7 @@ def _judge_store(reports: Mapping[str, Report], backlog: Mapping[str, Backlog]) 
 
 def _describe_filling(filling: Filling, backlog: Mapping[str, Backlog]) -> str:
     left = f"{filling.seconds // 60:.0f} min" if filling.seconds < 7200 else f"{filling.seconds // 3600:.0f} h"
-    state = f"at its present growth the cluster's store will be full in {left}"
+    state = f"at its current growth rate the cluster's store will be full in {left}"
     if not filling.seconds:
         state = f"the cluster's store is {filling.used / filling.most:.0%} full"
     unit = "bytes for one client" if filling.limit == "client_bytes" else filling.limit.removeprefix("store_")

@@ -278,7 +278,7 @@ def describe_progress(table: Table, component: str, index: str, version: int, bu
     if not build.misfits:
         return f"{text}; try again later"
     first, others = build.misfits[0], len(build.misfits) + build.more_misfits - 1
-    text += f", and cannot take {first.shown} ({first.error})" + (f" and {others:,} more" if others else "")
+    text += f", and cannot index {first.shown} ({first.error})" + (f" and {others:,} more" if others else "")
     return f"{text}; write or delete each such value, or correct the function"
 
 

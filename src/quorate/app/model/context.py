@@ -80,7 +80,7 @@ def read_only_refusal(context: Context) -> AccessDenied | None:
     older release may have stored the header with a message or a run.
     """
     if (context.is_read or context.is_stream) and READ_ONLY in (current_headers.get() or ()):
-        return AccessDenied("this request may only read, because a link on another site has caused it: use POST")
+        return AccessDenied("this request may only read, because it comes from a link on another site: use POST")
     return None
 
 

@@ -195,7 +195,7 @@ class Activation(Mailbox):
         """Interrupt the running invocations, because the slot is gone. ``on_deactivate`` has a limit of its own."""
         for invocation in list(self._running):
             if invocation.name != "on_deactivate":
-                self._interrupt(invocation, "its worker gave the slot up", refusal)
+                self._interrupt(invocation, "its worker gave up the slot", refusal)
 
     async def drain(self) -> None:
         """End the streams of a key that is not open, and wait until its other code and its commits have ended."""

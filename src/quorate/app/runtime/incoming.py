@@ -92,7 +92,7 @@ class Incoming(Invocation):
         self.start_by = 0.0
         if self.task is not None and (self.is_read or self.is_stream) and not self.is_answered:
             self.task.cancel()
-            self.fail(RequestTimeout(f"the caller of {self.method.shown} does not wait any more"))
+            self.fail(RequestTimeout(f"the caller of {self.method.shown} is no longer waiting"))
 
 
 @final

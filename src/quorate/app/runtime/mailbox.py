@@ -219,7 +219,7 @@ class Mailbox(BaseActivation):
     def _is_wanted(self, invocation: Invocation, now: float) -> bool:
         if not invocation.start_by:
             self._extensions.count("expired", self.state.definition.name)
-            invocation.fail(RequestTimeout(f"{self}: the caller of {invocation.name}() does not wait any more"))
+            invocation.fail(RequestTimeout(f"{self}: the caller of {invocation.name}() is no longer waiting"))
         elif invocation.start_by <= now and not invocation.is_answered:
             invocation.fail(self._overloaded(invocation, now))
         return not invocation.is_answered

@@ -170,7 +170,7 @@ class Watchdog:
         stack = "".join(traceback.StackSummary.extract(shown).format()).rstrip()
         if not places:
             _log.warning(
-                "the event loop has not turned for %.1f s although it runs none of the program's code, so its worker "
+                "the event loop has been blocked for %.1f s although it runs none of the program's code, so its worker "
                 "serves nothing and may lose its slots; check whether the machine is overloaded, or a thread holds the "
                 "GIL, as compiled code does that belongs in a task with process=True\n%s",
                 seconds, stack,

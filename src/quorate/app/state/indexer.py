@@ -45,7 +45,7 @@ class Indexer(BaseIndexer):
     def _refuse(self, errors: dict[str, BaseException], shown: str) -> NoReturn:
         name, error = next(iter(errors.items()))
         raise InvalidArgument(
-            f"the index {name} cannot take the new state of {shown}, so that was not stored: {_describe(error)}"
+            f"the index {name} cannot index the new state of {shown}, so it was not stored: {_describe(error)}"
         ) from error
 
 

@@ -128,7 +128,7 @@ class FailoverGuard:
             claims = [] if went_back else await self._client.range(prefix=CLAIMS)
         except (NotHappened, Indeterminate) as error:
             raise Unreachable(
-                f"the store {self._catalog.shown} has a new server, which needs the cluster's consent: {error}"
+                f"the store {self._catalog.shown} has a new server, which the cluster has to confirm: {error}"
             ) from None
         self._continuity.fence = Fence(revision, {row.key.decode(): row.create_revision for row in claims})
         if went_back:

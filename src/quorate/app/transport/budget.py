@@ -145,7 +145,7 @@ class Budget:
             elif holding.size > ALLOWANCE_BYTES or reader is self._turn:
                 holding.stalled_ticks += 1
                 if holding.stalled_ticks >= (STALL_TICKS if reader is self._turn else ABANDONED_TICKS):
-                    reader.abort("it stalls in the middle of a long message, and other connections need the memory")
+                    reader.abort("it has stalled within a long message, and other connections need the memory")
         self._resume()
 
     def log_refusal(self, peer: str, why: str) -> None:

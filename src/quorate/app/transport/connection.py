@@ -135,7 +135,7 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
 
     def _refuse_request(self, message: Message) -> None:
         if isinstance(message, (Call, Publish)):
-            raise Overloaded(f"{self.peer} does not keep up: {self._unsent_bytes} bytes wait for it; try again later")
+            raise Overloaded(f"{self.peer} is not keeping up: {self._unsent_bytes} bytes wait for it; try again later")
 
     def send_last(self, message: Message) -> None:
         """Send a message after all others, long ones included."""
@@ -236,7 +236,7 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
         deadline = self._loop.time() + seconds
         while self.open and self._transport is not None and self._transport.get_write_buffer_size():
             if self._loop.time() >= deadline:
-                self.abort("it does not read; casts to it may be lost")
+                self.abort("it is not reading from the connection; casts to it may be lost")
             await asyncio.sleep(0.005)
 
     def pause_writing(self) -> None:
@@ -273,7 +273,7 @@ class Connection(BaseConnection, asyncio.BufferedProtocol):
         size = len(body) - 4
         held = sum(map(len, self._parts.values())) + size
         if len(kept) + size > MESSAGE_BYTES_MAX or held > PARTED_BYTES_MAX or len(self._parts) > PARTED_MAX:
-            self.abort("it sends more in parts than is allowed")
+            self.abort("it sends more data in partial messages than is allowed")
             return b""
         kept += memoryview(body)[4:]
         message = bytes(self._parts.pop(number)) if head & LAST else b""

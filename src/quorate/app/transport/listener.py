@@ -169,7 +169,7 @@ class Listener:
             except OSError as error:  # usually the program itself has used up the descriptors
                 self._log_refusal("a new caller", f"cannot accept it: {error}; see `ulimit -n`")
                 if stranger := self._next_to_replace():
-                    self._dismiss(stranger, "it has not greeted, and its place is needed")
+                    self._dismiss(stranger, "it has sent no handshake, and other connections are waiting")
                 self._pause(CROWD_GRACE_SECONDS)
                 return
             if not address:  # macOS also returns a connection that its peer has already reset
@@ -177,7 +177,7 @@ class Listener:
                 continue
             if replaced is not None:
                 self._replaced_at = loop.time()
-                self._dismiss(replaced, "it has not greeted, and its place is needed")
+                self._dismiss(replaced, "it has sent no handshake, and other connections are waiting")
             if places > 0:
                 self._add(Visitor(accepted, address[0], str(address), loop.time()))
             else:
@@ -202,7 +202,7 @@ class Listener:
             if loop.time() > deadline + STALL_SECONDS:
                 self._expire_later(stranger)
             else:
-                self._dismiss(stranger, "it did not greet in time")
+                self._dismiss(stranger, "it sent no handshake in time")
 
         loop = asyncio.get_running_loop()
         deadline = loop.time() + GREETING_SECONDS
