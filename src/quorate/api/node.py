@@ -48,13 +48,13 @@ class Node:
 
     * ``name``: the name of this member. With ``peers``, the default is the stored name, or else that of the host.
     * ``peers``: addresses of the nodes, or a name that resolves to all of them: ``host:port``, ``[IPv6]:port`` or
-      ``unix:/path``. The nodes then found, join, repair and scale their cluster by themselves.
-    * ``size``: with ``peers``, how many nodes found the cluster, and the fewest voters that it keeps (None: 3).
+      ``unix:/path``. The nodes then form, join, repair and scale their cluster by themselves.
+    * ``size``: with ``peers``, how many nodes form the cluster, and the fewest voters that it keeps (None: 3).
     * ``advertise``: with ``peers``, where the others reach this node (None: the address from which it reaches them).
-    * ``cluster``: with ``peers``, the id of the only cluster that this node joins. It then never founds one.
-    * ``replace_after``: with ``peers``, the seconds of silence after which a voter loses its vote (None: 60).
-    * ``zone``: with ``peers``, a name for what fails together, such as a rack. The votes are spread over the zones.
-    * ``voter``: with ``peers``, False keeps this node from getting a vote. It still has all data (None: True).
+    * ``cluster``: with ``peers``, the id of the only cluster that this node joins. It then never forms one.
+    * ``replace_after``: with ``peers``, the seconds of silence after which a voter is demoted (None: 60).
+    * ``zone``: with ``peers``, the node's failure domain, such as a rack. The voters are spread over the zones.
+    * ``voter``: with ``peers``, False makes this node stay a learner. It still has all data (None: True).
     * ``members``: a fixed list instead, which maps the name of each member, this one included, to its address. It
       serves the first start only. Without it and ``peers``, the node is a cluster of its own.
     * ``join``: addresses of a running cluster instead, for a node that is added with ``client.add_member(name,
@@ -215,10 +215,11 @@ class Node:
     def stop(self) -> None:
         """Stop the node and close its data. Waiting calls raise NodeFailed. A second call does nothing.
 
-        With ``peers``, the node first hands its vote on, which takes at most ten seconds.
+        With ``peers``, a voter first lets another node replace it, which takes at most ten seconds.
 
-        A shared node goes on in another process that has started it, and keeps its vote. Only the last process hands
-        the vote on; if a server is just replacing its other workers, it first waits up to 20 seconds for one of those.
+        A shared node continues in another process that has started it, and stays a voter. It is replaced only when its
+        last process stops. If a server is just restarting its other workers, that process first waits up to 20 seconds
+        for one of them.
 
         If the node is not shared, the candidates of its clients step
         down first; called from one of their callbacks, this returns at once, and the node stops afterwards.
@@ -256,8 +257,8 @@ class Node:
     def wait_ready(self, timeout: float = 10.0) -> None:
         """Wait until this node knows a leader and has applied everything that was acknowledged before.
 
-        With ``peers``, it also waits for a vote that is due to the node. Raises NoQuorum after ``timeout`` seconds,
-        and NodeFailed if the node stops.
+        With ``peers``, it also waits until the node has been promoted, if it is to become a voter. Raises NoQuorum
+        after ``timeout`` seconds, and NodeFailed if the node stops.
         """
         run(self._ready(wait_limit(timeout)))
 

@@ -4,7 +4,7 @@ The process that holds the lock on the file SHARE runs the node. The others wait
 that one of them takes over when the holder ends, however it ends. All of them use the node through a Unix socket in the
 directory.
 
-A node with ``peers`` hands its vote on only when its last process stops. So each process that has started it also holds
+A voter with ``peers`` steps aside only when its last process stops. So each process that has started it also holds
 a shared lock on the file SHARERS, and a process is the last if it can lock this file exclusively.
 """
 
@@ -48,7 +48,7 @@ RESPAWN_SECONDS: Final = 3.0
 IMPORT_SECONDS: Final = 20.0
 """How long that replacement may take to start the node. gunicorn kills a worker that is silent for 30 seconds."""
 LEAVE_SECONDS: Final = 6.0
-"""For handing the vote on. With RESPAWN_SECONDS before it and the node's end after it, a stop takes ten seconds."""
+"""For replacing a voter. With RESPAWN_SECONDS before it and the node's end after it, a stop takes ten seconds."""
 STOP_TIME: Final = struct.Struct("<d")
 STOP_SLOTS: Final = 512
 """SHARERS has the times at which processes have stopped, each in the slot of its process id."""

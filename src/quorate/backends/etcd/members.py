@@ -104,7 +104,7 @@ class Members:
             return
         self._check_version(member.version, connection.address)
         if not member.leader or member.isLearner:
-            raise NoQuorum(f"{connection.address} has no leader, or no vote")
+            raise NoQuorum(f"{connection.address} has no leader, or is a learner")
         connection.version = member.version
 
 

@@ -93,7 +93,7 @@ class PeerCluster(Cluster):
         self._publish_addresses()
 
     def settle(self, client: Any, seconds: float) -> None:
-        """Wait until all nodes are ready, and enough of them have all the votes. Raises NoQuorum otherwise."""
+        """Wait until all nodes are ready, enough of them are voters, and no lost node is. Raises NoQuorum otherwise."""
         self.wait_ready(seconds)
         deadline = time.monotonic() + seconds
         voters: set[str] = set()
