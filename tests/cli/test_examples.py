@@ -1,4 +1,4 @@
-"""The examples of the README run against `quorate up`, also when its leader is killed."""
+"""The programs in `examples` run against `quorate up`, also when its leader is killed."""
 
 from __future__ import annotations
 

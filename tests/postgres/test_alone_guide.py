@@ -1,4 +1,4 @@
-"""The README, the tutorial, the guide and the deployment work with nothing but the URL of PostgreSQL."""
+"""The concepts, the tutorial, the guide and the deployment work with nothing but the URL of PostgreSQL."""
 
 import dataclasses
 import json
@@ -90,8 +90,8 @@ def test_app_moves_from_nodes_and_back(page):
     shell(page, "python visits.py", "3")
 
 
-def test_readme_and_commands(page):
-    page.run(next(block for block in blocks_of("README.md") if ".candidate(" in block.text), "README.md")
+def test_concepts_and_commands(page):
+    page.run(next(block for block in blocks_of("docs/guide/concepts.md") if ".candidate(" in block.text), "concepts")
     (page.machine("") / "cart.py").write_text(CART, encoding="utf-8")
     shell(page, "python cart.py", "receipt for 1290 cents")
     shell(page, "python cart.py", "receipt for 2580 cents")  # the cart was stored
