@@ -150,7 +150,7 @@ def test_acquisition_that_times_out_raises_not_happened(lock: quorate.Distribute
         for timeout in (0, 0.02):
             with pytest.raises(NotHappened, match="holding since"):
                 other.acquire("k", timeout)
-        with pytest.raises(Rejected, match="held already by this caller"):
+        with pytest.raises(Rejected, match="already held by this caller"):
             lock.acquire("k")
         lock.release("k")
         assert other.acquire("k", 20)

@@ -70,7 +70,7 @@ def test_releasing_an_unheld_lock_is_rejected(client: Any) -> None:
         lock.write().release()
     reader = lock.read()
     assert reader.acquire()
-    with pytest.raises(Rejected, match="held already by this object"):
+    with pytest.raises(Rejected, match="already held by this object"):
         reader.acquire()
     reader.release()
     with pytest.raises(Rejected):

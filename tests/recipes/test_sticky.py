@@ -99,7 +99,7 @@ def test_threads_that_share_a_handle_exclude_each_other(threads: quorate.Client)
 
 def test_holder_cannot_acquire_the_lock_again(threads: quorate.Client) -> None:
     lock = threads.sticky_lock("shard")
-    with lock, pytest.raises(Rejected, match="held already"):
+    with lock, pytest.raises(Rejected, match="already held"):
         lock.acquire()
     with pytest.raises(Rejected, match="not held by this caller"):
         lock.release()
@@ -221,7 +221,7 @@ def test_loss_cancels_the_body_and_the_lock_can_be_acquired_again(threads: quora
             first = lock.token
         async with lock:
             assert lock.token == first
-            with pytest.raises(Rejected, match="held already"):
+            with pytest.raises(Rejected, match="already held"):
                 await lock.acquire()
         with pytest.raises(LockLost, match="maintenance"):  # noqa: PT012
             async with lock:

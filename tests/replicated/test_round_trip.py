@@ -370,7 +370,9 @@ def test_class_variable_may_be_a_cache_of_commands(change: Callable[[Any], None]
     cls.table["b"] = cls.number = 2
     cls.names.append("b")
     check(cls())
-    assert [name for name in ("table", "number", "names") if f"{name} is taken for a cache" in caplog.text] == ["table"]
+    assert [name for name in ("table", "number", "names") if f"{name} is treated as a cache" in caplog.text] == [
+        "table"
+    ]
 
 
 @pytest.mark.parametrize("change", [count_in_table, count_in_number, lambda shop: shop.names.append("a")])

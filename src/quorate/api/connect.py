@@ -39,7 +39,7 @@ def core_of(
     """
     if is_service_url(url):
         if secret is not None:
-            raise ConfigError("secret= is the secret of a cluster of Quorate, and this URL names another service")
+            raise ConfigError("secret= is the secret of a Quorate cluster, and this URL names another service")
         return _core_of_service(parse_service_url(url), timeout, cluster)
     target = parse_url(url)
     if cluster is not None:
@@ -66,7 +66,7 @@ def core_of(
 
 def _core_of_service(url: ServiceUrl, timeout: float | None, cluster: str | None) -> Core:
     if cluster is not None:
-        raise ConfigError(f"cluster= is the id of a cluster of Quorate, and {url.shown} is another service")
+        raise ConfigError(f"cluster= is the id of a Quorate cluster, and {url.shown} is another service")
     if timeout is None:
         timeout = TIMEOUT if url.timeout is None else url.timeout
     limit = seconds(timeout)

@@ -41,7 +41,7 @@ class HeldLocks(Generic[L]):
         lock = self._locks.get((name, owner))
         if lock is not None and lock.held:
             raise Rejected(
-                f"{lock._holders.label} is held already by this caller (token {lock.token}); release it first"
+                f"{lock._holders.label} is already held by this caller (token {lock.token}); release it first"
             )
 
     def add(self, name: bytes, owner: object, lock: L) -> None:

@@ -280,7 +280,7 @@ class PermitHolders(HeldFlag):
         """Return whether the permit was granted in time."""
         self._begin_in_child()
         if owner is None and not self._turn.take():
-            raise Rejected(f"cannot acquire {self.label}: this object waits for it already; use one for each holder")
+            raise Rejected(f"cannot acquire {self.label}: this object is already waiting; use one for each holder")
         try:
             mine = self._held.get(owner)
             if mine is None and self.options.reentrant:
@@ -338,7 +338,7 @@ class PermitHolders(HeldFlag):
             raise LockLost(f"{self.label} was lost: {mine.loss}; release it before you acquire it again")
         if not self.options.reentrant:
             advice = "release it first" if owner is None else "release it first, or use reentrant=True"
-            raise Rejected(f"{self.label} is held already by this {_noun(owner)} (token {grant.token}); {advice}")
+            raise Rejected(f"{self.label} is already held by this {_noun(owner)} (token {grant.token}); {advice}")
         mine.levels.append(self)
         if owner not in self._held:
             self._held[owner] = mine

@@ -49,7 +49,7 @@ def mistake_in(callback: Callable[..., Any], parameters: tuple[str, ...], can_aw
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             return "it yields values, so its code would not run; use `return` instead"
         if inspect.iscoroutinefunction(function) and not can_await:
-            return "a client for threads cannot await it; use quorate.aio, or pass a plain function"
+            return "a synchronous client cannot await it; use quorate.aio, or pass a plain function"
     try:
         signature = inspect.signature(callback, follow_wrapped=False)  # a decorator may supply arguments
     except (TypeError, ValueError):

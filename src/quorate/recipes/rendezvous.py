@@ -140,7 +140,7 @@ class Rendezvous:
             if is_late:
                 raise NotHappened(
                     f"{self._name}: other parties are still inside after {limit:g} s; this one has left, and may call "
-                    "leave() again to wait on"
+                    "leave() again to keep waiting"
                 )
 
     def abandon(self, party: Party) -> None:

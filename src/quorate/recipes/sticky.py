@@ -143,7 +143,7 @@ class StickyHolders:
         """Acquire the lock in the cluster. The handle has tried to take it again before."""
         retained = self.retained
         if retained is not None and self.depth(owner):
-            raise Rejected(f"{self.label} is held already by this caller (token {retained.token}); release it first")
+            raise Rejected(f"{self.label} is already held by this caller (token {retained.token}); release it first")
         patience = wait_seconds(timeout, self.options.timeout)
         return (yield from within(patience, lambda limit: RetainedGrant(self, notifier, owner).acquire(limit)))
 

@@ -71,7 +71,7 @@ def check_class_attributes(classes: list[type], usage: Usage) -> list[str]:
                     f"the class attribute {cls.__name__}.{name} has changed, and would be lost; make it a field with "
                     "an annotation, or move it out of the class"
                 )
-            warnings.append(f"{cls.__name__}.{name} is taken for a cache, and not stored; keep data in fields")
+            warnings.append(f"{cls.__name__}.{name} is treated as a cache, and not stored; keep data in fields")
     return warnings
 
 
