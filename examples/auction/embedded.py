@@ -42,7 +42,7 @@ async def work() -> None:
 
 @asynccontextmanager
 async def lifespan(api: Starlette) -> AsyncIterator[None]:
-    """Start without waiting for the other replicas. On SIGTERM, hand over the keys, and then the vote."""
+    """Start without waiting for the other replicas. On SIGTERM, hand over the keys, and then stop the node."""
     async with node:
         api.state.work = asyncio.create_task(work())
         yield

@@ -5,7 +5,7 @@
 #   docker compose logs console     # shows the link to open
 #   docker compose exec node-a quorate status
 # Finally, write the cluster's id from that command to the file .env, as AUCTION_CLUSTER=ID, and run `up` again. Then
-# nodes that have lost their volumes cannot found a second cluster. To begin anew, remove that line.
+# nodes that have lost their volumes cannot form a second cluster. To start over, remove that line.
 name: auction
 
 x-quorate: &quorate
@@ -32,7 +32,7 @@ x-node: &node
     QUORATE_HTTP: 0.0.0.0:7480
     QUORATE_DATA_DIR: /data/quorate
     QUORATE_SECRET: /secrets/cluster/key
-  # A node takes up to 10 seconds to hand its vote on.
+  # A node takes up to 10 seconds to leave the cluster.
   stop_grace_period: 15s
   healthcheck: *ready
   depends_on:

@@ -74,7 +74,7 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
-      # A node hands its vote on within 10 seconds. A worker in the same process takes up to 30 before that.
+      # A node leaves the cluster within 10 seconds. A worker in the same process takes up to 30 before that.
       terminationGracePeriodSeconds: 45
       topologySpreadConstraints:
         - maxSkew: 1
@@ -111,9 +111,9 @@ spec:
               value: auction:7400
             - name: QUORATE_SIZE
               value: "3"
-            # With the cluster's id, nodes that have lost their volumes cannot found a second cluster.
+            # With the cluster's id, nodes that have lost their volumes cannot form a second cluster.
             # - {name: QUORATE_CLUSTER, value: "ID"}
-            # The cluster spreads its votes, so that it survives the loss of all nodes with one value.
+            # The cluster spreads its voters, so that it survives the loss of any one zone.
             - name: QUORATE_ZONE
               valueFrom:
                 fieldRef: {fieldPath: "spec.nodeName"}

@@ -20,14 +20,14 @@ nodes:
   # Without nodes, workers and the console use PostgreSQL alone.
   enabled: true
   replicas: 3
-  # How many nodes found the cluster, and the fewest voters that it keeps.
+  # How many nodes it takes to form the cluster, and the fewest voters that it keeps.
   size: 3
   # Set this after the installation, to the id from `quorate status`.
-  # With it, empty nodes never found another cluster. A restore prints a new one.
+  # With it, empty nodes never form another cluster. A restore prints a new one.
   cluster: ""
   # Two nodes on one machine fail together. Turn this off if you have fewer machines than replicas.
   onePerMachine: true
-  # What the votes are spread over: `machine`, or `zone` for the pod's label topology.kubernetes.io/zone, which
+  # What the voters are spread over: `machine`, or `zone` for the pod's label topology.kubernetes.io/zone, which
   # Kubernetes sets since 1.35. `auto` means `zone` if Kubernetes is that new and onePerMachine is on.
   zone: auto
   storage: 10Gi

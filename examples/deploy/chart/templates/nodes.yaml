@@ -1,12 +1,12 @@
 {{- define "quorate.nodePod" -}}
 {{ include "quorate.pod" . }}
-# A node hands its vote on within 10 seconds. A worker in the same process takes up to 30 before that.
+# A node leaves the cluster within 10 seconds. A worker in the same process takes up to 30 before that.
 terminationGracePeriodSeconds: 45
 {{ include "quorate.spread" (list . .Release.Name .Values.nodes.onePerMachine) }}
 {{- end }}
 
 {{/*
-The field of the pod that names what fails together. Kubernetes gives pods the zone of their machine since 1.35.
+The field of the pod that names its failure domain. Kubernetes gives pods the zone of their machine since 1.35.
 If a machine has no zone, the field is empty, and with one node on each machine the pod's address stands for it.
 */}}
 {{- define "quorate.zoneField" -}}
@@ -61,7 +61,7 @@ spec:
               value: {{ $name }}:7400
             - name: QUORATE_SIZE
               value: {{ quote .Values.nodes.size }}
-            # With the cluster's id, nodes that have lost their volumes cannot found a second cluster.
+            # With the cluster's id, nodes that have lost their volumes cannot form a second cluster.
             {{- with .Values.nodes.cluster }}
             - name: QUORATE_CLUSTER
               value: {{ quote . }}
@@ -69,7 +69,7 @@ spec:
             # - {name: QUORATE_CLUSTER, value: "ID"}
             {{- end }}
             {{- if not (contains `"name":"QUORATE_ZONE"` (toJson .Values.nodes.env)) }}
-            # The cluster spreads its votes, so that it survives the loss of all nodes with one value.
+            # The cluster spreads its voters, so that it survives the loss of any one zone.
             - name: QUORATE_ZONE
               valueFrom:
                 fieldRef: {fieldPath: {{ include "quorate.zoneField" . | quote }}}
