@@ -16,7 +16,7 @@ from typing import NamedTuple
 TREE = Path(__file__).resolve().parents[1]
 DEPLOY = TREE / "examples" / "deploy"
 ONLY_FOR_HELM = r"(?m)^(# Source: .*| *app.kubernetes.io/managed-by: .*| *helm.sh/chart: .*)?\n"
-UPGRADE = "Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/containers.md.\n"
+UPGRADE = "Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/upgrading.md.\n"
 
 
 class Manifest(NamedTuple):
