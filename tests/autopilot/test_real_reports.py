@@ -25,7 +25,7 @@ def test_status_shows_the_id_and_a_paused_policy(fleet):
     with quorate.Node("b", join=fleet.address("a"), listen="127.0.0.1:0", data_dir=fleet.folder / "b") as node:
         with fleet.nodes["a"].client() as client:
             client.add_member("b", node.address, timeout=PATIENCE)
-        until(lambda: "members change only by command" in status(fleet, "a"), PATIENCE)
+        until(lambda: "automatic membership changes are paused" in status(fleet, "a"), PATIENCE)
 
 
 def test_node_that_waits_is_shown_by_name_with_its_reason(fleet):

@@ -126,7 +126,7 @@ def test_voter_that_gets_voter_false_votes_until_a_spare_comes(fleet):
     fleet.run("abc")
     fleet.kill("c")
     fleet.run("c", voter=False)
-    until(lambda: "c has the setting voter=false, but votes until" in status(fleet, "a").output, PATIENCE)
+    until(lambda: "c has the setting voter=false, but remains a voter" in status(fleet, "a").output, PATIENCE)
     fleet.run("d")
     fleet.settle("abd", "c")
 

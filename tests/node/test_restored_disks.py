@@ -43,12 +43,12 @@ def test_member_that_knew_more_stops_and_its_advice_works(tmp_path, elects):
     with Served(tmp_path) as cluster:
         knowing, *majority = diverge(cluster, elects=elects)
         cluster.start(knowing)
-        error = cluster.logged(knowing, "a majority of the cluster has another history")
+        error = cluster.logged(knowing, "a majority of the cluster has a different history")
         assert cluster.nodes[knowing].process.wait(PATIENCE) == 1
         for name in majority:
-            assert " ERROR " in cluster.logged(name, f"the member {knowing} has another history")
+            assert " ERROR " in cluster.logged(name, f"the member {knowing} has a different history")
         status = cluster.command("status", "--timeout=2")
-        assert (status.exit_code, status.output.count(f"the member {knowing} has another history")) == (1, 2)
+        assert (status.exit_code, status.output.count(f"the member {knowing} has a different history")) == (1, 2)
 
         shutil.move(tmp_path / knowing, tmp_path / "kept")
         assert cluster.command("recover", "kept", "--force-new-cluster", "--yes").exit_code == 0
@@ -70,13 +70,13 @@ def test_difference_outlives_snapshots_and_restarts_and_needs_a_majority(tmp_pat
         assert all((tmp_path / name / "HISTORY").exists() for name in "abc")
         cluster.start(restored)
         with quorate.Node(knowing, members=cluster.addresses, data_dir=tmp_path / knowing) as node:
-            cluster.logged(restored, f"the member {knowing} has another history")
-            until(lambda: f"the member {restored} has another history" in caplog.text)
+            cluster.logged(restored, f"the member {knowing} has a different history")
+            until(lambda: f"the member {restored} has a different history" in caplog.text)
             metrics = cluster.command("status", "--prometheus", "--timeout=2").output
             assert f'quorate_history_differs{{node="{knowing}"}} 1.0' in metrics
             assert node.running
             cluster.start(absent)
-            until(lambda: "a majority of the cluster has another history" in caplog.text)
+            until(lambda: "a majority of the cluster has a different history" in caplog.text)
             with pytest.raises(StorageError, match="Keep this directory"):
                 node.status()
         cluster.put("again")

@@ -260,7 +260,7 @@ def test_served_node_waits_beside_a_single_node_and_then_joins_it(tmp_path, pyth
         cluster.start("a", python, ["--listen", cluster.addresses["a"]])
         cluster.put("old")
         cluster.start("b")
-        _, options, _, command, _ = cluster.logged("b", "founds no cluster").split("`")
+        _, options, _, command, _ = cluster.logged("b", "instead of forming a cluster").split("`")
         cluster.stop("b")
         cluster.start("b", joining=options.split())
         assert cluster.command(*command.split()[1:], f"--timeout={PATIENCE}").exit_code == 0

@@ -67,7 +67,7 @@ def test_voter_that_the_majority_needs_gets_only_an_address_at_which_it_answers(
 
 def test_moves_can_be_announced_and_taken_back_while_all_voters_run(cluster, caplog):
     cluster.client.change_address("b", wrong := cluster.free_address(), timeout=PATIENCE)
-    assert f"does not answer at {wrong}; move it, or give it back {cluster.addresses['b']}" in caplog.text
+    assert f"does not answer at {wrong}; move it, or go back to {cluster.addresses['b']}" in caplog.text
     cluster.client.change_address("c", cluster.free_address(), timeout=PATIENCE)
     assert "c is running, but it does not answer" in caplog.text
     for name in "bc":

@@ -38,7 +38,7 @@ COMMANDS: Final[dict[str, tuple[str, str, str]]] = {
     "members": ("quorate.cli.commands.members", "members", "List and change the members of the cluster."),
     "put": ("quorate.cli.commands.keys", "put", "Set a key."),
     "range": ("quorate.cli.commands.keys", "range_", "List keys."),
-    "recover": ("quorate.cli.commands.recover", "recover", "Create a new cluster from one surviving data directory."),
+    "recover": ("quorate.cli.commands.recover", "recover", "Create a new cluster from one surviving node."),
     "ring": ("quorate.cli.commands.ring", "ring", "Show which node owns which key, and what moves."),
     "secret": ("quorate.cli.commands.secret", "secret", "Create a cluster secret, and grants for its clients."),
     "serve": ("quorate.cli.commands.serve", "serve", "Run one node of a cluster."),

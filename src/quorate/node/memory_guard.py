@@ -108,7 +108,7 @@ def _adjust(node: NativeNode, *, is_current: bool = False) -> bool:
         if (planned == record or _write_record(node, planned, revision)) and target != limit:
             node.execute(commands.set_limits({Limit.STORE_BYTES: target}))
             fields = {"node": node.name, "store_bytes": target, "wanted": planned.wanted}
-            _log.info("fitted the store's limit to the memory of the smallest member", extra={"fields": fields})
+            _log.info("adjusted the store's limit to the memory of the smallest member", extra={"fields": fields})
     return node.id in capacities
 
 

@@ -79,7 +79,7 @@ class NativeNode:
       for the first start. Afterwards the log says who is a member and where. The addresses given here are tried too,
       so that the members find each other if all of them moved.
     * ``join``: addresses of running members, for a node that is not a member yet. ``members`` may then be empty, and
-      ``id`` None for the one that :meth:`add_member` derives from the name. The node starts without a vote, and waits
+      ``id`` None for the one that :meth:`add_member` derives from the name. The node starts as a learner, and waits
       until it is added.
     * ``data_dir``: where data is stored. ``durability="memory"`` stores nothing, for tests and caches.
     * ``listen``: where to listen, if not at the address in ``members``; or a listening socket, which the node takes
@@ -91,7 +91,7 @@ class NativeNode:
     * ``secret``: the file with the secret of the cluster (None: that of QUORATE_SECRET). Every connection must prove
       it, and is encrypted. ``insecure`` allows connections without it, and, if there is no secret, an address that
       other hosts can reach.
-    * ``split_brain_guard``: asks the other members before this node founds a cluster, and reports a second one.
+    * ``split_brain_guard``: asks the other members before this node forms a cluster, and reports a second one.
     * ``memory``: the budget of a node that has a memory limit to itself. It joins no cluster that is too large.
     * ``faults``: makes the disk fail, for tests.
 
@@ -106,7 +106,7 @@ class NativeNode:
     """
 
     leaves_at_stop: ClassVar[bool] = False
-    """Whether :meth:`stop` hands the node's vote on."""
+    """Whether :meth:`stop` first makes the node leave its cluster."""
     _expected_refusals: tuple[str, ...] = ()
 
     def __init__(
@@ -414,7 +414,7 @@ class NativeNode:
         """End the thread and close the data. Waiting requests raise NodeFailed. May be called again.
 
         A leader first transfers leadership, if another member takes it within ``hand_over`` seconds. So the others
-        need no election. ``leave_seconds`` limits how long a node with ``peers`` tries to hand its vote on before
+        need no election. ``leave_seconds`` limits how long a node with ``peers`` tries to leave its cluster before
         that. With 0 it stays a member, as it should if it only moves to another process.
         """
         self._stops += 1

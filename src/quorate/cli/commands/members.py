@@ -28,8 +28,8 @@ class MembersGroup(click.Group):
 def members() -> None:
     """List and change the members of the cluster. Without a command, list them.
 
-    Nodes with --peers need no such commands: start or stop them. Their leader overrules a vote or an address that
-    you set.
+    Nodes with --peers need no such commands: start or stop them. Their leader may undo a promotion or a change of
+    address that you make.
     """
 
 
@@ -119,13 +119,13 @@ def remove(name: str, url: str | None, timeout: float, as_json: bool) -> None:
 @members.command()
 @click.argument("name")
 @click.argument("address")
-@click.option("--force", is_flag=True, help="Do not check the address. A wrong one can cost the majority.")
+@click.option("--force", is_flag=True, help="Do not check the address. A wrong one can leave no majority.")
 @client_options
 def address(name: str, address: str, force: bool, url: str | None, timeout: float, as_json: bool) -> None:
     """Announce that the member NAME has moved to ADDRESS.
 
-    Start it there before or after this command. But if the other voters are no majority without it, it must already
-    answer there.
+    Start it there before or after this command. But if the other voters are not a majority without it, it must
+    already answer there.
     """
     with connect(url) as client:
         client.change_address(name, address, force=force, timeout=timeout)

@@ -137,8 +137,9 @@ def restore(
     \b
       quorate snapshot restore backup /var/lib/quorate --name a --members a,b,c --time SECONDS
 
-    Run this for each member with the same FILE, --members and --time. Stop the old cluster first. Revisions and lock
-    tokens continue above those of the old cluster, and of every earlier restore.
+    Stop the old cluster first. If the nodes have --peers, restore only one of them, without --members and --time, and
+    start the others empty. With a fixed list, run this for each member with the same FILE, --members and --time.
+    Revisions and lock tokens continue above those of the old cluster, and of every earlier restore.
     """
     from quorate.cli.data.offline import warn_of_fixed_gap
     from quorate.node.cluster.restore import first_configuration, fold

@@ -60,9 +60,9 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
     """Show the role, term, progress and disk latency of every member.
 
     Exit codes: 0 all members are healthy and one leads; 1 there is no leader, there are two clusters, or a node waits,
-    does not answer, has lost its data, has another history, has a full disk, is cut off from the leader, runs from a
-    copy of another's directory, or votes but is not healthy. With --verify: also 1 if a member could not be compared,
-    and 3 if members differ.
+    does not answer, has lost its data, has a different history, has a full disk, is cut off from the leader, runs from
+    a copy of another node's directory, or is an unhealthy voter. With --verify: also 1 if a member could not be
+    compared, and 3 if members differ.
     """
     if verify and prometheus:
         raise click.UsageError("--verify has no metrics; omit --prometheus")
@@ -188,7 +188,7 @@ def _show(members: list[dict[str, Any]]) -> None:
     for name in cut_off(members):
         out.print(f"{visible(name)}: cut off from the leader; check the network and the addresses of the members")
     for name, trouble in troubles(members).items():
-        click.echo(visible(f"{name}: {trouble}, so its vote does not count as healthy"))
+        click.echo(visible(f"{name}: {trouble}, so it does not count as a healthy voter"))
     if survival := assess(members):
         click.echo("\n".join(map(visible, survival.describe())))
 

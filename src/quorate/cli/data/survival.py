@@ -99,7 +99,7 @@ def describe_settings(members: list[dict[str, Any]]) -> Iterator[str]:
         yield f"the settings `zone` and `voter` are ignored while {' or '.join(old)} leads; upgrade from Quorate 0.9.0"
     for member, card in cards:
         if member["voter"] and not card.get("may_vote", True):
-            yield f"{member['name']} has the setting voter=false, but votes until another node can take its vote"
+            yield f"{member['name']} has the setting voter=false, but remains a voter until another can replace it"
 
 
 def _zone_of(member: dict[str, Any]) -> str:

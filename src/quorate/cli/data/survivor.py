@@ -43,8 +43,8 @@ def recover_survivor(url: str, *, yes: bool, timeout: float, as_json: bool) -> N
     if not yes:
         click.echo(visible(f"{old.name} at {address} waits for {old.waits_for.partition(';')[0]}."))
         click.confirm(
-            "If the silent voters are only cut off, they go on as a second cluster. Acknowledged writes that only they "
-            "had will be lost. Are they gone for good?",
+            "If the silent voters are only cut off, they keep working as a second cluster. Acknowledged writes that "
+            "only they had will be lost. Are they gone for good?",
             abort=True,
         )
     new = _order(address, old, secret, timeout)

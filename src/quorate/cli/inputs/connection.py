@@ -17,7 +17,8 @@ url_option = click.option(
 )  # fmt: skip
 wait_option = click.option(
     "--wait", type=Seconds(0.0), metavar="SECONDS|inf",
-    help="At the start, wait this long for the cluster and the store, then fail. Meanwhile, be live but not ready.",
+    help="At the start, wait this long for the cluster and the store, then fail. "
+    "Meanwhile, /live succeeds and /ready fails.",
 )  # fmt: skip
 client_options = combine(
     url_option,

@@ -52,9 +52,9 @@ def check_copy(stored: Membership, id: int, address: str | None, listening: str,
     if len(stored.members) == 1 and address not in (None, own.address):
         return True
     raise ConfigError(
-        f"the data directory is a copy of that of the member {own.name}, which runs at {own.address}: stop that node "
-        "to move it, or make the copy a cluster of its own with `quorate recover DIRECTORY --force-new-cluster`. "
-        "A further member needs an empty directory"
+        f"the data directory is a copy of that of the member {own.name}, which runs at {own.address}. To move that "
+        "member here, stop it first. To make the copy a cluster of its own, run "
+        "`quorate recover DIRECTORY --force-new-cluster`. To add a member, use an empty directory"
     )
 
 

@@ -58,8 +58,8 @@ ASK_SECONDS: Final = 5.0
 """Timeout of one request. A longer wait repeats it, so that a leader that has failed does not delay it."""
 
 NO_MAJORITY: Final = (
-    "The cluster has no leader, so start all members that have their data. If they are no majority, stop the one with "
-    "the most entries, and run `quorate recover DIRECTORY --force-new-cluster` there"
+    "The cluster has no leader, so start all members that have their data. If they are not a majority, stop the one "
+    "with the most entries, and run `quorate recover DIRECTORY --force-new-cluster` there"
 )
 """Advice for a cluster in which members have lost their data, and whose members cannot be changed."""
 
@@ -260,7 +260,7 @@ class Membership:
             known = bool(flags & KNOWN)
             trouble = None
             if flags & REFUSED:
-                trouble = "came back with other data than the cluster knows, as after the loss of its disk. " + (
+                trouble = "came back without the data that it had, as after the loss of its disk. " + (
                     f"If its data directory was empty, run: quorate members remove {name}; quorate members add {name} "
                     f"{address} --promote"
                     if leader
@@ -466,7 +466,7 @@ class Manager:
         problem = f"other hosts cannot use {address}" if is_there else f"it does not answer at {address}"
         # While all voters run, programs announce moves in advance, also those of all members.
         if not missing or 2 * (len(others) - len(missing)) > len(voters):
-            _log.warning(f"{member.name} is running, but {problem}; move it, or give it back {member.address}")
+            _log.warning(f"{member.name} is running, but {problem}; move it, or go back to {member.address}")
             return
         repair = f"bring back {', '.join(missing)} first"
         raise Rejected(

@@ -264,7 +264,7 @@ class _Watch:
         self._bulletin.refuse_clients(reason if reason and refuses_clients else "")
         self._bulletin.post(WAITING, reason)
         if reason is not None:
-            self._log(logging.ERROR, f"this node waits, and founds no cluster: {reason}")
+            self._log(logging.ERROR, f"this node waits instead of forming a cluster: {reason}")
 
     # A second cluster
 

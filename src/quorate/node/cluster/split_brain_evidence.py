@@ -92,7 +92,7 @@ def describe_clusters(first: Sequence[Sighting], second: Sequence[Sighting]) -> 
     age = "It is not known which is older"
     for older, younger in ((first, second), (second, first)):
         if any(node.is_older_than(other) for node in older for other in younger):
-            age = f"The cluster of {older[0].name} is older; the other was founded by nodes that had lost their data"
+            age = f"The cluster of {older[0].name} is older; the other was formed by nodes that had lost their data"
     return (
         f"there are two clusters, so a lock can have two holders: one has {', '.join(map(str, first))}, and the other "
         f"has {', '.join(map(str, second))}. {age}. Each may have writes that the other lacks, so keep all data "

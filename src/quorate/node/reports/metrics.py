@@ -47,7 +47,7 @@ NODE_METRICS: Final[tuple[tuple[str, str, str, str], ...]] = (
     ("memory.resident", "memory_resident_bytes", "gauge", "Resident memory of the process."),
     ("memory.log_bytes", "memory_log_bytes", "gauge", "Payload bytes of the log that are in memory."),
     ("memory.log_entries", "memory_log_entries", "gauge", "Entries of the log that are in memory."),
-    ("history.differs", "history_differs", "gauge", "Members that are known to have another history than this node."),
+    ("history.differs", "history_differs", "gauge", "Members whose history is known to differ from this node's."),
     (
         "history.rollbacks",
         "history_rollbacks",
@@ -57,8 +57,8 @@ NODE_METRICS: Final[tuple[tuple[str, str, str, str], ...]] = (
     ("history.missing", "history_missing_entries", "gauge", "Acknowledged entries that this node still lacks."),
     ("other_cluster.nodes", "other_cluster_nodes", "gauge", "Nodes of a second cluster that this node has found."),
     ("duplicates.count", "duplicate_nodes", "gauge", "Running nodes that share their id with another one."),
-    ("pilot_errors.count", "pilot_errors", "counter", "Unexpected errors in the thread that looks after the members."),
-    ("kept_folders.bytes", "kept_folders_bytes", "gauge", "Size of the files that the node keeps of former clusters."),
+    ("pilot_errors.count", "pilot_errors", "counter", "Unexpected errors in the thread that manages the members."),
+    ("kept_folders.bytes", "kept_folders_bytes", "gauge", "Size of the files that are kept from former clusters."),
     ("turns", "loop_turns", "counter", "Iterations of the node's native loop."),
 )
 FOLLOWER_METRICS: Final = (
@@ -69,7 +69,7 @@ FOLLOWER_METRICS: Final = (
 HISTOGRAMS: Final = (
     ("commit", "commit_seconds", "Time from appending entries until a majority has them on disk. Leader only."),
     ("sync", "log_sync_seconds", "Durations of fdatasync on the log."),
-    ("loop", "loop_lateness_seconds", "How late the node's loop ran a timer, because it was busy or had no processor."),
+    ("loop", "loop_lateness_seconds", "How late the node's loop ran a timer, because it was busy or waited for a CPU."),
 )
 OPEN_CONNECTIONS: Final = ("members", "strangers", "clients")
 """Open connections. The other numbers under ``connections`` count events."""

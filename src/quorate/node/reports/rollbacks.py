@@ -63,9 +63,9 @@ def _describe_difference(history: Mapping[str, int], name_of: NameOf) -> str:
     """Describe ``differs`` in the group ``history`` of a node's status."""
     name = name_of(history["differing_id"]) or history["differing_id"]
     return (
-        f"the member {name} has another history than this node, so acknowledged writes may be lost. A member's disk "
-        f"was probably {CAUSE}. A member stops if a majority has another history, and its log then says how to add it "
-        "again. If there is no leader, start all members, or keep one history with `quorate recover`"
+        f"the member {name} has a different history from this node, so acknowledged writes may be lost. A member's "
+        f"disk was probably {CAUSE}. A member that disagrees with a majority stops, and its log then says how to add "
+        "it again. If there is no leader, start all members, or keep one history with `quorate recover`"
     )
 
 
@@ -99,9 +99,9 @@ def outvoted_error(membership: Membership, id: int, directory: str | None, first
     if directory is not None:
         advice = f"Keep this directory: `quorate recover` makes the lost writes readable in a copy of it. {advice}"
     return StorageError(
-        f"this node has stopped, because a majority of the cluster has another history. The cluster lacks this node's "
-        f"revisions {first} to {last}, which may have been acknowledged, and may have issued their tokens again. "
-        f"A member's disk was probably {CAUSE}",
+        f"this node has stopped, because a majority of the cluster has a different history. The cluster lacks this "
+        f"node's revisions {first} to {last}, which may have been acknowledged, and may have issued their tokens "
+        f"again. A member's disk was probably {CAUSE}",
         file=directory,
         advice=advice,
     )

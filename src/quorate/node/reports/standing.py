@@ -9,7 +9,7 @@ from quorate.node.cluster.split_brain import WAITING
 
 __all__ = ["PAUSED", "describe_role", "describe_waits", "is_policy_paused", "needed_members"]
 
-PAUSED: Final = "members change only by command, until all of them run with the setting `peers`"
+PAUSED: Final = "automatic membership changes are paused until all members have the setting `peers`"
 
 
 def needed_members(members: list[dict[str, Any]]) -> list[dict[str, Any]]:

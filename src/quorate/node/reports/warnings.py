@@ -65,8 +65,8 @@ WARNINGS: Final = {
 
 
 REFUSED: Final = (
-    "the cluster knows this node with other data than it has now, as after the loss of its disk; `quorate status` "
-    "on another member says what to do"
+    "the cluster refuses this node, because it no longer has the data that it had as a member, as after the loss of "
+    "its disk; `quorate status` on another member says what to do"
 )
 
 

@@ -83,7 +83,7 @@ __all__ = ["run"]
 @click.option(
     "--frozen-seconds", type=Seconds(), default=60, show_default=True, metavar="SECONDS",
     help="How long others wait for the tasks and steps of a frozen or cut-off worker that shows signs of life. "
-    "With 0, a lost session ends them, also in an outage.",
+    "With 0, they are interrupted whenever the worker loses its session, even if the whole cluster is down.",
 )  # fmt: skip
 @click.option("--http", metavar="ADDRESS", help="Serve /live, /ready and /metrics of all workers at this address.")
 @click.option(

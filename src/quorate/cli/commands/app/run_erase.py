@@ -42,8 +42,8 @@ __all__ = ["erase"]
 def erase(workflow: str | None, yes: bool, store: str, as_json: bool, **target: Any) -> None:
     """Erase the ended runs that match a filter, before their retention has passed.
 
-    The command counts the matches, and asks. It also works in a full store. You can interrupt it, and repeat it for
-    the rest. To erase one run, use `quorate app erase APP WORKFLOW ID`.
+    The command counts the matches, and asks for confirmation. It also works in a full store. You can interrupt it, and
+    repeat it for the rest. To erase one run, use `quorate app erase APP WORKFLOW ID`.
 
     Exit codes: 1 if a run was not erased, 130 after an interrupt, and otherwise 0.
     """

@@ -58,10 +58,10 @@ def cancel(
 ) -> None:
     """Cancel a run, or all open runs that match a filter.
 
-    With a filter, the command first waits until the tasks that were enqueued earlier have runs. It then counts the
-    matches, and asks. You can interrupt it, and repeat it for the rest.
+    With a filter, the command first waits until the tasks that were enqueued earlier have become runs. It then counts
+    the matches, and asks for confirmation. You can interrupt it, and repeat it for the rest.
 
-    The command does not wait for compensations. A stuck run keeps the cancel until it is resumed.
+    The command does not wait for compensations. A stuck run is canceled only once it is resumed.
 
     Exit codes with a filter: 1 if a run was not canceled, 130 after an interrupt, and otherwise 0.
     """

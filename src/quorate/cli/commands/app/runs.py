@@ -54,7 +54,7 @@ id_argument = click.argument("id")
 
 @click.group(commands=[cancel, check, erase, resume])
 def runs() -> None:
-    """Find, show and steer the runs of workflows and tasks.
+    """Find, show and control the runs of workflows and tasks.
 
     WORKFLOW is the name of a workflow or a task, or the dotted path of a task of Django. Only the commands that change
     a run need a running worker.

@@ -77,26 +77,26 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
 )  # fmt: skip
 @setting(
     "--peers", is_list=True, metavar="ADDRESS,…",
-    help="Addresses of the nodes, or a name that resolves to all of them. They then run their cluster by themselves.",
+    help="Addresses of the nodes, or a name that resolves to all of them. They then form and manage the cluster.",
 )  # fmt: skip
 @setting("--name", help="Name of this node.  [default with --peers: the stored name, or the host's]")
 @setting(
     "--size", type=int,
-    help="With --peers: how many nodes found the cluster, and the fewest voters that it keeps.  [default: 3]",
+    help="With --peers: how many nodes it takes to form the cluster, and the fewest voters it keeps.  [default: 3]",
 )  # fmt: skip
 @setting(
     "--advertise", metavar="ADDRESS",
     help="With --peers: where others reach this node.  [default: the address from which it reaches its peers]",
 )  # fmt: skip
-@setting("--cluster", metavar="ID", help="With --peers: join only this cluster, and never found one.")
+@setting("--cluster", metavar="ID", help="With --peers: join only this cluster, and never form a new one.")
 @setting(
     "--replace-after", type=Seconds(0.0, min_open=True),
-    help="With --peers: seconds of silence after which a voter loses its vote.  [default: 60]",
+    help="With --peers: seconds of silence after which a voter is demoted to a learner.  [default: 60]",
 )  # fmt: skip
-@setting("--zone", metavar="NAME", help="With --peers: what fails together with this node, such as its rack.")
+@setting("--zone", metavar="NAME", help="With --peers: this node's failure domain, such as its rack.")
 @setting(
     "--voter/--no-voter", default=None,
-    help="With --peers: whether this node may get a vote. It has all data either way.  [default: --voter]",
+    help="With --peers: whether this node may become a voter. It has all data either way.  [default: --voter]",
 )  # fmt: skip
 @setting(
     "--members", is_list=True, type=MembersParam(), metavar="A=HOST:PORT,…",
@@ -294,7 +294,8 @@ def _members_with_self(
     if is_new or listen is None:
         raise ConfigError(
             f"node {name!r} is not one of the members {', '.join(sorted(members))}; set --name to one of them. To add "
-            "it to a cluster that has already run, use --join in place of --members, because a longer list adds nobody"
+            "it to a cluster that has already run, use --join in place of --members, because the cluster reads that "
+            "list only at its first start"
         )
     return {**members, name: listen}
 
