@@ -1,1 +1,1 @@
-"""Benchmarks of a running cluster: keys, locks, sessions, services, failover and growth."""
+"""Benchmarks of a running cluster: keys, replicated objects and growth."""

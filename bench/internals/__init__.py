@@ -1,1 +1,1 @@
-"""Benchmarks of single parts of a node: the log, the store and the Raft core."""
+"""Benchmarks of single parts of a node: the log and the store."""

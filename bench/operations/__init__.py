@@ -1,1 +1,1 @@
-"""Benchmarks for operators: idle cost, encryption, fairness between clients and backups."""
+"""Benchmarks for operators: memory, changes of members, and encryption."""

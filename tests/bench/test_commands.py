@@ -28,7 +28,7 @@ def test_list_has_every_name_and_needs_no_library(arguments):
 
 
 def test_options_of_python_reach_the_benchmark():
-    assert "No module named 'quorate'" in python("-E", "-S", "-m", "bench", "live-ring", "--help").stderr
+    assert "No module named 'quorate'" in python("-E", "-S", "-m", "bench", "balance", "--help").stderr
 
 
 def test_unknown_name_is_refused_with_close_matches():
@@ -38,8 +38,8 @@ def test_unknown_name_is_refused_with_close_matches():
 
 
 def test_exit_code_is_that_of_the_benchmark():
-    assert python("-m", "bench", "live-ring", "--nonsense").returncode == 2
-    assert python("-m", "bench", "unit", "no-such-program").returncode == 1
+    assert python("-m", "bench", "balance", "--nonsense").returncode == 2
+    assert python("-m", "bench", "peers", "--rows", "nonsense").returncode == 1
 
 
 def test_every_main_function_has_a_name():
@@ -49,9 +49,14 @@ def test_every_main_function_has_a_name():
     assert {f"{module}:main" for module in modules} <= set(FUNCTIONS.values())
 
 
+def test_readme_says_when_to_run_each_benchmark():
+    section = (BENCH / "README.md").read_text("utf-8").partition("## Which one to run")[2].partition("\n## ")[0]
+    assert sorted(re.findall(r"^\| `([\w-]+)` \| \S", section, re.M)) == sorted(FUNCTIONS)
+
+
 @pytest.mark.parametrize("name", FUNCTIONS)
 def test_help_shows_the_command(name):
-    if library := {"app-stores": "asyncpg", "console": "httpx", "hosting": "asyncpg"}.get(name):
+    if library := {"app-stores": "asyncpg", "hosting": "asyncpg"}.get(name):
         pytest.importorskip(library)
     result = python("-m", "bench", name, "--help")
     assert result.returncode == 0, result.stderr

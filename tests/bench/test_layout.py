@@ -49,11 +49,3 @@ def test_no_benchmark_shadows_a_library():
         file.relative_to(folder).parts[0].removesuffix(".py") for folder in folders for file in folder.rglob("*.py")
     }
     assert {name for name in names & libraries if not name.startswith("__")} == set()
-
-
-def test_invariant_benchmark_finds_the_check_that_it_removes():
-    script = ast.parse((BENCH / "internals" / "raft_invariants.py").read_text(encoding="utf-8"))
-    (check,) = (
-        node.value.value for node in script.body if isinstance(node, ast.Assign) and node.targets[0].id == "CHECK"
-    )
-    assert (TREE / "src" / "quorate" / "raft" / "step.pxi").read_text(encoding="utf-8").count(check) == 1

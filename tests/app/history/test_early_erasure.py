@@ -186,7 +186,7 @@ async def test_starts_wait_for_an_erasure_that_is_late(monkeypatch):
 @pytest.mark.parametrize("limit", ["keys", "store_bytes", "client_bytes"])
 @in_event_loop
 async def test_store_takes_twenty_times_as_many_tasks_as_it_can_hold(limit, tmp_path):
-    """Each wave waits for the erasure, so that no speed matters. ``python -m bench history`` does not wait."""
+    """Each wave waits for the erasure, so that no speed matters."""
     secret, grant, mill = tmp_path / "cluster", tmp_path / "workers", Mill(min_retention=0)
     quorate_secret("new", secret)
     quorate_secret("grant", "workers", "--secret", secret, "--write", ".quorate/app/clinic/", "-o", grant)
