@@ -30,12 +30,19 @@ def machine(folder: str | Path | None = None, *, load: str | None = None) -> str
     )
 
 
-def current_commit() -> str:
-    """Return the commit of this working tree, followed by `+` if the tree has changes."""
-    command = ["git", "describe", "--always", "--dirty=+", "--exclude=*"]
+def current_commit(tree: Path = BENCH.parent) -> str:
+    """Return the commit of a working tree, followed by `+` if its code has changes.
+
+    The manual, its plots and the results are not code. `figures` writes to them while it measures.
+    """
+
+    def git(*arguments: str) -> str:
+        return subprocess.run(["git", *arguments], cwd=tree, capture_output=True, text=True, check=True).stdout.strip()
+
     try:
-        return subprocess.run(command, cwd=BENCH, capture_output=True, text=True).stdout.strip() or "unknown"
-    except OSError:
+        changes = git("status", "--porcelain", "--untracked-files=no", "--", ".", ":!docs", ":!*.md")
+        return git("rev-parse", "--short", "HEAD") + ("+" if changes else "")
+    except (OSError, subprocess.CalledProcessError):
         return "unknown"
 
 

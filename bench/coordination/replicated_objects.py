@@ -140,12 +140,14 @@ class Pair(NamedTuple):
 
     title: str
     ours: float
-    other: float
-    yardstick: str
+    other: float = 0.0
+    yardstick: str = ""
+    form: str = ",.0f"
 
 
 def row(rounds: Sequence[Pair]) -> list[str]:
-    ours, others = spread(pair.ours for pair in rounds), spread(pair.other for pair in rounds if pair.other)
+    ours = spread((pair.ours for pair in rounds), rounds[0].form)
+    others = spread(pair.other for pair in rounds if pair.other)
     return [rounds[0].title, ours, f"{rounds[0].yardstick}: {others}" if rounds[0].other else ""]
 
 
@@ -159,7 +161,7 @@ async def call_and_read(face: str, client: Any, replica: Any, seconds: float) ->
         for manager in ("replica.read()", "lock")
     )
     return [
-        Pair(f"one command, {face}, µs", call, put, "a put"),
+        Pair(f"time of one command over that of a put, {face}", call / put, form=".1f"),
         Pair(f"`replica.read()`, {face}, ns", read, lock, "`threading.Lock`"),
     ]
 

@@ -12,7 +12,6 @@ COPY = re.compile(r"^(<!-- table (\d+) of bench/results/(\S+)\.md(?: without (.*
 CORE_TABLE = re.compile(r"(?<=figures` writes this table -->\n)(?:\|.*\n)*")
 SPEED_TABLE = re.compile(r"(?<=figures` writes these figures -->\n)(?:\|.*\n)*")
 DISK_SYNC = re.compile(r"(?<=disk sync )[\d,]+ µs")
-STANDBY_LOCKS = re.compile(r"(?<=<!-- standby -->).*?(?=\slocks)")
 SOCKETS = "Quorate, over sockets"
 EQUAL_TIMEOUTS = ("Quorate, 150 ms (default)", "etcd, 150 ms")
 
@@ -74,18 +73,18 @@ def speed_table() -> str:
 
 
 def with_current_figures(readme: str) -> str:
-    """Replace both tables of the README, and the rate of locks among its limits."""
+    """Replace both tables of the README."""
     readme = SPEED_TABLE.sub(speed_table(), readme)
-    locks = figure("standby", "a lock with a name of its own, taken and released", "16 processes")
-    readme = STANDBY_LOCKS.sub(locks, readme)
     return CORE_TABLE.sub("".join(tables("core")), readme)
 
 
 PAGES = {
-    "docs/benchmarks.md": with_current_tables,
-    "docs/guide/history.md": with_current_tables,
-    "docs/reference/app.md": with_current_tables,
     "README.md": with_current_figures,
+    **{
+        page.relative_to(BENCH.parent).as_posix(): with_current_tables
+        for page in sorted((BENCH.parent / "docs").rglob("*.md"))
+        if COPY.search(page.read_text("utf-8"))
+    },
 }
 
 

@@ -1,7 +1,8 @@
 """Measure the pages in bench/results, and copy their tables into the manual and the README.
 
 Each command waits for a quiet machine, and runs in a private network. No option shortens it. A page is written as soon
-as it is measured; one that fails or is refused keeps its previous content. bench/README.md says what to install.
+as it is measured; one that fails or is refused keeps its previous content. The code must be committed, and the run
+fails as long as any page comes from another machine. bench/README.md says what to install.
 """
 
 from __future__ import annotations
@@ -16,15 +17,15 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
-from common.output import current_commit, machine
 from common.private_network import isolate_network
 from common.processes import BENCH, MAIN, STOP_SECONDS
 from figures.catalog import COUNTED, TIMED, Page
-from figures.pages import RESULTS, update_pages
+from figures.origins import describe_origin, machine_of, machines_of
+from figures.pages import RESULTS, result, update_pages
 from figures.tables import TABLE, cells_without_range, without
-from quorate import __version__
 from quorate.raft import BUILD
 
 BUSY_CORES_MAX = 0.2
@@ -96,13 +97,11 @@ def check(text: str, page: Page, is_timed: bool) -> None:
 
 def measure(page: Page, *, is_timed: bool, wait_seconds: float) -> str:
     """Run the commands of a page, and return its text."""
-    needs_quiet = is_timed or page.needs_quiet
-    if needs_quiet and BUILD != "release":
-        raise NotPublished(f"this is a {BUILD} build: install a release build with `pip install .`")
     sections = []
     for command in page.commands:
-        load = f"{wait_until_quiet(wait_seconds):.2f} cores busy before the start" if needs_quiet else None
-        origin = f"Quorate {__version__} at commit {current_commit()}: {machine(load=load)}"
+        origin = describe_origin(f"{wait_until_quiet(wait_seconds):.2f} cores busy before the start")
+        if machine_of(origin) is None:
+            raise NotPublished("the code differs from its commit: commit or revert the changes")
         log(f"python -m bench {command}")
         output = run_benchmark(command, SLOWDOWN_MAX * 60 * page.minutes)
         body = TABLE.sub(lambda table: without(table[0], page.omitted), MACHINE.sub("", output))
@@ -112,28 +111,42 @@ def measure(page: Page, *, is_timed: bool, wait_seconds: float) -> str:
     return "\n".join(sections)
 
 
-def main() -> None:
-    catalog = TIMED | COUNTED
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument(
-        "--only", nargs="*", choices=catalog, default=list(TIMED),
-        help="measure these pages (default: all timed ones); without a name, only copy the tables",
-    )  # fmt: skip
-    parser.add_argument("--wait", type=float, default=600.0, metavar="SECONDS", help="for a quiet machine, each time")
-    options = parser.parse_args()
-    if options.only:
-        isolate_network()
-    else:
-        update_pages()
+def publish(names: Sequence[str], wait_seconds: float) -> None:
+    """Measure some pages. Fail at the end if one was refused, or if any page has another origin than this run."""
+    if BUILD != "release":
+        raise SystemExit(f"cannot publish the figures of a {BUILD} build: install a release build with `pip install .`")
+    if (this_machine := machine_of(describe_origin())) is None:
+        raise SystemExit("cannot publish figures without a clean commit: commit the code that `git status` lists")
+    isolate_network()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # unwinds, and so ends the benchmark
+    catalog = TIMED | COUNTED
     failed = []
-    for name in options.only:
+    for name in names:
         try:
-            text = measure(catalog[name], is_timed=name in TIMED, wait_seconds=options.wait)
+            text = measure(catalog[name], is_timed=name in TIMED, wait_seconds=wait_seconds)
             (RESULTS / f"{name}.md").write_text(text, "utf-8")
             update_pages()
         except (NotPublished, ValueError) as error:  # noqa: PERF203
             log(f"{name} is not published: {error}")
             failed.append(name)
+    for name in catalog:
+        if name not in failed and machines_of(result(name)) != {this_machine}:
+            log(f"{name} was not measured on this machine at a clean commit")
+            failed.append(name)
     if failed:
-        raise SystemExit(f"some pages were not published: see above, and repeat them with --only {' '.join(failed)}")
+        raise SystemExit(f"some pages are not current: see above, and measure them with --only {' '.join(failed)}")
+
+
+def main() -> None:
+    names = [*TIMED, *COUNTED]
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument(
+        "--only", nargs="*", choices=names, default=names,
+        help="measure these pages (default: all); without a name, only copy the tables",
+    )  # fmt: skip
+    parser.add_argument("--wait", type=float, default=600.0, metavar="SECONDS", help="for a quiet machine, each time")
+    options = parser.parse_args()
+    if options.only:
+        publish(options.only, options.wait)
+    else:
+        update_pages()

@@ -14,7 +14,7 @@ __all__ = ["SERVICES", "StoreSizeCheck"]
 KEYS_MAX: Final = 2000
 """The number of keys in one folder above which the app gets a warning.
 
-This equals the index rows of 1,000 waiting tasks or 2,000 ended runs; see bench/results/crowding.md.
+This equals the index rows of 1,000 waiting tasks or 2,000 ended runs; see ``python -m bench size --traffic``.
 """
 SAMPLE_SECONDS: Final = 60.0
 SECONDS_PER_KEY: Final = 0.005
