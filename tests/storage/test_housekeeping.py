@@ -86,3 +86,16 @@ def test_deleted_segment_stays_whole_for_its_other_users(open_log, tmp_path, use
         until(lambda: log.wait(log.append([(1, b"in use")])) and not log.deleting)
         assert not path.exists()
         assert (reader.read() if user == "reader" else copy.read_bytes()) == content
+
+
+def test_entry_that_arrives_during_a_change_of_segments_does_not_wait_for_the_next_reserve(open_log, tmp_path):
+    """If it did, the reserve would be filled without pauses, on all members at once."""
+    faults = Faults()
+    log = open_log(segment_bytes=MIB, faults=faults)
+    log.wait(log.append(LARGE * 10))
+    until((tmp_path / "data/log/reserve").exists)
+    faults.slow("open", seconds=0.3, times=1, path="reserve.new")
+    faults.slow("sync", seconds=0.3, first=3, times=1)  # after those of the new header and of the old seal
+    log.append(LARGE, timeout=60)
+    until(lambda: len(log.segments) == 2)
+    log.wait(log.append(LARGE, timeout=0))

@@ -361,6 +361,8 @@ cdef int change_segment(Wal *wal) noexcept nogil:
     info.tail = Sample(0, 0, 0)
     pthread_mutex_lock(&wal.lock)
     wal.reserve_ready = False
+    # Entries that arrive before this batch ends must not seem to need the next reserve, which would end its pauses.
+    wal.active_left = wal_submission_max(wal)
     wal.has_large_batches = wal.identity.segment_bytes >= max(LARGE_BATCH * (wal.batches - wal.first_batch), CLEARED_SEGMENT_MIN)
     wal.first_batch = wal.batches
     wal.segments.back().tail = sealed
