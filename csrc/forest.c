@@ -313,6 +313,26 @@ void forest_seek(const forest *trees, uint32_t table, const void *key, uint32_t 
     if (found) out->found = node->slots[out->at[depth]].item;
 }
 
+void forest_seek_next(const forest *trees, const item *row, tree_place *path) {
+    /* The removal may have replaced any node of the path, so only its positions are used. */
+    tree_node *node = trees->working.roots[path->table];
+    for (int32_t depth = 0; node && depth < path->height && path->at[depth] < node->count; depth++) {
+        path->nodes[depth] = node;
+        if (node->level) {
+            node = node->slots[path->at[depth]].child;
+        } else if (node->slots[path->at[depth]].item == row) {
+            path->height = depth + 1;
+            path->found = node->slots[path->at[depth]].item;
+            path->key = item_key(row);
+            path->key_length = row->key_length;
+            return;
+        } else {
+            break;
+        }
+    }
+    forest_seek(trees, path->table, item_key(row), row->key_length, path);
+}
+
 const tree_node *forest_near_leaf(const forest *trees, uint32_t table, const void *key, uint32_t length) {
     const tree_node *node = trees->working.roots[table];
     if (!node || !node->level) return node;

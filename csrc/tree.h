@@ -106,6 +106,9 @@ void forest_free(forest *trees);
 /* Look up a key in the working tree, and write the path to it to `out`. Changes nothing. `key` must stay valid as long
  * as the path is used. */
 void forest_seek(const forest *trees, uint32_t table, const void *key, uint32_t length, tree_place *out);
+/* Do what forest_seek does for the key of `row`, given a path of an earlier call for the same table. It needs no search
+ * if the row has moved to the place of that path, as the successor of a removed row usually has. */
+void forest_seek_next(const forest *trees, const item *row, tree_place *path);
 /* Prefetch what a later forest_seek of this key will read. For batches: calling these functions for many keys lets
  * their cache misses overlap. Call forest_near_leaf for every key first, then forest_near_item with the leaf that it
  * returned. Nothing may be changed between the two. */

@@ -170,12 +170,16 @@ static void against_model(uint64_t from, uint32_t steps, uint32_t variety, uint3
         same(forest_held(holds[i])->roots[3], kept[i]);
         forest_drop(holds[i]);
     }
-    while (now->count) { /* down to nothing, and the tree with it */
-        tree_place place;
-        uint32_t at = (uint32_t)(next_random(&state) % now->count);
+    tree_place place;
+    uint32_t at = 0;
+    forest_seek(trees, 3, "", 0, &place);
+    while (now->count) { /* down to nothing, and the tree with it; mostly in runs of neighbors */
+        if (at == now->count || next_random(&state) % 16 == 0) at = (uint32_t)(next_random(&state) % now->count);
         forest_write_at(trees, ++index);
-        forest_seek(trees, 3, now->rows[at].key, now->rows[at].length, &place);
-        CHECK(place.found && forest_remove(trees, &place) == 0);
+        const item *row = forest_get(trees, 3, now->rows[at].key, now->rows[at].length);
+        CHECK(row);
+        forest_seek_next(trees, row, &place);
+        CHECK(place.found == row && forest_remove(trees, &place) == 0);
         memmove(now->rows + at, now->rows + at + 1, (now->count - at - 1) * sizeof *now->rows);
         now->count--;
         if (index % 64 == 0) same(forest_root(trees, 3), now);

@@ -85,6 +85,7 @@ cdef extern from "tree.h" nogil:
     forest *forest_new()
     void forest_free(forest *trees)
     void forest_seek(const forest *trees, uint32_t table, const void *key, uint32_t length, tree_place *out)
+    void forest_seek_next(const forest *trees, const item *row, tree_place *path)
     const tree_node *forest_near_leaf(const forest *trees, uint32_t table, const void *key, uint32_t length)
     void forest_near_item(const tree_node *leaf, const void *key, uint32_t length)
     item *forest_get(const forest *trees, uint32_t table, const void *key, uint32_t length)

@@ -183,7 +183,10 @@ cdef int delete_rows(StoreState *store, view start, view end, uint64_t most, uin
         count += 1
         tree_next(&cursor)
     for i in range(count):
-        forest_seek(store.trees, KEYS, item_key(rows[i]), rows[i].key_length, &at)
+        if i == 0:
+            forest_seek(store.trees, KEYS, item_key(rows[i]), rows[i].key_length, &at)
+        else:
+            forest_seek_next(store.trees, rows[i], &at)
         delete_row(store, &at, EVENT_DELETE)
         item_release(rows[i])
     free(rows)
