@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from package.pages import Page, blocks, is_run, reserved_ports
+from quorate import __version__
 from quorate.testing import ProcessCluster
 
 TREE = Path(__file__).parents[2]
@@ -79,10 +80,48 @@ def test_index_lists_every_page_for_a_repository_browser_and_for_sphinx() -> Non
     assert "](docs/index.md)" in README
 
 
+def mentions_of_releases(text: str) -> list[str]:
+    """Return each version or commit of a release that a text names outside of code, and each "earlier release"."""
+    index = re.findall(r'^\[(\w+)\]\nversion = "(.+)"', (TREE / "tests/releases.toml").read_text("utf-8"), re.M)
+    names = {name for commit, version in index for name in (commit, version, version.rpartition(".")[0])}
+    not_mentions = (
+        r"(?s:^```.*?^```$)",
+        r"<!--.*?-->",
+        r"`[^`\n]*[=(][^`\n]*`",  # an argument
+        r"\[[^\]]*\]\([./\w]*upgrading\.md[^)]*\)",  # a link to the page that has such notes
+        r"\d[\d.]*(?:\sto\s[\d.]+)?\s*(?:[%×]|(?:[mµn]?s|seconds?|[kKMG]i?B|times)\b)",  # a quantity
+        r"\| \d+\.\d+ (?=\|)",  # a figure in a table
+        rf"\bversion\s{re.escape(__version__.rpartition('.')[0])}\b",  # the present
+    )
+    prose = re.sub("|".join(not_mentions), "", text, flags=re.M)
+    words = re.findall(r"\w+(?:\.\w+)*", prose)
+    phrases = re.findall(r"\b(?:earlier|older|previous)\s(?:releases?|versions?\sof\sQuorate)\b", prose, re.I)
+    return [word for word in words if word.removeprefix("v").removesuffix(".x") in names] + phrases
+
+
+@pytest.mark.parametrize(
+    ("text", "mentions"),
+    [
+        ("A worker of Quorate 0.9 ignores it.", ["0.9"]),
+        ("## Upgrade from 0.9.0", ["0.9.0"]),
+        ("Routines must be newer than\n0.8, and 0.5's fail. See v0.7 or `0.6.x`.", ["0.8", "0.5", "v0.7", "0.6.x"]),
+        ("| nodes up to 0.7 | as at d090fc9f |", ["0.7", "d090fc9f"]),
+        ("A leader of an earlier\nrelease does not.", ["earlier\nrelease"]),
+        ("It waits 0.5\n  s or 0.2 to 0.4 ms at 10.0.0.1, with `timeout=0.3`.\n| margin | 0.1 |", []),
+    ],
+)
+def test_mentions_of_releases_are_told_from_other_numbers(text: str, mentions: list[str]) -> None:
+    assert mentions_of_releases(text) == mentions
+
+
 def test_only_the_pages_on_upgrades_and_formats_speak_of_earlier_releases() -> None:
     exempt = {"docs/guide/upgrading.md", "docs/internals/formats.md", "docs/internals/state.md"}
-    earlier = re.compile(r"\b(?:Quorate|[Rr]eleases?|[Ww]orkers of|[Nn]odes of)\s0\.[1-4]\b")
-    assert [page for page in PAGES.keys() - exempt if earlier.search(PAGES[page])] == []
+    texts = {page: text for page, text in PAGES.items() if page not in exempt}
+    # Its tables say at which release they were measured.
+    texts["docs/benchmarks.md"] = re.sub(r"^\|.*", "", texts["docs/benchmarks.md"], flags=re.M)
+    # It says how upgrades are tested, which needs these words but no version.
+    texts["docs/reliability.md"] = re.sub(r"(?:earlier|older)\sreleases?", "", texts["docs/reliability.md"])
+    assert {page: mentions for page, text in texts.items() if (mentions := mentions_of_releases(text))} == {}
 
 
 def test_pages_on_formats_name_the_rows_of_an_app() -> None:
