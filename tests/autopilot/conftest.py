@@ -1,6 +1,6 @@
 import pytest
 
-from autopilot.fleet import Fleet
+from autopilot.fleet import PATIENCE, Fleet
 from autopilot.processes import Processes
 
 
@@ -11,6 +11,8 @@ def fleet(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def processes(tmp_path):
+def processes(tmp_path, monkeypatch):
+    # A node that runs must not pass for a silent one, however busy the machine is.
+    monkeypatch.setattr("quorate.cli.data.survey.GREETING_SECONDS", PATIENCE)
     with Processes(tmp_path) as nodes:
         yield nodes

@@ -67,8 +67,10 @@ def _collect(url: str | None, timeout: float) -> dict[str, _Answer]:
     expected: dict[str, tuple[Sighting, MemberStatus]] = {}  # who named an address that is not in the URL, and for whom
     with ThreadPoolExecutor(CONCURRENT_QUERIES) as pool:
         pending = [address for given in target.addresses for address in _nodes_at(given, timeout, secret, pool)]
+        outdated: set[str] = set()
         while pending:
-            answers |= zip(pending, pool.map(lambda address: _query(address, timeout, secret), pending), strict=True)
+            queries = pool.map(lambda address: _query(address, timeout, secret, waits=address not in outdated), pending)
+            answers |= zip(pending, queries, strict=True)
             for address in pending:
                 sighting = answers[address].sighting
                 if sighting is None:
@@ -80,7 +82,19 @@ def _collect(url: str | None, timeout: float) -> dict[str, _Answer]:
                     if member.address and member.address not in answers:
                         expected.setdefault(member.address, (sighting, member))
             pending = [address for address in expected if address not in answers]
+            sightings = [answer.sighting for answer in answers.values() if answer.sighting]
+            outdated.update(address for address in pending if _is_elsewhere(*expected[address], sightings))
     return answers
+
+
+def _is_elsewhere(informant: Sighting, member: MemberStatus, sightings: list[Sighting]) -> bool:
+    """Return whether a member has answered at another address, or a newer configuration gives it another one."""
+    ours = [sighting for sighting in sightings if not sighting.is_apart_from(informant)]
+    if any(sighting.welcome.node == member.id for sighting in ours):
+        return True
+    newest = max((sighting.membership for sighting in ours), key=lambda membership: membership.index)
+    recorded = newest.find(member.id)
+    return newest.index > informant.membership.index and recorded is not None and recorded.address != member.address
 
 
 def _is_stranger(sighting: Sighting, informant: Sighting, member: MemberStatus) -> bool:
@@ -114,7 +128,8 @@ def _nodes_at(given: str, timeout: float, secret: Secret | None, pool: Executor)
     return list(nodes.values()) if len(nodes) > 1 else [given]
 
 
-def _query(address: str, timeout: float, secret: Secret | None) -> _Answer:
+def _query(address: str, timeout: float, secret: Secret | None, *, waits: bool) -> _Answer:
+    """Ask one node. Without ``waits``, give up at once if it does not answer the first greeting."""
     welcome = None
     topics: dict[str, Any] = {}
     try:
@@ -127,8 +142,9 @@ def _query(address: str, timeout: float, secret: Secret | None) -> _Answer:
                 error = f"{address} waits for {card['waits_for']}"
                 return _Answer({**topics, "name": card["name"], WAITING: reason, "error": error})
             return _Answer({**topics, WAITING: reason, "error": f"{address} waits: {reason}"})
-    except (QuorateError, OSError):
-        pass  # the client tries again, and explains its failure better
+    except (QuorateError, OSError) as error:
+        if not waits:  # otherwise the client tries again, and explains its failure better
+            return _Answer({"error": str(error)})
     try:
         with NativeClient([address], follow=False, label="quorate status", secret=secret) as node:
             _, reply = node.ask(Kind.STATUS, b"", timeout).wait()
