@@ -5,7 +5,14 @@ import pytest
 from autopilot.test_recovery_rules import membership
 from quorate.node.autopilot.discovery import Answer, Discovery
 from quorate.node.autopilot.documents import Card
-from quorate.node.autopilot.duplicates import ADVICE, choose_unused, describe_duplicates, find_duplicates, find_suspects
+from quorate.node.autopilot.duplicates import (
+    ADVICE,
+    choose_unused,
+    describe_duplicates,
+    find_duplicates,
+    find_idle,
+    find_suspects,
+)
 
 
 def card(text, **fields):
@@ -46,21 +53,34 @@ def test_two_runs_are_proven_only_if_each_answers_after_the_other(answers, is_su
     assert find_duplicates(card("m1"), discovery) == list(map(card, proven.split()))
 
 
+def hears(text, leader="m", **fields):
+    return card(text, leader=ord(leader), **fields)
+
+
 @pytest.mark.parametrize(
-    ("duplicates", "recorded", "unused"),
+    ("duplicates", "recorded", "idle", "unused"),
     [
-        pytest.param([card("c1"), card("c2")], {"c": "c1"}, "c2", id="first is at the recorded address"),
-        pytest.param([card("c1"), card("c2")], {"c": "c2"}, "c1", id="second is there"),
-        pytest.param([card("c1"), card("c3")], {"c": "c2"}, "", id="neither is there"),
-        pytest.param([card("c1"), card("c2")], {}, "", id="not a member"),
-        pytest.param([card("c1", withdrawal="copy"), card("c2")], {"c": "c1"}, "", id="that one has withdrawn"),
-        pytest.param([card("m1"), card("m2")], {"m": "m2"}, "m2", id="leader uses itself"),
-        pytest.param(list(map(card, ["a1", "a2", "c1", "c2"])), {"a": "a2", "c": "c1"}, "a1 c2", id="two ids"),
+        pytest.param([hears("c1"), card("c2")], {"c": "c1"}, "c2", "c2", id="first is used and recorded"),
+        pytest.param([card("c1"), hears("c2")], {"c": "c2"}, "c1", "c1", id="second is used and recorded"),
+        pytest.param([hears("c1"), card("c2")], {"c": "c2"}, "c2", "", id="the idle one is recorded"),
+        pytest.param([hears("c1"), card("c3")], {"c": "c2"}, "c3", "", id="a higher address is recorded"),
+        pytest.param([card("c1"), hears("c3")], {"c": "c2"}, "c1", "", id="a lower address is recorded"),
+        pytest.param([hears("c1"), card("c2")], {}, "c2", "", id="not a member"),
+        pytest.param([card("c1"), card("c2")], {"c": "c1"}, "", "", id="neither hears the leader"),
+        pytest.param([hears("c1"), hears("c2")], {"c": "c1"}, "", "", id="both have heard it"),
+        pytest.param([hears("c1"), hears("c2", "z")], {"c": "c1"}, "c2", "c2", id="one hears another leader"),
+        pytest.param([hears("c1", withdrawal="copy"), card("c2")], {"c": "c1"}, "", "", id="that one has withdrawn"),
+        pytest.param([hears("m1"), card("m2")], {"m": "m2"}, "m2", "m2", id="leader uses itself"),
+        pytest.param([hears("m1"), hears("m2")], {"m": "m2"}, "m2", "m2", id="its copy leads too"),
+        pytest.param(
+            [card("a1"), hears("a2"), hears("x1"), card("x2")], {"a": "a2", "x": "x1"}, "a1 x2", "a1 x2", id="two ids"
+        ),
     ],
 )
-def test_leader_uses_one_node_of_each_id(duplicates, recorded, unused):
+def test_leader_keeps_the_node_of_each_id_that_hears_it(duplicates, recorded, idle, unused):
+    assert [one.address for one in find_idle(hears("m1"), duplicates)] == idle.split()
     expected = tuple((one.id, one.run) for one in map(card, unused.split()))
-    assert choose_unused(card("m1"), duplicates, membership("".join(recorded), addresses=recorded)) == expected
+    assert choose_unused(hears("m1"), duplicates, membership("".join(recorded), addresses=recorded)) == expected
 
 
 def test_description_says_which_copy_to_stop():

@@ -146,6 +146,8 @@ class Laws:
     def withdrew(self, process: Process) -> None:
         is_right = process.learned_at <= self.clock.now or process.machine.id in self.copied
         require(is_right, "copies", f"{process.machine} withdraws without a reason")
+        is_used = process.learned_at > self.clock.now and process.replica and process.replica.leader
+        require(not is_used, "copies", f"{process.machine} withdraws, although the leader uses it")
 
     def reported_duplicates(self, process: Process, count: int) -> None:
         require(not count or self.copied, "copies", f"{process.machine} takes a restart for a copy")

@@ -133,6 +133,9 @@ def copy_voter(world: World) -> Script:
 
     yield from world.expect("copies", 15, complaint)
     used, unused = sorted(copies, key=lambda copy: copy.disk.record.withdrawal)
+    require(len(unused.disk.entries) <= len(used.disk.entries), "copies", f"{unused} withdraws, but has the newer log")
+    places = dict(world.history.configuration.places)
+    require(places[used.id].decode().endswith(used.address), "copies", f"the address of {used} is not recorded")
     if world.random.random() < 0.5:
         world.kill(unused)
         world.start(unused)

@@ -16,7 +16,7 @@ from quorate.node.autopilot.discovery import Answer, Discovery
 from quorate.node.autopilot.documents import Card
 from quorate.node.cluster.membership import Membership
 
-__all__ = ["ADVICE", "choose_unused", "describe_duplicates", "find_duplicates", "find_suspects"]
+__all__ = ["ADVICE", "choose_unused", "describe_duplicates", "find_duplicates", "find_idle", "find_suspects"]
 
 ADVICE: Final = "stop it, and start it again with an empty directory and a name of its own"
 
@@ -37,18 +37,26 @@ def find_duplicates(own: Card, discovery: Discovery) -> list[Card]:
     return [proven[key] for key in sorted(proven)]
 
 
-def choose_unused(leader: Card, duplicates: Sequence[Card], membership: Membership) -> tuple[tuple[int, int], ...]:
-    """Return the id and the run of each duplicate that the leader does not use.
+def find_idle(leader: Card, duplicates: Sequence[Card]) -> list[Card]:
+    """Return the duplicates that the leader does not use, while it uses another one with their id.
 
-    The leader uses itself, and otherwise the node at a member's recorded address. If no duplicate is there, it waits
-    until the policy has recorded the address of one.
+    It uses itself, and otherwise the one that hears it. Only that one has the entries that the member has acknowledged.
+    Two may both say so for a moment after the leader has connected again, and then neither is idle.
     """
-    used = {leader.id: leader.run}
-    for card in duplicates:
-        member = membership.find(card.id)
-        if member is not None and member.address == card.address and not card.withdrawal:
-            used.setdefault(card.id, card.run)
-    return tuple((card.id, card.run) for card in duplicates if used.get(card.id, card.run) != card.run)
+    followers = [card for card in duplicates if card.leader == leader.id != card.id and not card.withdrawal]
+    used = {(card.id, card.run) for card in (leader, *followers)}
+    return [card for card in duplicates if card.id in dict(used) and (card.id, card.run) not in used]
+
+
+def choose_unused(leader: Card, duplicates: Sequence[Card], membership: Membership) -> tuple[tuple[int, int], ...]:
+    """Return the id and the run of each duplicate that has to withdraw.
+
+    An idle one does so only when the address of the used one is recorded, because the next leader looks there first.
+    """
+    idle = find_idle(leader, duplicates)
+    recorded = {member.id: member.address for member in membership.members}
+    settled = {card.id for card in duplicates if card not in idle and recorded.get(card.id) == card.address}
+    return tuple((card.id, card.run) for card in idle if card.id in (leader.id, *settled))
 
 
 def describe_duplicates(duplicates: Sequence[Card]) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final, final
 
 from quorate.limits import MEMBERS_MAX
-from quorate.node.autopilot import policy
+from quorate.node.autopilot import duplicates, policy
 from quorate.node.autopilot.discovery import CALM_SECONDS, EAGER_SECONDS, Discovery
 from quorate.node.autopilot.documents import Card
 from quorate.node.autopilot.health import History, find_cuts
@@ -138,7 +138,9 @@ class Governor:
         """Return this term's cards by id. An announced address counts only once the node has answered there."""
         discovery = self._discovery
         read = [item for item in discovery.cards(self._elected_at) if item[1].cluster == own.cluster]
-        read = [(address, card) for address, card in read if not card.withdrawal]
+        idle = duplicates.find_idle(own, duplicates.find_duplicates(own, discovery))
+        ignored = {card.run for _, card in discovery.cards() if card.withdrawal or card in idle}
+        read = [(address, card) for address, card in read if card.run not in ignored]
         announced = [card.address for address, card in read if address != card.address]
         addresses = [*discovery.peers, *(member.address for member in members.values()), *announced]
         discovery.ask(addresses, now, CALM_SECONDS)
@@ -149,7 +151,7 @@ class Governor:
             if member is not None and address != member.address:
                 # As long as the member answers at its recorded address, it has not moved, and this is a copy of it.
                 resident = discovery.card_at(member.address)
-                if resident is not None and resident.id == card.id and resident.run != card.run:
+                if resident is not None and resident.id == card.id and resident.run not in (card.run, *ignored):
                     discovery.ask([member.address], now, FRESH_SECONDS)
                     continue
                 # Raft may be talking to a node there that has started since the last attempt.

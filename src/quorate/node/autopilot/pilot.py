@@ -472,14 +472,16 @@ class Pilot:
         proven = duplicates.find_duplicates(own, discovery)
         leads = own.leader == own.id
         self._unused = duplicates.choose_unused(own, proven, view.membership) if leads and view.is_settled else ()
-        verdicts = [run for _, card in discovery.cards() if card.cluster == own.cluster for run in card.unused]
-        # Two copies of a sole voter both lead. They are two clusters, and neither stops.
-        if (own.id, own.run) in verdicts and not leads and not self.record.withdrawal:
+        verdicts = {run: card.id for _, card in discovery.cards() if card.cluster == own.cluster for run in card.unused}
+        # A verdict is out of date if this node hears the leader that gave it. And two copies of a sole voter both lead:
+        # they are two clusters, and neither stops.
+        is_unused = verdicts.get((own.id, own.run)) not in (None, own.leader)
+        if is_unused and not leads and not self.record.withdrawal:
             self._withdraw("copy", "its data directory is a copy of a running member's")
         alarm = len(proven), duplicates.describe_duplicates(proven)
         if not proven and self.record.withdrawal == "copy":
             alarm = 1, f"the data directory of {own.name} at {own.address} is a copy; {duplicates.ADVICE}"
-        elif not proven and own.id in dict(verdicts):  # only the leader reaches the other one
+        elif not proven and any(id == own.id for id, _ in verdicts):  # only the leader reaches the other one
             alarm = 2, f"another node runs from a copy of the data directory of {own.name}; the leader's log names it"
         if alarm != self._duplicates:
             self._duplicates = alarm
