@@ -46,6 +46,25 @@ def test_neither_a_stop_in_order_nor_a_change_of_process_counts_as_flapping(excu
     assert history.is_failing(now) == (not excuse)
 
 
+@pytest.mark.parametrize(("healthy_seconds", "is_failing"), [(0, True), (5, True), (30, False)])
+def test_new_leader_continues_the_count_of_the_one_before(healthy_seconds, is_failing):
+    history = History(60.0, 0.0)
+    history.inherit(50, 0.0)
+    history.note_trouble(False, 0.0, is_voter=True)
+    for now in (healthy_seconds, healthy_seconds + 10):
+        history.note_trouble(True, now, is_voter=True)
+    assert history.is_failing(now) == is_failing
+
+
+def test_change_of_process_without_a_noticed_absence_does_not_end_the_count():
+    history = History(60.0, 0.0)
+    for now in range(61):
+        history.note_answers(True, 0, now)
+        history.note_card(Card(1, "a", run=now // 10, is_continued=True))
+        history.note_trouble(True, now, is_voter=True)
+    assert history.is_failing(now)
+
+
 def test_broken_link_counts_at_both_ends_but_only_toward_voters_that_the_leader_hears():
     cards = {1: Card(1, "a", unreached=(2, 9)), 3: Card(3, "c", unreached=(1,))}
     assert find_cuts(cards, heard={1, 2, 3}, voters={1, 2, 9}) == {1: {2}, 2: {1}, 3: {1}}

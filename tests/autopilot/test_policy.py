@@ -475,3 +475,29 @@ def test_roster_keeps_the_last_removals_and_forgets_one_that_was_taken_back() ->
 def test_roster_forgets_a_stop_when_the_voter_runs_again() -> None:
     marks = (id_of("b"), 1), (id_of("c"), 2)
     assert roster_after(with_roster(cluster("abc", c=STOPPED), stopped=marks)).stopped == marks[1:]
+
+
+@pytest.mark.parametrize(
+    ("trouble", "silence", "failing"),
+    [
+        ({"failing_seconds": 0.9}, None, None),
+        ({"failing_seconds": 1.0}, None, 1),
+        ({"failing_seconds": 7.9}, None, 7),
+        ({"failing_seconds": 100.0}, None, 60),
+        (silent(0.9), None, None),
+        (silent(1.0), 1, None),
+        (silent(100.0), 60, None),
+        ({"silence": 2.0}, None, None),
+        ({"earlier_silence": 5, "silence": 0.5}, 5, None),
+        (silent(2.5) | {"earlier_silence": 5}, 7, None),
+    ],
+)
+def test_roster_has_the_counts_for_the_next_leader_among_shared_nodes(trouble: Any, silence: Any, failing: Any) -> None:
+    situation = cluster("abc", b={"is_continued": True}, c=trouble)
+    roster = roster_after(with_roster(situation, sizes=()))
+    assert dict(roster.silences) == ({id_of("c"): silence} if silence else {})
+    assert dict(roster.trouble_times) == ({id_of("c"): failing} if failing else {})
+
+
+def test_roster_has_no_counts_without_shared_nodes() -> None:
+    assert decide(cluster("abc", b={"card": None}, c=silent(7) | {"failing_seconds": 7.0})) is None

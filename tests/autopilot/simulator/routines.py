@@ -145,10 +145,25 @@ def die_beside_recycling(world: World) -> Script:
     history = world.history
     dead = next(machine for machine in members_alone(world) if machine.id in history.configuration.incoming)
     world.discard(dead)
+    yield from _recycle_until_demoted(world, history, dead)
+
+
+def fill_disk_beside_recycling(world: World) -> Script:
+    """The same for a voter whose disk is full, and whose own process changes too. There must be a spare."""
+    history = world.history
+    full = next(machine for machine in members_alone(world) if machine.id in history.configuration.incoming)
+    faults.set_disk_full(world, full, True)
+    yield from _recycle_until_demoted(world, history, full)
+    faults.set_disk_full(world, full, False)
+
+
+def _recycle_until_demoted(world: World, history: History, voter: Machine) -> Script:
     deadline = world.clock.now + 4 * world.replace_after
-    while dead.id in history.configuration.incoming:
-        require(world.clock.now < deadline, "recycling", f"{dead} keeps its vote")
-        yield world.replace_after / 2
+    while voter.id in history.configuration.incoming:
+        require(world.clock.now < deadline, "recycling", f"{voter} is still a voter")
+        yield world.replace_after / 4
+        yield from faults.change_process(world, voter)
+        yield world.replace_after / 4
         if world.leader:
             yield from faults.change_process(world, world.leader.machine)
 

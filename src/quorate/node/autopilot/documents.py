@@ -202,6 +202,8 @@ class Roster(NamedTuple):
     """
     silences: tuple[tuple[int, int], ...] = ()
     """The id of each silent voter, and the seconds that leaders have counted. It stays empty without shared nodes."""
+    trouble_times: tuple[tuple[int, int], ...] = ()
+    """The same for each voter with any trouble, such as a full disk. See `History`."""
 
 
 def to_json(value: Any) -> Any:

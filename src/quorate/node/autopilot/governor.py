@@ -13,7 +13,7 @@ from typing import Final, final
 from quorate.limits import MEMBERS_MAX
 from quorate.node.autopilot import duplicates, policy
 from quorate.node.autopilot.discovery import CALM_SECONDS, EAGER_SECONDS, Discovery
-from quorate.node.autopilot.documents import Card
+from quorate.node.autopilot.documents import Card, Roster
 from quorate.node.autopilot.health import History, find_cuts
 from quorate.node.autopilot.host import Host, View
 from quorate.node.autopilot.settings import Settings
@@ -104,7 +104,7 @@ class Governor:
         if view.is_settled:
             self._note_dismissals(set(members))
             if self._earlier_silences is None:
-                self._earlier_silences = dict(view.roster.silences) if view.roster else {}
+                self._continue_counts(view.roster or Roster(own.cluster), now)
         self._take_attendance(members, view.membership.last_index, now)
         # The leader exchanges messages with all that it hears, whatever a card has said a moment ago.
         heard = {id for id in members if self._histories[id].answers and id != own.id}
@@ -177,6 +177,13 @@ class Governor:
         if roles != self._roles:
             self._roles, self._changed_at = roles, now
 
+    def _continue_counts(self, roster: Roster, now: float) -> None:
+        """Take over what earlier leaders have counted against the voters."""
+        self._earlier_silences = dict(roster.silences)
+        for id, seconds in roster.trouble_times:
+            if self._roles.get(id) == "voter":
+                self._histories[id].inherit(seconds, now)
+
     def _note_dismissals(self, members: set[int]) -> None:
         """Note who has gone without a decision of this leader. Only a settled view is sure to be of its own term."""
         gone = sorted(self._settled_members - members - self._forgotten)
@@ -220,6 +227,7 @@ class Governor:
             has_flapped=history.absences > 0,
             cut_from=cut_from,
             trouble_seconds=history.trouble_seconds(now),
+            failing_seconds=history.failing_seconds(now),
             is_failing=history.is_failing(now),
             arrival_seconds=now - history.arrived_at,
             earlier_silence=0.0 if member.match else (self._earlier_silences or {}).get(member.id, 0),

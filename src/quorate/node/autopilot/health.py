@@ -81,7 +81,12 @@ class History:
         self._is_voter = False
         self._has_trouble, self._trouble_changed_at = False, now
         self._debt, self._debt_since, self._counted_at = 0.0, now, now
-        self._before_absence = 0, 0.0  # the absences and the debt
+        self._before_absence: tuple[int, float] | None = None  # the absences and the debt, if this run has been away
+
+    def inherit(self, failing_seconds: float, now: float) -> None:
+        """Continue the count of an earlier leader for a voter."""
+        self._is_voter, self._debt_since = True, now - failing_seconds
+        self._debt = min(failing_seconds, self._replace_after / 2)
 
     def note_answers(self, answers: bool, last_index: int, now: float) -> None:
         """Take whether the node answers as a member."""
@@ -99,9 +104,10 @@ class History:
         if self._run is not None and card.run != self._run:
             if self._is_leaving:
                 self._debt = 0.0
-            elif card.is_continued:
+            elif card.is_continued and self._before_absence is not None:
                 absences, debt = self._before_absence
                 self.absences, self._debt = min(self.absences, absences), min(self._debt, debt)
+            self._before_absence = None
         self._run, self._is_leaving = card.run, card.is_leaving
 
     def note_trouble(self, has_trouble: bool, now: float, *, is_voter: bool) -> None:
@@ -122,9 +128,13 @@ class History:
         """Return for how long the present trouble has lasted, without the time in which the node was away."""
         return now - max(self._trouble_changed_at, self._changed_at) if self._has_trouble else 0.0
 
+    def failing_seconds(self, now: float) -> float:
+        """Return for how long the node has had trouble for most of the time, or 0 if it has none now."""
+        return now - self._debt_since if self._has_trouble else 0.0
+
     def is_failing(self, now: float) -> bool:
         """Return whether the node has trouble now, and has had some for most of ``replace_after``."""
-        return self._has_trouble and now - self._debt_since >= self._replace_after
+        return self.failing_seconds(now) >= self._replace_after
 
     def is_steady(self, now: float) -> bool:
         """Return whether the node has answered for long enough to become a voter."""

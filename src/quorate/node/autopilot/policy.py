@@ -38,7 +38,7 @@ def decide(situation: Situation) -> Decision | None:
     for rule in (_move, _step_aside, _take_vote, _admit, _forget, _give_vote, _spread_votes, _drop_vote):
         if decision := rule(situation):
             return decision if decision.roster or roster == situation.roster else decision._replace(roster=roster)
-    roster = roster._replace(silences=_silences(situation))
+    roster = roster._replace(silences=_silences(situation), trouble_times=_trouble_times(situation))
     return _let_stop(situation, roster) or (None if roster == situation.roster else Decision("", roster=roster))
 
 
@@ -418,13 +418,26 @@ def _fixed_ids(situation: Situation) -> tuple[int, ...] | None:
     return tuple(ids)[-REMOVED_MAX:]
 
 
+def _is_recycled(situation: Situation) -> bool:
+    """Return whether web servers recycle the voters' processes. Then no term may last for ``replace_after``."""
+    return any(voter.card and voter.card.is_continued for voter in situation.voters)
+
+
 def _silences(situation: Situation) -> tuple[tuple[int, int], ...]:
-    """Return `Roster.silences`. If web servers recycle the leader's process, no term may last for ``replace_after``."""
-    is_recycled = any(voter.card and voter.card.is_continued for voter in situation.voters)
+    """Return `Roster.silences`."""
     return tuple(
         (voter.id, int(min(voter.earlier_silence + voter.silence, situation.replace_after)))
         for voter in situation.voters
-        if voter.earlier_silence or (is_recycled and not voter.answers and voter.silence >= 1)
+        if voter.earlier_silence or (_is_recycled(situation) and not voter.answers and voter.silence >= 1)
+    )
+
+
+def _trouble_times(situation: Situation) -> tuple[tuple[int, int], ...]:
+    """Return `Roster.trouble_times`."""
+    return tuple(
+        (voter.id, int(min(voter.failing_seconds, situation.replace_after)))
+        for voter in situation.voters
+        if _is_recycled(situation) and voter.failing_seconds >= 1
     )
 
 

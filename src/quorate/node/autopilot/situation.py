@@ -38,8 +38,10 @@ class Member(NamedTuple):
     """The voters that the leader hears, and that this member does not reach or is not reached by."""
     trouble_seconds: float = 0.0
     """For how long it has been silent, behind, or cut from a voter."""
+    failing_seconds: float = 0.0
+    """If it has such trouble now: for how long it has had some for most of the time, also under earlier leaders."""
     is_failing: bool = False
-    """Whether it has such trouble now, and has had some for most of ``replace_after``."""
+    """Whether that has lasted for ``replace_after``."""
     arrival_seconds: float = math.inf
     """The time since it came, if this leader has known it as a newcomer."""
     earlier_silence: float = 0.0
