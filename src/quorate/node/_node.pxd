@@ -650,6 +650,7 @@ cdef cppclass SnapshotJob:
     uint64_t begun_at
     uint64_t base_index           # JOB_WRITE, JOB_SEAL: up to here the snapshot will replace the log
     uint64_t free_bytes           # JOB_SEAL: on the disk afterwards
+    cbool is_paced                # JOB_READ_CHUNK, JOB_FETCH: whether it may yield to the log; afterwards, whether it did
     Fetch fetch                   # JOB_FETCH, and what it has read
     vector[EntryRef] entries
     int32_t result                # SnapshotResult
@@ -668,7 +669,7 @@ cdef cppclass SnapshotWorker:
     FileWriter *receiving
     vector[FileReader *] readers  # of snapshots that are being sent; the one that was used last is last
     uint64_t read_at              # when one of them was used last
-    ordered_map[uint64_t, Pacer] sending       # by the id of the member that gets a snapshot
+    ordered_map[uint64_t, Pacer] sending       # by the id of the member that catches up
     ordered_map[uint64_t, Bookmark] bookmarks  # by the id of the member that gets entries
 
 cdef enum: # SnapshotProgress
@@ -689,6 +690,7 @@ cdef cppclass SnapshotStats:
     uint64_t log_bytes            # applied since the newest
     uint64_t log_base             # a member that lacks this entry needs a snapshot
     uint64_t entries_fetched
+    uint64_t paced_reads          # of chunks and entries, that have yielded to the log
     uint64_t last_us              # how long the last own snapshot took
     cbool making
     cbool receiving
@@ -744,6 +746,8 @@ cdef cppclass Snapshots:
     uint64_t base_index
     uint64_t base_term
     uint64_t kept_needed_at       # when a member last needed entries before that base
+    uint64_t seen_commit          # the commit index, and when it last advanced or had nothing to wait for
+    uint64_t committed_at
     # Memory of old versions, which is freed in portions.
     cbool reclaiming
     cbool idle                    # the last portion was empty: a reader still uses them

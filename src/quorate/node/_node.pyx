@@ -129,6 +129,7 @@ from quorate.storage._storage cimport (
     io_write_bytes,
     open_for_discard,
     pacer_begin,
+    pacer_is_unused,
     pacer_wait,
     reader_free,
     reader_new as file_reader_new,

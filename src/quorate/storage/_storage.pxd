@@ -285,6 +285,7 @@ cdef struct Pacer:
 
 cdef void wal_hurry(Wal *wal, cbool is_hurried) noexcept nogil
 cdef void pacer_begin(Pacer *pacer, Wal *wal, uint64_t ratio) noexcept nogil
+cdef cbool pacer_is_unused(const Pacer *pacer) noexcept nogil
 cdef cbool pacer_wait(Pacer *pacer, uint64_t bytes) noexcept nogil
 cdef int open_for_discard(const char *path) noexcept nogil
 cdef void discard_file(Wal *wal, int fd) noexcept nogil

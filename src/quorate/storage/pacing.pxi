@@ -13,6 +13,7 @@ cdef enum:
     PACE_BYTES_PER_SECOND = 33554432
     BUSY_US = 250000       # the log counts as in use for so long after a batch with entries
     PAUSE_MAX_US = 1000    # then the rules are checked again
+    UNUSED_US = 1000000
     DISCARD_STEP = 4194304
     DISCARD_COST = 524288  # of such a step, in bytes of writing
     DISCARD_RATIO = 3
@@ -31,12 +32,17 @@ cdef void wal_hurry(Wal *wal, cbool is_hurried) noexcept nogil:
     pthread_mutex_unlock(&wal.lock)
 
 
+cdef inline cbool is_urgent(Wal *wal) noexcept nogil:
+    """Return whether something waits for the housekeeping. Call it with the lock."""
+    return wal.is_hurried or wal.needs_reserve or wal.full or wal.blocked or wal.stopping
+
+
 cdef cbool must_yield(Wal *wal, uint64_t now, uint64_t *log_bytes) noexcept nogil:
     """Return whether housekeeping is paced now, and store how much the log has written."""
     cdef cbool is_paced
     pthread_mutex_lock(&wal.lock)
     log_bytes[0] = wal.bytes_written
-    is_paced = now < wal.busy_until_us and not (wal.is_hurried or wal.needs_reserve or wal.full or wal.blocked or wal.stopping)
+    is_paced = now < wal.busy_until_us and not is_urgent(wal)
     pthread_mutex_unlock(&wal.lock)
     return is_paced
 
@@ -47,6 +53,11 @@ cdef void pacer_begin(Pacer *pacer, Wal *wal, uint64_t ratio) noexcept nogil:
     pacer.ratio = ratio
     pacer.due_us = 0
     must_yield(wal, 0, &pacer.due_log_bytes)
+
+
+cdef cbool pacer_is_unused(const Pacer *pacer) noexcept nogil:
+    """Return whether the last step was so long ago that the next one belongs to a new piece of work."""
+    return monotonic_us() > pacer.due_us + UNUSED_US
 
 
 cdef cbool pacer_wait(Pacer *pacer, uint64_t bytes) noexcept nogil:
@@ -68,9 +79,18 @@ cdef int open_for_discard(const char *path) noexcept nogil:
     return io_open(NULL, path, O_RDWR)
 
 
+cdef cbool has_time(Wal *wal) noexcept nogil:
+    cdef cbool is_late
+    pthread_mutex_lock(&wal.lock)
+    is_late = is_urgent(wal)
+    pthread_mutex_unlock(&wal.lock)
+    return not is_late
+
+
 cdef void discard_file(Wal *wal, int fd) noexcept nogil:
     """Close a descriptor, which may be negative. If that deletes a large file, free its blocks in steps.
 
+    An idle log takes the same steps without pauses, because it may be needed at any moment, and others may share the disk.
     The deletion of its name must be durable. A file that someone still reads, such as a copying program, is left whole.
     """
     cdef Pacer pacer
@@ -80,7 +100,8 @@ cdef void discard_file(Wal *wal, int fd) noexcept nogil:
     size = io_size(fd)
     if size > DISCARD_STEP and system_is_last_use(fd):
         pacer_begin(&pacer, wal, DISCARD_RATIO)
-        while size > DISCARD_STEP and pacer_wait(&pacer, DISCARD_COST):
+        while size > DISCARD_STEP and has_time(wal):
+            pacer_wait(&pacer, DISCARD_COST)
             size -= DISCARD_STEP
             # Without the sync, the file system would collect the steps, and free all blocks at once after all.
             if io_truncate(NULL, fd, <uint64_t>size) < 0 or io_sync(NULL, fd) < 0:

@@ -12,6 +12,7 @@ cdef enum:
     SMALL_STORE_BYTES = 4194304  # its snapshot disturbs nobody, and needs no turn
     KEPT_INTERVALS = 8           # of the log, at most, for members that are catching up
     KEPT_IDLE_US = 1000000
+    STALL_US = 250000            # without a commit; then the leader may be waiting for a member that catches up
 
 
 cdef inline uint64_t snapshot_interval(const Snapshots *snapshots) noexcept nogil:
@@ -56,6 +57,18 @@ cdef void limit_growth(Loop *loop) noexcept nogil:
     if is_hurried != snapshots.is_hurried:
         snapshots.is_hurried = is_hurried
         wal_hurry(snapshots.wal, is_hurried)
+
+
+cdef inline void watch_commits(Loop *loop) noexcept nogil:
+    cdef Snapshots *snapshots = loop.snapshots
+    if loop.core.commit_index != snapshots.seen_commit or loop.core.commit_index == loop.core.log.last_index:
+        snapshots.seen_commit = loop.core.commit_index
+        snapshots.committed_at = loop.core.now_us
+
+
+cdef inline bint commits_advance(Loop *loop) noexcept nogil:
+    """Return whether writes succeed without the members that catch up. Only then may those be kept waiting."""
+    return loop.core.now_us - loop.snapshots.committed_at < STALL_US
 
 
 cdef uint64_t kept_base(Loop *loop, uint64_t base, uint64_t free_bytes) noexcept nogil:

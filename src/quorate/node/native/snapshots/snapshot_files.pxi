@@ -16,6 +16,7 @@ cdef enum:
     READER_IDLE_SECONDS = 10   # after which unused readers are closed
     WRITING_RATIO = 4          # the log grows by at most a quarter of a snapshot while that is written
     SENDING_RATIO = 3
+    ENTRY_OVERHEAD = 64        # of a record in the log, in addition to its payload
 
 
 # Failures
@@ -208,7 +209,6 @@ cdef void close_readers(SnapshotWorker *worker) noexcept nogil:
     while not worker.readers.empty():
         close_reader(worker, worker.readers.back())
         worker.readers.pop_back()
-    worker.sending.clear()
 
 
 cdef FileReader *reader_of(SnapshotWorker *worker, SnapshotJob *job) except? NULL nogil:
@@ -249,6 +249,18 @@ cdef FileReader *reader_of(SnapshotWorker *worker, SnapshotJob *job) except? NUL
     return reader
 
 
+cdef int pace_sending(SnapshotWorker *worker, SnapshotJob *job, uint64_t member, uint64_t size) except -1 nogil:
+    """Wait until a member that catches up may get so many more bytes."""
+    cdef Pacer *pacer
+    if worker.sending.size() > MEMBERS_MAX:
+        worker.sending.clear()  # some are of former members
+    pacer = &worker.sending[member]
+    if pacer.wal == NULL or pacer_is_unused(pacer):
+        pacer_begin(pacer, worker.snapshots.wal, SENDING_RATIO)
+    job.is_paced = job.is_paced and pacer_wait(pacer, size)
+    return 0
+
+
 cdef int read_chunk(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
     """Read a chunk for a follower."""
     cdef FileReader *reader = reader_of(worker, job)
@@ -256,9 +268,7 @@ cdef int read_chunk(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
     cdef int64_t got
     if reader == NULL:
         return 0
-    if job.offset == 0 or not worker.sending.count(job.message.receiver):
-        pacer_begin(&worker.sending[job.message.receiver], worker.snapshots.wal, SENDING_RATIO)
-    pacer_wait(&worker.sending[job.message.receiver], job.message.length)
+    pace_sending(worker, job, job.message.receiver, job.message.length)
     worker.read_at = clock_microseconds()
     new_entry.term = 0
     new_entry.kind = 0
@@ -281,6 +291,7 @@ cdef int read_entries(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
     """Read entries for a follower from the log."""
     cdef EntryRange wanted = EntryRange(job.fetch.first_index, job.fetch.last_index, job.fetch.term, job.fetch.max_bytes)
     cdef vector[entry] found
+    cdef uint64_t size = 0
     cdef size_t i
     cdef int result
     if worker.bookmarks.size() > MEMBERS_MAX:
@@ -289,7 +300,9 @@ cdef int read_entries(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
     job.entries.reserve(found.size())
     for i in range(found.size()):
         job.entries.push_back(EntryRef(found[i]))
+        size += found[i].length + <uint64_t>ENTRY_OVERHEAD
     entries_release(found.data(), found.size())
+    pace_sending(worker, job, job.fetch.peer, size)
     return fail_job(job, result, b"reading the log for a follower") if result < 0 else 0
 
 

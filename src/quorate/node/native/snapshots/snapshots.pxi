@@ -15,7 +15,6 @@ the roots of the trees, telling the core. Nothing here depends on what a store c
 
 cdef enum:
     RECLAIMED_PER_TURN = 2048  # rows and nodes that one turn frees: some tenths of a millisecond
-    ENTRY_OVERHEAD = 64        # of a record in the log, in addition to its payload
 
 cdef uint64_t SNAPSHOT_BACKOFF_MIN_US = 1000000   # after a failure
 cdef uint64_t SNAPSHOT_BACKOFF_MAX_US = 60000000
@@ -299,6 +298,7 @@ cdef int send_chunk(Loop *loop, Message *message) except -1 nogil:
     job.size = message.size
     job.offset = message.offset
     job.message = message[0]
+    job.is_paced = commits_advance(loop)
     if snapshots.in_memory and snapshots.fd >= 0 and snapshots.id == job.id:
         job.fd = fcntl(snapshots.fd, F_DUPFD_CLOEXEC, 3)
     snapshots.reads.push_back(job)
@@ -335,6 +335,7 @@ cdef int fetch_entries(Loop *loop, const Update *update) except -1 nogil:
     for i in range(update.fetches.size()):
         job = new_job(JOB_FETCH)
         job.fetch = update.fetches[i]
+        job.is_paced = commits_advance(loop)
         worker_put(&loop.snapshots.transfer, job)
     return 0
 
@@ -540,6 +541,8 @@ cdef SnapshotJob *next_finished_job(Snapshots *snapshots) noexcept nogil:
 cdef int finish_job(Loop *loop, SnapshotJob *job) except -1 nogil:
     """Process a job that a thread has returned."""
     cdef Snapshots *snapshots = loop.snapshots
+    if job.is_paced:
+        count_one(loop, &snapshots.stats.paced_reads)
     if job.kind == JOB_READ_CHUNK:
         return chunk_read(loop, job)
     if job.kind == JOB_FETCH:
@@ -588,6 +591,7 @@ cdef int snapshots_tick(Loop *loop) except -1 nogil:
     cdef Snapshots *snapshots = loop.snapshots
     if flag_get(&snapshots.has_done):
         finish_jobs(loop)
+    watch_commits(loop)
     if snapshots.own == PROGRESS_WRITTEN:
         maybe_seal(loop)
     if snapshots.incoming == PROGRESS_WRITTEN:
@@ -628,7 +632,7 @@ cdef object snapshots_status(Loop *loop):
     return {
         "index": seen.index, "bytes": seen.bytes, "made": seen.made, "installed": seen.installed, "failed": seen.failed,
         "chunks_sent": seen.chunks_sent, "chunks_received": seen.chunks_received, "log_bytes": seen.log_bytes,
-        "log_base": seen.log_base, "entries_fetched": seen.entries_fetched,
+        "log_base": seen.log_base, "entries_fetched": seen.entries_fetched, "paced_reads": seen.paced_reads,
         "last_seconds": seen.last_us / 1e6, "making": bool(seen.making), "receiving": bool(seen.receiving),
         "trouble": (<bytes>words).decode(errors="replace") or None,
     }
