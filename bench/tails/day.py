@@ -21,14 +21,15 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from common.output import machine, pyplot, save_plot, table
+from common.output import machine
+from common.private_network import isolate_network
 from common.processes import MAIN, child, receive, send
 from tails import service
-from tails.scenes import ERASING, EXCUSED_SECONDS, SCENES, Stage, slow_leader
+from tails.report import plot, render
+from tails.scenes import EXCUSED_SECONDS, SCENES, Stage, erase, slow_leader
 from tails.systems import GROUP, SYSTEMS, System
 
 QUANTILES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999, "max": 1.0}
-COLUMNS = [*(("put", name) for name in QUANTILES), ("lock", "p99"), ("read", "p99"), ("loop", "p99"), ("loop", "max")]
 
 
 def quantiles(seconds: Sequence[float]) -> dict[str, float]:
@@ -93,43 +94,9 @@ def live_a_day(kind: type[System], options: argparse.Namespace) -> dict[str, Any
                 with measured():  # warms the service up, and lets the snapshots after the filling end
                     time.sleep(min(options.seconds, 10.0))
             SCENES[name](stage)
-            is_filled = SCENES[name] not in ERASING
+            is_filled = SCENES[name] is not erase
             results[name] = summarize(samples, EXCUSED_SECONDS if SCENES[name] is slow_leader else 0.0)
         return results
-
-
-def render(result: dict[str, Any]) -> str:
-    syncs = ", ".join(f"{name} {value:.2f}" for name, value in result["bare_syncs"].items())
-    parts = [result["machine"], f"{result['keys']:,} keys; times in ms. A bare loop of syncs: {syncs}"]
-    for title, scenes in result["systems"].items():
-        rows = [
-            [str(SCENES[name].__doc__), f"{scene['seconds']:.0f}"]
-            + [f"{scene[operation][quantile]:,.1f}" for operation, quantile in COLUMNS]
-            for name, scene in scenes.items()
-        ]
-        parts.append(table([title, "seconds", *(" ".join(column) for column in COLUMNS)], rows))
-    return "\n\n".join(parts)
-
-
-def plot(result: dict[str, Any], file: Path) -> None:
-    """Draw the p99 of the puts of each second. Each scene gets the same width."""
-    if (plt := pyplot(9)) is None:
-        return
-    figure, axes = plt.subplots(figsize=(9, 3.5))
-    names: list[str] = []
-    for title, scenes in result["systems"].items():
-        names = list(scenes)
-        lines = [scene["put_p99_by_second"] for scene in scenes.values()]
-        places = [
-            number + (second + 0.5) / len(line) for number, line in enumerate(lines) for second in range(len(line))
-        ]
-        axes.plot(places, [value for line in lines for value in line], label=title, linewidth=1)
-    axes.set(yscale="log", ylabel="p99 of the puts of one second, ms", xlim=(0, len(names)))
-    axes.set_xticks([number + 0.5 for number in range(len(names))], names)
-    for number in range(1, len(names)):
-        axes.axvline(number, color="0.85", linewidth=0.5)
-    axes.legend()
-    save_plot(figure, file)
 
 
 def names_of(known: Collection[str]) -> Callable[[str], list[str]]:
@@ -145,11 +112,13 @@ def names_of(known: Collection[str]) -> Callable[[str], list[str]]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000, help=f"rounded down to a multiple of {GROUP:,}")
-    parser.add_argument("--seconds", type=float, default=20.0, help="of each scene; `writes` takes twice as long")
+    parser.add_argument("--seconds", type=float, default=20.0, help="of each scene; `writes` takes three times as long")
+    parser.add_argument("--rounds", type=int, default=1, help="how many days each system lives")
+    parser.add_argument("--peer-rounds", type=int, help="how many days etcd and ZooKeeper live, if that differs")
     parser.add_argument("--scenes", type=names_of(SCENES), default=list(SCENES), help=",".join(SCENES))
     parser.add_argument("--systems", type=names_of(SYSTEMS), default=list(SYSTEMS), help=",".join(SYSTEMS))
     parser.add_argument("--dir", default=".", help="where the members write (default: a new folder here)")
-    parser.add_argument("--plot", type=Path, help="write the day to this SVG file")
+    parser.add_argument("--plot", type=Path, help="write the first day to this SVG file")
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--service", type=json.loads, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -158,22 +127,36 @@ def main() -> None:
         return service.run(options.service)
     if not options.seconds >= 0.5:
         parser.error(f"invalid --seconds {options.seconds}: expected at least 0.5")
-    result: dict[str, Any] = {
-        "machine": machine(options.dir),
-        "keys": max(1, options.keys // GROUP) * GROUP,
-        "bare_syncs": bare_syncs(options.dir, options.seconds),
-        "systems": {},
-    }
+    if options.rounds < 1:
+        parser.error(f"invalid --rounds {options.rounds}: expected at least 1")
+    kinds = []
     for kind in map(SYSTEMS.__getitem__, options.systems):
         if missing := kind.peer and kind.peer.missing():
             print(f"skipping {kind.title}: {'; '.join(missing)}", file=sys.stderr)
-            continue
-        try:
-            result["systems"][kind.title] = live_a_day(kind, options)
-        except Exception:
-            if kind.peer is None:
-                raise
-            logging.getLogger(__name__).exception("skipping %s, which has failed", kind.title)
+        else:
+            kinds.append(kind)
+    if any(kind.peer for kind in kinds):
+        isolate_network()
+    result: dict[str, Any] = {
+        "machine": machine(options.dir),
+        "keys": max(1, options.keys // GROUP) * GROUP,
+        "bare_syncs": [],
+        "systems": {},
+    }
+    for number in range(options.rounds):
+        os.sync()
+        result["bare_syncs"].append(bare_syncs(options.dir, options.seconds))
+        for kind in kinds:
+            if kind.peer and number >= (options.peer_rounds or options.rounds):
+                continue
+            try:
+                day = live_a_day(kind, options)
+            except Exception:
+                if kind.peer is None:
+                    raise
+                logging.getLogger(__name__).exception("skipping a day of %s, which has failed", kind.title)
+            else:
+                result["systems"].setdefault(kind.title, []).append(day)
     if options.plot:
         plot(result, options.plot)
     return print(json.dumps(result) if options.json else render(result))

@@ -53,7 +53,7 @@ def quiet(stage: Stage) -> None:
 def writes(stage: Stage) -> None:
     """another client writes 6.5 MB a second"""
     with stage.measured():
-        for _ in stage.repeat(5 * len(BULK_VALUE) / BULK_BYTES_PER_SECOND, 2 * stage.seconds):
+        for _ in stage.repeat(5 * len(BULK_VALUE) / BULK_BYTES_PER_SECOND, 3 * stage.seconds):
             stage.system.write_bulk(5)
 
 
@@ -103,7 +103,7 @@ def slow_follower(stage: Stage) -> None:
 
 
 def slow_leader(stage: Stage) -> None:
-    """the leader does, after the first 5 s"""
+    """the leader runs for 10 ms in every 100, after the first 5 s"""
     stage.system.arrange(needs_served_leader=True)
     member = stage.system.leader()
     with stage.measured():
@@ -114,21 +114,12 @@ def erase(stage: Stage) -> None:
     """all keys are erased, 10,000 at a time"""
     with stage.measured():
         for group in range(stage.groups):
-            stage.system.erase(range(group, group + 1))
+            stage.system.erase(group)
             time.sleep(0.05)
 
 
-def erase_at_once(stage: Stage) -> None:
-    """all keys are erased at once"""
-    with stage.measured():
-        time.sleep(0.5)
-        stage.system.erase(range(stage.groups))
-        time.sleep(0.5)
-
-
-ERASING = (erase, erase_at_once)
 SCENES = {
     scene.__name__.replace("_", "-"): scene
-    for scene in (quiet, writes, catch_up, backup, scan, restart, slow_follower, slow_leader, *ERASING)
+    for scene in (quiet, writes, catch_up, backup, scan, restart, slow_follower, slow_leader, erase)
 }
 """The docstring of a scene is its title."""

@@ -78,8 +78,8 @@ class System(ABC):
     def scan(self, group: int) -> None: ...
 
     @abstractmethod
-    def erase(self, groups: range) -> None:
-        """Erase these groups with as few requests as the system allows."""
+    def erase(self, group: int) -> None:
+        """Erase a group with as few requests as the system allows."""
 
     @abstractmethod
     def write_bulk(self, count: int) -> None:
@@ -122,8 +122,8 @@ class Quorate(System):
     def scan(self, group: int) -> None:
         self.client.range(prefix=f"key/{group:05}/")
 
-    def erase(self, groups: range) -> None:
-        self.client.delete_range(f"key/{groups.start:05}", f"key/{groups.stop:05}")
+    def erase(self, group: int) -> None:
+        self.client.delete_range(prefix=f"key/{group:05}/")
 
     def write_bulk(self, count: int) -> None:
         self.client.put_many((f"bulk/{number % BULK_KEYS}", BULK_VALUE) for number in range(count))
@@ -222,9 +222,9 @@ class CompactingEtcd(OtherSystem):
         rpc, keys, _ = self.stubs
         keys.Range(rpc.RangeRequest(key=b"key/%05d" % group, range_end=b"key/%05d" % (group + 1)))
 
-    def erase(self, groups: range) -> None:
+    def erase(self, group: int) -> None:
         rpc, keys, _ = self.stubs
-        keys.DeleteRange(rpc.DeleteRangeRequest(key=b"key/%05d" % groups.start, range_end=b"key/%05d" % groups.stop))
+        keys.DeleteRange(rpc.DeleteRangeRequest(key=b"key/%05d" % group, range_end=b"key/%05d" % (group + 1)))
 
     def write_bulk(self, count: int) -> None:
         rpc, keys, _ = self.stubs
@@ -283,9 +283,8 @@ class PurgingZooKeeper(OtherSystem):
         for result in [self.kazoo.get_async(f"{folder}/{name}") for name in self.kazoo.get_children(folder)]:
             result.get()
 
-    def erase(self, groups: range) -> None:
-        for group in groups:
-            self._for_each_key(group, lambda transaction, path: transaction.delete(path))
+    def erase(self, group: int) -> None:
+        self._for_each_key(group, lambda transaction, path: transaction.delete(path))
 
     def write_bulk(self, count: int) -> None:
         for result in [self.kazoo.set_async(f"/bulk/{number % BULK_KEYS}", BULK_VALUE) for number in range(count)]:
