@@ -60,7 +60,7 @@ SUBJECTS = {
         "ring-peers": ("peers.ring:main", "the ring next to uhashring, tooz, pymemcache and pylibmc"),
     },
     "Tools": {
-        "figures": ("figures.publish:main", "the figures of the manual and the README, in about 40 minutes"),
+        "figures": ("figures.publish:main", "the figures of the manual and the README, in about an hour"),
         "builds": ("common.builds:main", "the micro-benchmarks with several builds in turns"),
         "machine": ("common.output:print_machine", "the processor, the disk's sync time, Python's build and speed"),
     },

@@ -15,6 +15,8 @@ class Page(NamedTuple):
     """Names that its first table must contain, because some benchmarks skip a system that is not installed."""
     omitted: Sequence[str] = ()
     """The titles of rows and columns that are not published. That of a first column stands for its whole table."""
+    single_round: Sequence[str] = ()
+    """The titles of columns that need no range, because three rounds would take too long. The manual must say so."""
 
 
 TIMED = {
@@ -42,6 +44,12 @@ TIMED = {
         3.5,
         ["etcd"],
     ),
+    "tails": Page(
+        ["tails --seconds 10 --rounds 3 --peer-rounds 1 --plot docs/guide/latency.svg"],
+        22,
+        ["etcd", "ZooKeeper"],
+        single_round=["etcd", "ZooKeeper"],
+    ),
     "autopilot": Page(
         ["autopilot --rounds 3"],
         2,
@@ -67,9 +75,10 @@ TIMED = {
     "standby": Page(["hosting --only standby --standby-rounds 3"], 2),
     "stalls": Page(["hosting --only stalls --stall-rounds 3"], 3),
 }
-"""Times and rates. Each has at least three rounds, and is measured on only one page."""
+"""Times and rates. Each has at least three rounds, unless its page says otherwise, and is measured on only one page."""
 
 COUNTED = {
+    "footprint": Page(["footprint"], 5, ["etcd", "Redis"], omitted=["speed"]),
     "sizing": Page(["sizing --copies 100000 --tasks 400"], 1),
     "ceilings": Page(["fleet --only ceilings"], 1),
 }

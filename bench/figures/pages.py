@@ -14,6 +14,10 @@ SPEED_TABLE = re.compile(r"(?<=figures` writes these figures -->\n)(?:\|.*\n)*")
 DISK_SYNC = re.compile(r"(?<=disk sync )[\d,]+ µs")
 SOCKETS = "Quorate, over sockets"
 EQUAL_TIMEOUTS = ("Quorate, 150 ms (default)", "etcd, 150 ms")
+TAILS = {
+    "p99 of a put on a quiet cluster, ms": "quiet",
+    "the worst p99 of a put under load, maintenance or a slow node, ms": "the worst scene",
+}
 
 
 def result(name: str) -> str:
@@ -69,6 +73,9 @@ def speed_table() -> str:
         beside_etcd("the leader is killed → next write", "failover", "leader killed", *EQUAL_TIMEOUTS),
         beside_etcd("the leader hangs → next write", "failover", "leader paused", *EQUAL_TIMEOUTS),
     ]
+    for label, scene in TAILS.items() if result("tails") else ():
+        ours, theirs = (figure("tails", scene, system) for system in ("Quorate over sockets", "etcd"))
+        rows.append(speed_row(label, "tails", ours, f"etcd, three nodes, one round: {theirs}"))
     return "".join(rows)
 
 

@@ -91,7 +91,7 @@ def check(text: str, page: Page, is_timed: bool) -> None:
         raise NotPublished("the benchmark printed no table: check its command in figures/catalog.py")
     if missing := [peer for peer in page.peers if peer not in tables[0]]:
         raise NotPublished(f"no figures of {', '.join(missing)}: install what bench/README.md lists")
-    if is_timed and (cells := cells_without_range(text)):
+    if is_timed and (cells := cells_without_range(text, page.single_round)):
         raise NotPublished(f"figures without a range, {cells}: expected at least three successful rounds of each")
 
 

@@ -25,11 +25,11 @@ def without(table: str, titles: Collection[str]) -> str:
     return "".join(f"| {' | '.join(row[number] for number in columns)} |\n" for row in rows if row[0] not in titles)
 
 
-def cells_without_range(text: str) -> list[str]:
-    """Return the cells of all tables that have a figure without a range."""
+def cells_without_range(text: str, exempt: Collection[str] = ()) -> list[str]:
+    """Return the cells of all tables that have a figure without a range, outside the ``exempt`` columns."""
     cells = []
     for table in TABLE.findall(text):
         head, _, *rows = rows_of(table)
-        columns = [number for number, title in enumerate(head) if number and title not in DESCRIPTIONS]
+        columns = [number for number, title in enumerate(head) if number and title not in {*DESCRIPTIONS, *exempt}]
         cells += [row[number] for row in rows for number in columns]
     return [cell for cell in cells if re.search(NUMBER, WITH_RANGE.sub("", cell))]

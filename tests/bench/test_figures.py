@@ -19,8 +19,8 @@ BENCH = TREE / "bench"
 if not BENCH.exists():
     pytest.skip("bench/ is not here", allow_module_level=True)
 MACHINE = r"^.+, \d+ cores, disk sync [\d,]+ µs, Python 3\S+ \(.+, (?:shared|static), .*PGO.*\), Python loop \d+ ns"
-PENDING = {"caller", "failover", "tasks"}
-"""Pages whose commands have changed since they were measured."""
+PENDING = {"caller", "failover", "footprint", "tails", "tasks"}
+"""Pages that are new, or whose commands have changed since they were measured."""
 
 
 @pytest.fixture
@@ -164,7 +164,12 @@ def test_only_three_rounds_give_a_range(figures):
     spread = importlib.import_module("common.output").spread
     assert [spread([4, 2, 1000][:rounds], unit="ms") for rounds in range(4)] == ["–", "4 ms", "3 ms", "4 ms (2–1,000)"]
     for page in figures.catalog.TIMED.values():
-        assert all(int(re.findall(r"rounds (\d+)", command)[-1]) >= 3 for command in page.commands)
+        assert all(int(re.search(r"rounds (\d+)", command)[1]) >= 3 for command in page.commands)
+
+
+def test_only_the_named_columns_may_have_a_single_round(figures):
+    table = "| | Quorate | etcd |\n|---|---|---|\n| put | 1 | 2 |\n"
+    assert figures.tables.cells_without_range(table, ["etcd"]) == ["1"]
 
 
 def test_results_are_those_of_the_full_commands(figures):
@@ -180,6 +185,8 @@ def test_results_are_those_of_the_full_commands(figures):
 
 def test_timed_results_have_ranges_and_a_quiet_machine(figures):
     for name, page in figures.catalog.TIMED.items():
+        if name in PENDING:
+            continue
         text = read(f"bench/results/{name}.md")
         figures.publish.check(text, page, is_timed=True)
         assert float(re.search(r"build release, (\S+) cores busy", text)[1]) <= figures.publish.BUSY_CORES_MAX
