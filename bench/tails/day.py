@@ -145,7 +145,7 @@ def main() -> None:
     }
     for number in range(options.rounds):
         os.sync()
-        result["bare_syncs"].append(bare_syncs(options.dir, options.seconds))
+        result["bare_syncs"].append(bare_syncs(options.dir, 2 * options.seconds))
         for kind in kinds:
             if kind.peer and number >= (options.peer_rounds or options.rounds):
                 continue

@@ -11,6 +11,7 @@ import os
 import time
 
 cimport cython
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from cpython.exc cimport PyErr_CheckSignals
 from libc.errno cimport EAGAIN, EBADMSG, EDQUOT, EINTR, EINVAL, EIO, ENOENT, ENOMEM, ENOSPC, ENOTDIR, EOPNOTSUPP, ESTALE, errno
 from libc.stdint cimport int64_t, uint16_t, uint32_t, uint64_t, uint8_t

@@ -265,7 +265,8 @@ cdef class Replayed:
         return entry_tuples(self.replay.start.index + 1, &self.replay.entries)
 
 
-cdef read_segment(Replayed self, str path, uint64_t sequence, FaultTable *faults, uint32_t *chain):
+cdef read_segment(Replayed self, str path, uint64_t sequence, FaultTable *faults, uint32_t *chain, bytearray content):
+    """Replay one segment. All are read into the same `content`, because new memory costs more time than the reading."""
     cdef segment_header header
     cdef record_cursor cursor
     cdef uint8_t *data
@@ -274,14 +275,12 @@ cdef read_segment(Replayed self, str path, uint64_t sequence, FaultTable *faults
     cdef int fd, status
     cdef const char *reason = b""
     fd = check(io_open(faults, os.fsencode(path), O_RDONLY), "opening the segment", path)
-    data = NULL
     try:
         size = check(io_size(fd), "reading the size", path)
         if size < SEGMENT_HEADER:
             raise StorageError("the segment is shorter than its header", file=path, offset=size, advice=ADVICE)
-        data = <uint8_t *>malloc(size)
-        if data == NULL:
-            raise MemoryError
+        PyByteArray_Resize(content, size)
+        data = <uint8_t *>PyByteArray_AS_STRING(content)
         with nogil:
             got = io_read(faults, fd, data, size, 0)
         check(got, "reading", path)
@@ -339,7 +338,6 @@ cdef read_segment(Replayed self, str path, uint64_t sequence, FaultTable *faults
         self.cursor = cursor
         self.salt = header.salt
     finally:
-        free(data)
         io_close(fd)
 
 
@@ -361,6 +359,7 @@ def replay(str directory, Faults faults=None, *, progress=None):
     cdef uint32_t chain = 0
     cdef uint64_t sequence
     files = segment_files(directory)
+    content = bytearray()
     expected = None
     for number, (sequence, name) in enumerate(files.items()):
         path = f"{directory}/{name}"
@@ -369,7 +368,7 @@ def replay(str directory, Faults faults=None, *, progress=None):
         if result.orphan is not None:
             raise StorageError("a segment is not complete although later ones follow",
                                file=result.segments[-1][0], offset=result.segments[-1][4], advice=ADVICE)
-        read_segment(result, path, sequence, table_of(faults), &chain)
+        read_segment(result, path, sequence, table_of(faults), &chain, content)
         expected = sequence + 1
         if progress is not None:
             progress(number + 1, len(files))
