@@ -59,6 +59,19 @@ def test_log_append_one_by_one(benchmark: Any) -> None:
     run(benchmark, fill, 10_000, setup=lambda: ((RaftLog(),), {}))
 
 
+def test_log_append_behind_a_tail(benchmark: Any) -> None:
+    """A node keeps only a tail of its log, so new entries reuse memory. A new log pays for fresh pages too."""
+    log = filled(10_000)
+
+    def fill() -> None:
+        append = log.append
+        for _ in range(10_000):
+            append(1, PAYLOAD)
+        log.compact(log.last_index - 10_000)
+
+    run(benchmark, fill, 10_000)
+
+
 def test_log_append_in_batches(benchmark: Any) -> None:
     """The target is 20 ns for an entry of 64 bytes."""
 

@@ -9,7 +9,9 @@ Nothing here depends on roles, quorums or files.
 cdef enum:
     RECLAIM_BYTES = 1048576  # payload that one call frees: the allocator returns large buffers to the kernel, which is slow
     SLAB_BYTES = 16384       # the small payloads that Python appends share buffers of this size
-    SLAB_PAYLOAD_MAX = 2048
+
+# Not a constant: if GCC knows this bound, it copies a payload with `rep movs`, which takes several times as long as memcpy.
+cdef Py_ssize_t SLAB_PAYLOAD_MAX = 2048
 
 
 cdef size_t evicted_span(Log *log, uint64_t index) noexcept nogil:
