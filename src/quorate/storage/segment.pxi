@@ -21,6 +21,9 @@ cdef enum:
     # Payloads up to this size are copied next to their header: that is faster than one more part of a vectored write.
     COPY_MAX = 4096
     FILL_CHUNK = 262144
+    # Linux caches a file in units as large as the writes that created them. Each small batch would dirty such a unit as a whole,
+    # which slows down its sync, and is charged to the process as written.
+    ZEROS_PER_WRITE = 16384
     # While a reserve is filled it is synced after so many bytes, so that the log's own fdatasync never waits long for it.
     FILL_SYNC_BYTES = 4194304
     FILL_RATIO = 3      # the reserve is ready when a third of the active segment is used
@@ -59,28 +62,37 @@ cdef int log_fail(Wal *wal, int error, const char *operation, const char *path, 
     return -1
 
 
+cdef int write_zeros(Wal *wal, int fd, uint64_t start, uint64_t end) noexcept nogil:
+    """Write zeros over [start, end). Return 0 or -errno."""
+    cdef uint8_t[ZEROS_PER_WRITE] zeros
+    cdef uint64_t size
+    cdef int result = 0
+    memset(zeros, 0, sizeof(zeros))
+    while start < end and result == 0:
+        size = min(end - start, sizeof(zeros) - start % sizeof(zeros))
+        result = io_write_bytes(wal.faults, fd, zeros, size, start)
+        start += size
+    return result
+
+
 cdef int segment_fill(Wal *wal, int fd, uint64_t start, uint64_t end, cbool paced) noexcept nogil:
     """Write zeros over [start, end) and make them durable. Return 0 or -errno."""
-    cdef uint8_t *zeros = <uint8_t *>calloc(1, FILL_CHUNK)
     cdef uint64_t since = 0
     cdef uint64_t size
     cdef Pacer pacer
     cdef int result = 0
-    if zeros == NULL:
-        return -ENOMEM
     pacer_begin(&pacer, wal, FILL_RATIO)
     while start < end and result == 0:
         size = end - start if end - start < FILL_CHUNK else FILL_CHUNK
         if paced:
             pacer_wait(&pacer, size)
-        result = io_write_bytes(wal.faults, fd, zeros, size, start)
+        result = write_zeros(wal, fd, start, start + size)
         system_start_writing(fd, <int64_t>start, <int64_t>size)
         start += size
         since += size
         if result == 0 and paced and since >= FILL_SYNC_BYTES and start < end:
             since = 0
             result = io_sync(wal.faults, fd)
-    free(zeros)
     return result if result < 0 else io_fsync(wal.faults, fd)
 
 
@@ -424,8 +436,7 @@ cdef int fill_ahead(Wal *wal) noexcept nogil:
     cdef int result
     if flush(wal) < 0:
         return -1
-    memset(wal.scratch, 0, end - start)
-    result = io_write_bytes(wal.faults, wal.fd, wal.scratch, end - start, start)
+    result = write_zeros(wal, wal.fd, start, end)
     wal.written_end = end
     if result < 0 and result != -ENOSPC and result != -EDQUOT:
         path = segment_path(wal, wal.sequence)
