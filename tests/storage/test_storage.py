@@ -83,7 +83,7 @@ def test_log_without_its_snapshot_is_refused(tmp_path: Path) -> None:
         storage.log.wait(storage.log.append(base=(1, 8)))
     whole = path.read_bytes()
     path.unlink()
-    with pytest.raises(StorageError, match="no snapshot reaches so far") as caught:
+    with pytest.raises(StorageError, match="no snapshot reaches that far") as caught:
         opened(tmp_path / "d")
     assert caught.value.advice
     path.write_bytes(whole[:-1])

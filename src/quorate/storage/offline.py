@@ -190,7 +190,7 @@ def check_directory(path: str | os.PathLike[str], *, progress: Callable[[int, in
     if check.base is not None and check.base[1] > max((snapshot["index"] for snapshot in check.snapshots), default=0):
         check._problem(
             StorageError(
-                f"the log begins after entry {check.base[1]}, and no undamaged snapshot reaches so far",
+                f"the log begins after entry {check.base[1]}, and no undamaged snapshot reaches that far",
                 file=str(where / layout.SNAPSHOTS),
                 advice="Restore the newest snapshot file from a copy; or remove this node and add it again",
             )
@@ -282,7 +282,7 @@ def _fold_committed(snapshots: Snapshots, log: Replayed, fold: Fold) -> Snapshot
         if commit <= start:
             return None
         if log.base[1] > start:
-            raise StorageError(f"the log begins after entry {log.base[1]}, and no snapshot reaches so far")
+            raise StorageError(f"the log begins after entry {log.base[1]}, and no snapshot reaches that far")
         entries = [entry for entry in log.entries() if start < entry[0] <= commit]
         for index, _, kind, data in entries:
             if kind == _CONFIGURATION:

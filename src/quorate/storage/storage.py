@@ -135,7 +135,7 @@ class Storage:
                 self.report.append(f"{error}; it is not needed, because the log still has its entries")
         if base_index:
             raise StorageError(
-                f"the log begins after entry {base_index} of term {base_term}, and no snapshot reaches so far",
+                f"the log begins after entry {base_index} of term {base_term}, and no snapshot reaches that far",
                 file=self.snapshots.directory.snapshot_path if self.snapshots.directory else None,
                 advice="Restore the newest snapshot file from a copy; or remove this node and add it again",
             )
