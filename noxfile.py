@@ -38,8 +38,10 @@ SANITIZED = {
     "state/test_pipelined_calls.py",
     "client": "test_hostile_nodes.py test_remote.py test_dropped_clients.py test_background.py",
     "node": "test_unknown_peers.py test_clients_wire.py test_completions.py test_local_requests.py "
-    "test_client_sessions.py test_client_session_rules.py test_snapshots.py test_secret.py",
-    "raft": "test_bad_input.py test_log.py test_memory.py",
+    "test_client_sessions.py test_client_session_rules.py test_snapshots.py test_secret.py "
+    "test_catching_up.py::test_follower_catches_up_from_the_segments "
+    "test_catching_up.py::test_follower_gets_a_snapshot_if_the_segments_cannot_be_read",
+    "raft": "test_bad_input.py test_eviction.py test_log.py test_memory.py",
     "recipes": "test_lock.py test_queue.py test_callbacks.py",
     "ring": "test_ring_value.py test_places.py test_ketama.py test_threads.py",
 }

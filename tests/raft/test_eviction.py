@@ -84,6 +84,15 @@ def test_tail_is_bounded_by_entries_and_by_bytes(size, kept):
             log.entries(300, 301)
 
 
+def test_tail_is_shorter_when_every_peer_was_sent_its_entries():
+    group = Group(compaction_tail=100, max_inflight_bytes=2 << 20)
+    group.propose(6, 1 << 20)
+    assert [core.log.payload_bytes >> 20 for core in group.cores.values()] == [4, 4, 4]
+    group.away = {3}
+    group.propose(9, 1 << 20)  # only two of them are sent to the third
+    assert [core.log.payload_bytes >> 20 for core in group.cores.values()] == [7, 4, 4]
+
+
 def test_follower_catches_up_from_the_disk():
     group = Group()
     group.let_third_miss(100)

@@ -9,6 +9,7 @@ durable, so it is committed and never changes. Its term stays in memory, so no r
 
 cdef enum:
     EVICTIONS_PER_STEP = 1024  # and two for each entry that the step applies, so that eviction keeps up
+    SENT_TAIL_BYTES = 4194304  # of entries that were sent to every peer, and are needed again only if a message is lost
 
 
 cdef uint64_t sent_to_all(Core *core) noexcept nogil:
@@ -28,15 +29,20 @@ cdef int evict_entries(Core *core, uint64_t most) except -1 nogil:
     """Evict up to ``most`` entries that are before the tail.
 
     The tail ends with the last entry that is applied and durable. That one always stays, because the probes of a new leader
-    have its checksum. For a peer that is only a little behind, the tail may have more entries, but not more bytes.
+    have its checksum. For a peer that is only a little behind, the tail may have more entries than `compaction_tail`, and
+    more bytes than SENT_TAIL_BYTES, but not more than `compaction_tail_bytes`.
     """
     cdef Log *log = &core.log
     cdef uint64_t end = min(core.last_applied, core.persisted_index)
     cdef uint64_t bytes_max = core.settings.compaction_tail_bytes + core.uncommitted_bytes
+    cdef uint64_t bytes_wanted = SENT_TAIL_BYTES + core.uncommitted_bytes
     cdef uint64_t due = end - min(end, core.settings.compaction_tail)
-    if due > log.evicted_index:
-        due = min(due, sent_to_all(core))
-    while most and log_first(log) < end and (log.evicted_index < due or log.payload_bytes > bytes_max):
+    cdef uint64_t sent = sent_to_all(core) if log.evicted_index < due or log.payload_bytes > bytes_wanted else 0
+    cdef bint is_spare
+    while most and log_first(log) < end:
+        is_spare = log.evicted_index < sent and (log.evicted_index < due or log.payload_bytes > bytes_wanted)
+        if not is_spare and log.payload_bytes <= bytes_max:
+            break
         log_evict_first(log)
         most -= 1
     return 0
