@@ -51,7 +51,7 @@ class RaftConfig:
     compaction_tail_bytes: int = 16 << 20
     """Most payload in these entries."""
     snapshot_log_bytes: int = 64 << 20
-    """Growth of the log that triggers a snapshot, if it also grew by the size of the last one. 0 disables them.
+    """Growth of the log that triggers a snapshot, if it also grew by the snapshot's expected size. 0 disables them.
     """
     disk_stall_ms: int = 1000
     """A leader whose disk does not answer for this long steps down."""

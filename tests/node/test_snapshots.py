@@ -67,8 +67,10 @@ def has_compacted(seen: dict[str, Any], index: int) -> bool:
 
 
 def is_snapshot_due(node: NativeNode) -> bool:
-    status = snapshot(node)
-    return bool(status["making"] or status["log_bytes"] >= max(SETTINGS["snapshot_log_bytes"], status["bytes"]))
+    status = node.status()
+    last = status["snapshot"]
+    expected_bytes = max(last["bytes"], min(status["store"]["bytes"] // 4 * 3, 2 * last["bytes"]))
+    return bool(last["making"] or last["log_bytes"] >= max(SETTINGS["snapshot_log_bytes"], expected_bytes))
 
 
 def wait_settled(*nodes: NativeNode) -> int:

@@ -102,7 +102,7 @@ from quorate.raft._types cimport (
     Span,
     Update,
 )
-from quorate.storage._csrc cimport crc32c, histogram_add, histogram_quantile, snapshot_head
+from quorate.storage._csrc cimport crc32c, histogram_add, histogram_quantile, record_size, snapshot_head
 from quorate.storage._storage cimport (
     Completion,
     EntryRange,

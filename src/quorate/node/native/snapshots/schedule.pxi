@@ -1,7 +1,7 @@
 """When a snapshot is due, how urgent it is, and how much of the log it replaces.
 
-A snapshot is due when the log has grown by an *interval*: the size of the last snapshot, or `snapshot_log_bytes` if that is more.
-A voter then waits for its turn (raft/snapshots.pxi), but only for a quarter of an interval.
+A snapshot is due when the log has grown by an *interval*: the expected size of that snapshot, or `snapshot_log_bytes` if that
+is more. A voter then waits for its turn (raft/snapshots.pxi), but only for a quarter of an interval.
 
 While the snapshot is written, the log grows, and the rows that new entries replace stay in memory for it. The writer is paced by
 the log (storage/pacing.pxi). If either grows too far all the same, the pauses end. Under a memory limit, writes then wait at
@@ -15,14 +15,21 @@ cdef enum:
     STALL_US = 250000            # without a commit; then the leader may be waiting for a member that catches up
 
 
-cdef inline uint64_t snapshot_interval(const Snapshots *snapshots) noexcept nogil:
-    return max(snapshots.log_bytes, snapshots.size)
+cdef inline uint64_t snapshot_interval(Loop *loop) noexcept nogil:
+    """Return by how much the log grows between two snapshots.
+
+    The next snapshot is as large as the last one, unless the store is growing. Then the log holds little that a snapshot would
+    drop, so the interval may double. Even with the smallest keys, a snapshot takes about three quarters of the store's bytes.
+    """
+    cdef uint64_t last_size = loop.snapshots.size
+    cdef uint64_t grown_size = min(forest_bytes(loop.store.trees) // 4 * 3, 2 * last_size)
+    return max(loop.snapshots.log_bytes, last_size, grown_size)
 
 
 cdef bint snapshot_may_begin(Loop *loop) noexcept nogil:
     """Return whether to begin a snapshot now, and ask for a turn if one is needed."""
     cdef Snapshots *snapshots = loop.snapshots
-    cdef uint64_t interval = snapshot_interval(snapshots)
+    cdef uint64_t interval = snapshot_interval(loop)
     cdef bint is_due, is_pressing, needs_turn
     if snapshots.own != PROGRESS_NONE:
         return False
@@ -47,7 +54,7 @@ cdef void limit_growth(Loop *loop) noexcept nogil:
     cdef bint is_hurried = False, is_full = False
     if snapshots.own != PROGRESS_NONE:
         growth = snapshots.log_since - snapshots.log_covered
-        # What only a backup holds must not stop writes, because its client may read as slowly as it likes.
+        # What only a backup holds must not stop writes, because its client may read slowly. limit_backups() ends it instead.
         held = forest_held_bytes(loop.store.trees, snapshots.held_index) if snapshots.own == PROGRESS_WORKING else 0
         is_hurried = held > forest_bytes(loop.store.trees) // 3 + SMALL_STORE_BYTES
         if growth_max:
@@ -74,7 +81,7 @@ cdef inline bint commits_advance(Loop *loop) noexcept nogil:
 cdef uint64_t kept_base(Loop *loop, uint64_t base, uint64_t free_bytes) noexcept nogil:
     """Return up to where the core may forget the log: `base`, or less for a member that is catching up, if there is room."""
     cdef Snapshots *snapshots = loop.snapshots
-    cdef uint64_t interval = snapshot_interval(snapshots)
+    cdef uint64_t interval = snapshot_interval(loop)
     cdef uint64_t file_bytes = wal_file_bytes(snapshots.wal)
     # Until the next snapshot has replaced this one, the disk needs room for it and for up to two more intervals of the log.
     if loop.disk.full or free_bytes < 4 * interval or file_bytes > KEPT_INTERVALS * interval:

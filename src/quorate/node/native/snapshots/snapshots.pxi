@@ -149,13 +149,10 @@ cdef int report_first_snapshot(Loop *loop) except -1 nogil:
 
 
 cdef void count_applied(Loop *loop, const Update *update) noexcept nogil:
-    """Count the bytes of applied entries, which decide when the next snapshot is due."""
-    cdef Snapshots *snapshots = loop.snapshots
-    cdef uint64_t bytes = 0
+    """Count the bytes that applied entries take in the log, which decide when the next snapshot is due."""
     cdef size_t i
     for i in range(update.apply.size()):
-        bytes += update.apply[i].length
-    snapshots.log_since += bytes + update.apply.size() * <uint64_t>ENTRY_OVERHEAD
+        loop.snapshots.log_since += record_size(update.apply[i].length)
 
 
 cdef uint64_t new_snapshot_id(Snapshots *snapshots) noexcept nogil:
