@@ -1,13 +1,21 @@
 """Memory has only a tail of the log, and members that are far behind still catch up. Voters snapshot in turns."""
 
 import itertools
-from contextlib import ExitStack
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 
 import pytest
 
+import quorate
+from node.client_wire import DONE, OVERLOADED, WireClient
 from node.clusters import PATIENT, Cluster, until
+from node.served import Served
 from node.test_snapshots import fill, snapshot, wait_settled
+from quorate.engine.messages import Kind, backup_query
+from quorate.node.memory import MIB, MemoryBudget
 
 PATIENCE = 60.0
 STEADY = replace(PATIENT, election_timeout_min_ms=1500, election_timeout_max_ms=3000, disk_stall_ms=20_000)
@@ -87,6 +95,79 @@ def test_one_snapshot_is_enough_although_the_leader_makes_newer_ones(tmp_path):
         assert snapshot(away)["installed"] == 1
         until(lambda: snapshot(leader)["log_base"] >= snapshot(leader)["index"] - 50, PATIENCE)
         until(lambda: len(list(tmp_path.glob(f"{leader.name}/log/*.log"))) <= 3, PATIENCE)
+
+
+def test_memory_limit_ends_a_backup_that_would_keep_a_replaced_store(tmp_path):
+    def outcome(reader, offset):
+        return reader.answer(reader.ask(Kind.QUERY, backup_query(offset))).outcome
+
+    config = replace(SHORT_TAIL, snapshot_log_bytes=1_000_000, compaction_tail=0)
+    with Cluster(3, tmp_path, config=config, faults=True, memory=MemoryBudget(64 * MIB)) as cluster:
+        leader = cluster.leader(PATIENCE)
+        away = followers(cluster, leader)[0]
+        fill(leader, 0, 30, size=100_000)
+        applied = wait_settled(*cluster.running)
+        away.stop()
+        until(lambda: fill(leader, 0, 10, size=100_000) or snapshot(leader)["log_base"] > applied + 10, PATIENCE)
+        cluster.faults[away.name].shorten("write", limit=512, path=".part")
+        cluster.faults[away.name].slow("write", seconds=0.2, path=".part")
+        away.start()
+        until(lambda: snapshot(away)["receiving"] and away.status()["store"]["bytes"] > 2 * MIB, PATIENCE)
+        with WireClient(away) as reader:
+            assert outcome(reader, 0) == DONE
+            cluster.faults[away.name].clear()
+            until(lambda: snapshot(away)["installed"], PATIENCE)
+            assert outcome(reader, 65_536) == OVERLOADED
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_follower_that_was_down_for_a_minute_catches_up_under_full_load(tmp_path):
+    stopping = threading.Event()
+    batches = [[(b"key/%06d/%04d" % (batch, part), bytes(100)) for part in range(2_000)] for batch in range(250)]
+
+    def write(url, first):
+        with quorate.connect(url, timeout=PATIENCE) as client:
+            for batch in itertools.cycle(batches[first::2]):
+                if stopping.is_set():
+                    return
+                with suppress(quorate.Indeterminate):
+                    client.put_many(batch)
+
+    def is_close_behind():
+        *others, returned = cluster.statuses("abc")
+        return max(status["commit"] for status in others) - returned["applied"] < STEADY.compaction_tail
+
+    settings = "election_timeout_min_ms=3000", "election_timeout_max_ms=6000", "disk_stall_ms=20000"
+    with Served(tmp_path, settings) as cluster:
+        cluster.start("abc")
+        cluster.settle("abc")
+        cluster.stop("c")
+        cluster.settle("ab")
+        with ThreadPoolExecutor(2) as threads, ExitStack() as stack:
+            stack.callback(stopping.set)
+            writers = [threads.submit(write, cluster.url, first) for first in range(2)]
+            time.sleep(60)
+            missed, returned_at = cluster.statuses("a")[0]["commit"], time.monotonic()
+            cluster.start("c")
+            until(is_close_behind, 300)
+            written = cluster.statuses("a")[0]["commit"] - missed
+            print(f"missed {missed} entries and {written} more, caught up in {time.monotonic() - returned_at:.1f} s")
+            assert not any(writer.done() for writer in writers)
+            assert min(missed, written) > 0
+        for writer in writers:
+            writer.result()
+        cluster.settle("abc")
+        cluster.verify()
+
+
+def test_growing_store_triples_between_its_snapshots(tmp_path):
+    with Cluster(1, tmp_path, config=replace(STEADY, snapshot_log_bytes=100_000)) as cluster:
+        node = cluster.leader(PATIENCE)
+        for number in range(60):
+            fill(node, number, 1, size=25_000)
+            wait_settled(node)
+        assert snapshot(node)["made"] == 3  # at about 4, 12 and 36 keys
 
 
 @pytest.mark.parametrize("is_overdue", [False, True])

@@ -236,6 +236,7 @@ cdef cppclass Client:
     uint64_t output_due      # some of the output must be taken by then; 0: no output waits
     SnapshotWriter *backup   # owned; the version of the store that it is reading (backups.pxi), or NULL
     uint64_t backup_due      # it must ask for the next piece by then; 0: there is no backup
+    cbool backup_held_too_much  # so the node has ended it
     uint8_t digest_state     # DigestState (client_digests.pxi)
     uint64_t digest_index
     uint64_t digest
@@ -255,6 +256,7 @@ cdef cppclass Clients:
     vector[uint32_t] unsent      # slots with new output
     vector[uint32_t] scheduled   # slots with received frames that are not decoded yet
     vector[uint32_t] resting     # slots with a rest_until in the future
+    vector[Client *] with_backup # the clients whose `backup` is set, the oldest backup first
     buffer *spare                # a chunk to receive into; idle clients have none
     uint32_t count
     uint32_t timers              # how many input_due, output_due, backup_due and proof_due are set

@@ -56,7 +56,8 @@ def save_running(
 ) -> SnapshotMeta:
     """Write one revision of the store to a new file. It has every write that was acknowledged before this call.
 
-    ``timeout`` applies to each request. If a member fails, the backup starts over on the next one.
+    ``timeout`` applies to each request. If a member fails, the backup starts over on the next one. A member
+    with a memory limit ends a backup during which too many keys change, so it gets a second attempt without pauses.
 
     Without a quorum there is a backup only if a member has lost its files. It may lack writes, so ``warn`` is called.
     """
@@ -72,22 +73,28 @@ def save_running(
                 f"there is no quorum, and a member has lost its files, so this saves the memory of {addresses[0]}. "
                 "It may lack the latest writes; keep the directories of the other members too"
             )
-        failures = []
-        for address in addresses:
+        failures: dict[str, str] = {}
+        attempts = [(address, True) for address in addresses]
+        while attempts:
+            address, is_paced = attempts.pop(0)
             with (
                 NativeClient([address], cluster=cluster, follow=False, label=LABEL, secret=secret) as node,
                 tempfile.TemporaryDirectory(dir=temporary.parent) as folder,
             ):
                 try:
-                    meta, written = _write(_chunks(node, revision, timeout, progress), folder, cluster)
+                    meta, written = _write(_chunks(node, revision, timeout, progress, is_paced), folder, cluster)
                 except AccessDenied:
                     raise
                 except (NotHappened, Indeterminate, Unsupported) as error:
-                    failures.append(f"{address}: {member_error(str(error))}")
+                    failures[address] = f"{address}: {member_error(str(error))}"
+                    if is_paced and isinstance(error, Overloaded):
+                        attempts.insert(0, (address, False))
                     continue
                 os.rename(written, temporary)
                 return meta
-        raise NotHappened(f"no member could send a backup, and {file} was not written:\n" + "\n".join(failures))
+        raise NotHappened(
+            f"no member could send a backup, and {file} was not written:\n" + "\n".join(failures.values())
+        )
 
 
 def _sources(target: Target, secret: Secret | None, timeout: float) -> tuple[bytes | None, int, list[str]]:
@@ -124,7 +131,7 @@ def _last_copies(target: Target, secret: Secret | None, timeout: float) -> tuple
     return cluster, revision, [address for address in applied if has_loss and applied[address] == revision]
 
 
-def _chunks(node: NativeClient, revision: int, timeout: float, progress: Progress) -> Iterator[bytes]:
+def _chunks(node: NativeClient, revision: int, timeout: float, progress: Progress, is_paced: bool) -> Iterator[bytes]:
     """Yield the content of one node's snapshot."""
     store = decode_status(node.ask(Kind.STATUS, b"", timeout).wait()[1] or b"").get("store", {})
     estimate = store.get("bytes", 0) - KEY_OVERHEAD_BYTES * store.get("keys", 0)
@@ -137,7 +144,8 @@ def _chunks(node: NativeClient, revision: int, timeout: float, progress: Progres
         yield chunk
         offset += len(chunk)
         progress(offset, max(offset, estimate))
-        pace.wait(len(chunk), applied)
+        if is_paced:
+            pace.wait(len(chunk), applied)
 
 
 def _chunk(node: NativeClient, offset: int, revision: int, timeout: float) -> tuple[int, bytes]:

@@ -46,6 +46,7 @@ class _Member:
     result: Result | None = None
     """None while the member takes part."""
     error: str | None = None
+    is_paced: bool = True
 
     def ask(self, kind: Kind, body: bytes) -> bytes | None:
         """Return the answer to a request, or set the result that explains why there is none."""
@@ -76,6 +77,7 @@ class _Member:
         pace = Pace()
         while self.result is None and self.state is not DigestState.COMPLETE:
             if self.state is DigestState.MISSED:
+                self.is_paced = False  # under a memory limit, a member ends a digest during which too many keys change
                 return
             if self.state is DigestState.WAITING:
                 if time.monotonic() >= deadline:
@@ -83,7 +85,8 @@ class _Member:
                     return
                 time.sleep(POLL_SECONDS)
             self.poll(index)
-            pace.wait(STEP_BYTES, self.applied)
+            if self.is_paced:
+                pace.wait(STEP_BYTES, self.applied)
 
 
 def verify(statuses: list[dict[str, Any]], secret: Secret | None, timeout: float) -> dict[str, Any]:

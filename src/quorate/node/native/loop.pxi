@@ -295,6 +295,7 @@ cdef int loop_turn(Loop *loop) except -1 nogil:
     take_requests(loop)
     process_renewals(loop)
     step_own_events(loop)
+    limit_backups(loop)  # before a received snapshot can replace the store that they hold
     snapshots_tick(loop)
     rollbacks_tick(loop)
     disk_tick(loop)

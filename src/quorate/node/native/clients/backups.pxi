@@ -2,7 +2,8 @@
 
 The first request holds the current version of the store, so all pieces show the same revision while entries are applied. The
 loop encodes each piece when it is asked for: that takes as long as a small range, and needs no disk. Rows that are replaced
-meanwhile stay in memory, so a backup ends with its connection, or when its client stops asking.
+meanwhile stay in memory, so a backup ends with its connection, or when its client stops asking. At worst, each backup holds a
+whole copy of the store. A memory limit has no room for that, so under one, backups also end when they hold too much.
 """
 
 cdef enum:
@@ -10,6 +11,37 @@ cdef enum:
     HOLDS_RESERVED = 4  # of TREE_HOLDS, for the node's own snapshots, which must always be able to begin
 
 cdef uint64_t BACKUP_IDLE_US = 60000000
+
+
+cdef int begin_backup(Loop *loop, Client *client) except -1 nogil:
+    """Hold the current version of the store for a client that holds none."""
+    client.backup = snapshot_begin(loop.store)
+    loop.clients.with_backup.push_back(client)
+    return 0
+
+
+cdef uint64_t held_by_backups(Loop *loop) noexcept nogil:
+    """Return how much memory is in use only for backups, or will be when the store is replaced."""
+    cdef uint64_t held = 0, revision, counted_revision = <uint64_t>-1
+    cdef size_t i
+    for i in range(loop.clients.with_backup.size()):
+        revision = snapshot_index(loop.clients.with_backup[i].backup)
+        if revision != counted_revision:
+            held += forest_held_bytes(loop.store.trees, revision)
+        counted_revision = revision
+    if loop.snapshots.incoming == PROGRESS_ENDING:
+        held += forest_bytes(loop.store.trees)
+    return held
+
+
+cdef void limit_backups(Loop *loop) noexcept nogil:
+    """Under a memory limit, end the oldest backups while they hold more than a snapshot may (schedule.pxi). Once a turn."""
+    cdef uint64_t held_max = 2 * loop.snapshots.growth_max
+    cdef Client *oldest
+    while held_max and not loop.clients.with_backup.empty() and held_by_backups(loop) > held_max:
+        oldest = loop.clients.with_backup.front()
+        end_backup(loop, oldest)
+        oldest.backup_held_too_much = True
 
 
 cdef int answer_backup(Loop *loop, Request *request, uint64_t offset) except -1 nogil:
@@ -23,7 +55,9 @@ cdef int answer_backup(Loop *loop, Request *request, uint64_t offset) except -1 
         end_backup(loop, client)
         if forest_free_holds(loop.store.trees) <= HOLDS_RESERVED:
             return refuse_query(loop, request, OUTCOME_OVERLOADED)
-        client.backup = snapshot_begin(loop.store)
+        begin_backup(loop, client)
+    if client.backup_held_too_much:
+        return refuse_query(loop, request, OUTCOME_OVERLOADED)
     if client.backup == NULL or offset != client.backup.written:
         return refuse_query(loop, request, OUTCOME_REFUSED)
     set_timer(&loop.clients, &client.backup_due, now + BACKUP_IDLE_US, now)

@@ -25,7 +25,7 @@ cdef int hold_for_digests(Loop *loop) except -1 nogil:
         elif client.digest_index < applied or forest_free_holds(loop.store.trees) <= HOLDS_RESERVED:
             client.digest_state = DIGEST_MISSED
         else:
-            client.backup = snapshot_begin(loop.store)
+            begin_backup(loop, client)
             client.digest_state = DIGEST_HASHING
             set_timer(&loop.clients, &client.backup_due, now + BACKUP_IDLE_US, now)
     return 0

@@ -60,9 +60,14 @@ cdef void track_frame(Client *client, size_t size, uint64_t now) noexcept nogil:
 
 cdef void end_backup(Loop *loop, Client *client) noexcept nogil:
     """Release the version that a client was reading, if there is one."""
+    cdef size_t position = 0
     client.digest_state = DIGEST_MISSED
+    client.backup_held_too_much = False
     if client.backup == NULL:
         return
+    while loop.clients.with_backup[position] != client:
+        position += 1
+    loop.clients.with_backup.erase(loop.clients.with_backup.begin() + position)
     snapshot_end(client.backup)
     client.backup = NULL
     set_timer(&loop.clients, &client.backup_due, 0, 0)
