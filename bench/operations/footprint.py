@@ -1,11 +1,12 @@
 """Memory and written bytes of one server, next to etcd and Redis: `python -m bench footprint`.
 
 Each server is loaded, each key is overwritten three times in random order, and then nine tenths of the keys are deleted
-by ranges. Memory is the resident size above that of the empty server. All servers sync their log before they answer.
+by ranges. Memory is the resident size above that of the empty server. Written bytes are those that Linux charges
+to the process and its children. All servers sync their log before they answer.
 
 Quorate gets single puts. etcd gets transactions of 128 puts, and is compacted after each pass and after the deletion.
 Redis gets pipelines, and has no ranges, so its keys are unlinked by name. The child that rewrites its log is not
-counted in its memory.
+counted in its memory. The memory of etcd includes the pages of its database file that it has mapped.
 """
 
 from __future__ import annotations
@@ -195,23 +196,33 @@ def measure(start_server: Callable[[ExitStack, str], Server], keys: int, value_b
         )
 
 
-def describe(store: str, result: Footprint) -> dict[str, str]:
+def describe_size(result: Footprint) -> dict[str, str]:
     """Return the cells of one server and one store, by the titles of their rows."""
-    restart = "–" if result.restart_seconds is None else f"{result.restart_seconds:.1f} s"
     return {
-        f"{store}: the peak, over the data": f"{result.peak / result.data:.1f} ({result.peak / MIB:,.0f} MiB)",
-        f"{store}: {SETTLE_SECONDS} s after the deletion, over the rest": (
-            f"{10 * result.remaining / result.data:.1f} ({result.remaining / MIB:,.0f} MiB)"
-        ),
-        f"{store}: bytes written for each byte of the puts": f"{result.written / result.data / (1 + OVERWRITES):.1f}",
-        f"{store}: puts a second": f"{result.puts_per_second:,.0f}",
-        f"{store}: a restart after a crash": restart,
+        "peak memory": f"{result.peak / MIB:,.0f} MiB ({result.peak / result.data:.1f} times the data)",
+        "memory after deleting nine tenths": f"{result.remaining / MIB:,.0f} MiB",
+        "bytes written for each byte of the puts": f"{result.written / result.data / (1 + OVERWRITES):.1f}",
     }
+
+
+def describe_speed(result: Footprint) -> dict[str, str]:
+    restart = "–" if result.restart_seconds is None else f"{result.restart_seconds:.1f} s"
+    return {"puts a second": f"{result.puts_per_second:,.0f}", "a restart after a crash": restart}
+
+
+def tabulate(results: dict[str, dict[str, Footprint]], describe: Callable[[Footprint], dict[str, str]]) -> str:
+    """Return a table with a column for each server. The results are by store, and then by server."""
+    rows = []
+    for store, by_server in results.items():
+        columns = [describe(result) for result in by_server.values()]
+        for number, title in enumerate(columns[0]):
+            rows.append([store if number == 0 else "", title, *(column[title] for column in columns)])
+    return table(["data", "measure", *next(iter(results.values()))], rows)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--scale", type=int, default=1, help="so many times the keys; 10 needs 8 GiB of memory")
+    parser.add_argument("--scale", type=float, default=1, help="so many times the keys; 10 needs 8 GiB of memory")
     parser.add_argument("--stores", nargs="+", choices=STORES, default=list(STORES))
     parser.add_argument("--peers", nargs="*", choices=["etcd", "redis"], default=["etcd", "redis"])
     parser.add_argument("--before", metavar="PYTHON", help="also measure the build of Quorate in that Python")
@@ -228,18 +239,18 @@ def main() -> None:
             isolate_network()
             servers[peer.title] = server_class
     description = machine(options.dir)
-    rows: dict[str, list[str]] = {}
-    results = []
+    results: dict[str, dict[str, Footprint]] = {}
+    records = []
     for store in options.stores:
-        keys, value_bytes = options.scale * STORES[store][0], STORES[store][1]
+        keys, value_bytes = round(options.scale * STORES[store][0]), STORES[store][1]
+        title = f"{keys:,} values of {value_bytes:,} bytes ({keys * (KEY_BYTES + value_bytes) / MIB:,.0f} MiB)"
         for name, start_server in servers.items():
             result = measure(start_server, keys, value_bytes, options.dir)
-            results.append({"server": name, "keys": keys, "value_bytes": value_bytes, **result._asdict()})
-            for title, cell in describe(f"{keys:,} keys with {value_bytes:,} bytes", result).items():
-                rows.setdefault(title, []).append(cell)
+            results.setdefault(title, {})[name] = result
+            records.append({"server": name, "keys": keys, "value_bytes": value_bytes, **result._asdict()})
     capacity = MemoryBudget(1024 * MIB).capacity
     if options.json:
-        print(json.dumps({"machine": description, "results": results, "capacity_of_1_gib": capacity}))
+        print(json.dumps({"machine": description, "results": records, "capacity_of_1_gib": capacity}))
         return
-    print(description, table(["", *servers], [[title, *cells] for title, cells in rows.items()]), sep="\n\n")
+    print(description, tabulate(results, describe_size), tabulate(results, describe_speed), sep="\n\n")
     print(f"\nA memory limit of 1 GiB allows Quorate a store of {capacity / MIB:.0f} MiB.")
