@@ -16,7 +16,6 @@ cdef enum:
     READER_IDLE_SECONDS = 10   # after which unused readers are closed
     WRITING_RATIO = 4          # the log grows by at most a quarter of a snapshot while that is written
     SENDING_RATIO = 3
-    ENTRY_OVERHEAD = 64        # of a record in the log, in addition to its payload
 
 
 # Failures
@@ -300,7 +299,7 @@ cdef int read_entries(SnapshotWorker *worker, SnapshotJob *job) except -1 nogil:
     job.entries.reserve(found.size())
     for i in range(found.size()):
         job.entries.push_back(EntryRef(found[i]))
-        size += found[i].length + <uint64_t>ENTRY_OVERHEAD
+        size += record_size(found[i].length)
     entries_release(found.data(), found.size())
     pace_sending(worker, job, job.fetch.peer, size)
     return fail_job(job, result, b"reading the log for a follower") if result < 0 else 0
