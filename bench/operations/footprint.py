@@ -104,7 +104,7 @@ def start_peer(
 ) -> tuple[subprocess.Popen[bytes], int]:
     """Start a single member of another system. Return its process and the port for clients."""
     ports = [int(address.rpartition(":")[2]) for address in free_addresses(2).values()]
-    layout = Layout(Path(folder), [ports])
+    layout = Layout(Path(folder).resolve(), [ports])  # Redis changes its working directory
     process = subprocess.Popen([*peer.command(layout, 0), *options])
     stack.callback(stop, process)
     deadline = time.monotonic() + TIMEOUT
@@ -210,14 +210,16 @@ def describe_speed(result: Footprint) -> dict[str, str]:
     return {"puts a second": f"{result.puts_per_second:,.0f}", "a restart after a crash": restart}
 
 
-def tabulate(results: dict[str, dict[str, Footprint]], describe: Callable[[Footprint], dict[str, str]]) -> str:
+def tabulate(
+    heading: str, results: dict[str, dict[str, Footprint]], describe: Callable[[Footprint], dict[str, str]]
+) -> str:
     """Return a table with a column for each server. The results are by store, and then by server."""
     rows = []
     for store, by_server in results.items():
         columns = [describe(result) for result in by_server.values()]
         for number, title in enumerate(columns[0]):
             rows.append([store if number == 0 else "", title, *(column[title] for column in columns)])
-    return table(["data", "measure", *next(iter(results.values()))], rows)
+    return table([heading, "measure", *next(iter(results.values()))], rows)
 
 
 def main() -> None:
@@ -252,5 +254,5 @@ def main() -> None:
     if options.json:
         print(json.dumps({"machine": description, "results": records, "capacity_of_1_gib": capacity}))
         return
-    print(description, tabulate(results, describe_size), tabulate(results, describe_speed), sep="\n\n")
+    print(description, tabulate("data", results, describe_size), tabulate("speed", results, describe_speed), sep="\n\n")
     print(f"\nA memory limit of 1 GiB allows Quorate a store of {capacity / MIB:.0f} MiB.")
