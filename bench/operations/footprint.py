@@ -1,12 +1,12 @@
 """Memory and written bytes of one server, next to etcd and Redis: `python -m bench footprint`.
 
 Each server is loaded, each key is overwritten three times in random order, and then nine tenths of the keys are deleted
-by ranges. Memory is the resident size above that of the empty server. Written bytes are those that Linux charges
-to the process and its children. All servers sync their log before they answer.
+by ranges. Memory is the resident size above that of the empty server. Written bytes are those that Linux charges to
+the process and its children. All servers sync their log before they answer.
 
 Quorate gets single puts. etcd gets transactions of 128 puts, and is compacted after each pass and after the deletion.
-Redis gets pipelines, and has no ranges, so its keys are unlinked by name. The child that rewrites its log is not
-counted in its memory. The memory of etcd includes the pages of its database file that it has mapped.
+Its memory includes the pages of its database file that it has mapped. Redis gets 128 keys in each MSET, and has no
+ranges, so its keys are unlinked by name. The child that rewrites its log is not counted in its memory.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ STORES = {"small": (1_000_000, 100), "large": (50_000, 4096)}
 KEY_BYTES = 16
 OVERWRITES = 3
 BATCH_KEYS = 10_000
+TRANSACTION_PUTS = 128
 SETTLE_SECONDS = 15
 
 
@@ -116,8 +117,6 @@ def start_peer(
 
 
 class EtcdServer(Server):
-    TRANSACTION_PUTS = 128
-
     def __init__(self, stack: ExitStack, folder: str) -> None:
         import grpc
         from aetcd import rpc
@@ -126,7 +125,7 @@ class EtcdServer(Server):
         self.rpc, self.keys = rpc, rpc.KVStub(stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{port}")))
 
     def put(self, numbers: Sequence[int], value: bytes) -> None:
-        rpc, count = self.rpc, self.TRANSACTION_PUTS
+        rpc, count = self.rpc, TRANSACTION_PUTS
         puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=key_of(number), value=value)) for number in numbers]
         transactions = [rpc.TxnRequest(success=puts[start : start + count]) for start in range(0, len(puts), count)]
         for answer in [self.keys.Txn.future(transaction) for transaction in transactions]:
@@ -149,8 +148,8 @@ class RedisServer(Server):
 
     def put(self, numbers: Sequence[int], value: bytes) -> None:
         pipeline = self.client.pipeline(transaction=False)
-        for number in numbers:
-            pipeline.set(key_of(number), value)
+        for start in range(0, len(numbers), TRANSACTION_PUTS):
+            pipeline.mset({key_of(number): value for number in numbers[start : start + TRANSACTION_PUTS]})
         pipeline.execute()
 
     def delete(self, numbers: range) -> None:
