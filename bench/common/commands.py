@@ -31,6 +31,7 @@ SUBJECTS = {
         "gil": ("embedding.gil:main", "puts while Python code runs in the leader's process or holds the GIL"),
         "caller": ("embedding.caller:main", "what locks, conditional writes and local reads cost their caller"),
         "tails": ("tails.day:main", "p99 through snapshots, backups and slow nodes, next to etcd and ZooKeeper"),
+        "chores": ("tails.chores:main", "how long a catch-up and a backup take while nobody writes"),
         "host-loop": ("embedding.host_loop:main", "the delay that a node adds to its process's event loop"),
     },
     "Operations": {

@@ -94,9 +94,9 @@ def serve_command(name: str, addresses: Mapping[str, str], folder: str | Path, l
     return ["-m", "quorate", "serve", *options]
 
 
-def run_quorate(*arguments: str | Path) -> None:
+def run_quorate(*arguments: str | Path, python: str = sys.executable) -> None:
     """Run a command of `quorate`, and discard its output."""
-    subprocess.run([sys.executable, "-m", "quorate", *arguments], check=True, capture_output=True)
+    subprocess.run([python, "-m", "quorate", *arguments], check=True, capture_output=True)
 
 
 class ServedCluster:

@@ -57,13 +57,18 @@ def writes(stage: Stage) -> None:
             stage.system.write_bulk(5)
 
 
+def leave_follower_behind(system: System, groups: int) -> int:
+    """Stop a follower, and return it. It misses more than two snapshots, so the others drop entries that it needs."""
+    member = system.follower()
+    stop(system.servers[member])
+    for _ in range(max(160_000_000, groups * GROUP * 400) // (100 * len(BULK_VALUE))):
+        system.write_bulk(100)
+    return member
+
+
 def catch_up(stage: Stage) -> None:
     """a follower catches up"""
-    system, member = stage.system, stage.system.follower()
-    stop(system.servers[member])
-    # It misses more than two snapshots, so the others no longer have the entries that it needs.
-    for _ in range(max(160_000_000, stage.groups * GROUP * 400) // (100 * len(BULK_VALUE))):
-        system.write_bulk(100)
+    system, member = stage.system, leave_follower_behind(stage.system, stage.groups)
     time.sleep(min(stage.seconds, 5.0))
     with stage.measured():
         system.start(member)

@@ -93,8 +93,9 @@ class System(ABC):
 class Quorate(System):
     title = "Quorate over sockets"
 
-    def __init__(self, stack: ExitStack, folder: Path) -> None:
+    def __init__(self, stack: ExitStack, folder: Path, python: str = sys.executable) -> None:
         super().__init__(stack, folder)
+        self.python = python
         self.addresses = free_addresses()
         self.names, self.url = list(self.addresses), url_of(self.addresses)
 
@@ -103,7 +104,7 @@ class Quorate(System):
         return self.stack.enter_context(quorate.connect(self.url, timeout=TIMEOUT))
 
     def command(self, member: int) -> Sequence[str]:
-        return [sys.executable, *serve_command(self.names[member], self.addresses, self.folder)]
+        return [self.python, *serve_command(self.names[member], self.addresses, self.folder)]
 
     def agreed_leader(self) -> int | None:
         statuses = [read_status(address, None) for address in self.addresses.values()]
@@ -130,8 +131,8 @@ class Quorate(System):
 
     def back_up(self) -> None:
         (self.folder / "backup").unlink(missing_ok=True)
-        run_quorate("snapshot", "save", "--url", self.url, self.folder / "backup")
-        run_quorate("status", "--verify", "--url", self.url)
+        run_quorate("snapshot", "save", "--url", self.url, self.folder / "backup", python=self.python)
+        run_quorate("status", "--verify", "--url", self.url, python=self.python)
 
 
 class EmbeddedQuorate(Quorate):
