@@ -122,7 +122,7 @@ class Search:
                     yield (*before, empty, *after, ballots, disks + 1, founded)
 
     def _steps(self, number, *cards_of_others):
-        """Return what a node can become in one step of ``Pilot``, and whether it begins a ballot by that step."""
+        """Return what a node can become in one step of ``Newcomer``, and whether it begins a ballot by that step."""
         node = self._nodes[number]
         record, steps = node.record, set()
         if record.cluster:

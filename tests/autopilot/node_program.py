@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from quorate.__main__ import main
-from quorate.node.autopilot import bootstrap, node, pilot
+from quorate.node.autopilot import bootstrap, node, succession
 
 look_up = socket.getaddrinfo
 
@@ -26,5 +26,5 @@ def look_up_name(host, *arguments, **options):
 socket.getaddrinfo = look_up_name
 node.PORT = int(os.environ["PORT"])
 if Path("patient").exists():  # what is promised within these times must not depend on the speed of the machine
-    bootstrap.SEARCH_SECONDS = node.HOLD_SECONDS = pilot.CLAIM_SECONDS = 60.0
+    bootstrap.SEARCH_SECONDS = node.HOLD_SECONDS = succession.CLAIM_SECONDS = 60.0
 sys.exit(main())

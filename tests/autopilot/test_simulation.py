@@ -15,7 +15,7 @@ from autopilot.simulator.laws import Violation, require
 from autopilot.simulator.process import Process
 from autopilot.simulator.world import World
 from quorate.cli.data import survival
-from quorate.node.autopilot import bootstrap, duplicates, governor, health, pilot, policy, recovery
+from quorate.node.autopilot import bootstrap, duplicates, governor, health, pilot, policy, recovery, succession
 from quorate.node.autopilot.documents import Ballot
 
 Story = Callable[[World, int], Script]
@@ -280,7 +280,13 @@ def hear_no_data(real: Any, self: Any, message: Any, now: float) -> Any:
 
 BUGS = {
     "ignores a member's call": (pilot.Pilot, "hear", hear_no_data, "grow_behind_stale_resolver", "reached founder"),
-    "follows no successor": (pilot.Pilot, "_successors", lambda *_: [], "return_after_recovery", "recovered cluster"),
+    "follows no successor": (
+        succession.Succession,
+        "find_successors",
+        lambda *_: [],
+        "return_after_recovery",
+        "recovered cluster",
+    ),
     "uses both copies": (duplicates, "choose_unused", lambda *_: (), "copy_voter", "copies"),
     "founds without a silent peer": (bootstrap, "find_obstacle", ignore_silent_peers, "founding", "founding"),
     "founds with too few": (bootstrap, "find_obstacle", ignore_size, "too few", "founding"),

@@ -14,9 +14,19 @@ from typing import Final, NamedTuple, final
 
 from quorate.limits import MEMBERS_MAX
 from quorate.node.autopilot.documents import Card, Message
-from quorate.node.autopilot.host import Host
+from quorate.node.autopilot.host import Host, View
 
-__all__ = ["CALM_SECONDS", "CROWD", "EAGER_SECONDS", "FORGET_SECONDS", "LOOK_SECONDS", "Answer", "Discovery"]
+__all__ = [
+    "CALM_SECONDS",
+    "CROWD",
+    "EAGER_SECONDS",
+    "FORGET_SECONDS",
+    "LOOK_SECONDS",
+    "Answer",
+    "Discovery",
+    "all_addresses",
+    "has_asked_all",
+]
 
 EAGER_SECONDS: Final = 0.1
 """The shortest time between two reads of a card."""
@@ -198,3 +208,13 @@ class Discovery:
             for address in addresses
             if address and address != self.own_address
         )
+
+
+def all_addresses(discovery: Discovery, view: View) -> list[str]:
+    """Return the addresses of the peers, and the recorded ones of the members."""
+    return [*discovery.peers, *(member.address for member in view.membership.members)]
+
+
+def has_asked_all(discovery: Discovery, view: View) -> bool:
+    """Return whether ``peers`` has been looked up, and an attempt has ended at each of `all_addresses`."""
+    return discovery.resolved_at > -math.inf and discovery.has_asked(all_addresses(discovery, view))

@@ -9,6 +9,9 @@
 A node with data begins at JOINING. A node that recovers its cluster, or follows a recovered one, ends and is started
 again by its host. A node that must not go on, and has no cluster to follow, *withdraws*: it stays at JOINING, and
 takes no part in Raft until a person acts.
+
+Only the pilot changes the node's phase, record and card. It consults `newcomer.py` while the node is empty,
+`lookout.py` and `succession.py` once it has a cluster, and `governor.py` while it leads.
 """
 
 from __future__ import annotations
@@ -21,18 +24,26 @@ from typing import Final, final
 
 from quorate.errors import StorageError
 from quorate.limits import MEMBERS_MAX
-from quorate.node.autopilot import bootstrap, duplicates, recovery
-from quorate.node.autopilot.discovery import CALM_SECONDS, CROWD, EAGER_SECONDS, FORGET_SECONDS, LOOK_SECONDS, Discovery
+from quorate.node.autopilot import duplicates, recovery
+from quorate.node.autopilot.discovery import (
+    CALM_SECONDS,
+    EAGER_SECONDS,
+    LOOK_SECONDS,
+    Discovery,
+    all_addresses,
+    has_asked_all,
+)
 from quorate.node.autopilot.documents import RANDOM_IDS, Card, Message, Record
 from quorate.node.autopilot.governor import FRESH_SECONDS, Governor
 from quorate.node.autopilot.health import Links
 from quorate.node.autopilot.host import Host, View
+from quorate.node.autopilot.lookout import Lookout
+from quorate.node.autopilot.newcomer import Newcomer, clusters_of_peers, joined
 from quorate.node.autopilot.settings import Settings
+from quorate.node.autopilot.succession import Succession
 
 __all__ = ["HOLD_SECONDS", "LEAVE_SECONDS", "Phase", "Pilot", "new_record"]
 
-CLAIM_SECONDS: Final = 2 * LOOK_SECONDS
-"""How long a node whose directory was recovered waits for a call from a leader of its old cluster."""
 HOLD_SECONDS: Final = 2.0
 """How long a node that starts with data may ask its peers before it votes or campaigns."""
 LEAVE_SECONDS: Final = 7.5
@@ -74,23 +85,16 @@ class Pilot:
         self.card = Card(record.id, record.name, size=settings.size, run=generator.getrandbits(48))
         self.discovery: Final = Discovery(host, now, settings.peers_hash)
         self._settings, self._host, self._generator = settings, host, generator
-        self._proposer = bootstrap.Proposer(generator)
+        self._newcomer = Newcomer(settings, self.discovery, generator, now)
+        self._lookout = Lookout(host, self.discovery)
+        self._succession = Succession(settings, host, self.discovery, now)
         self._governor: Governor | None = None
         self._links = Links()
         self._standings: set[str] = set()  # what this node has been in its cluster since it was last ready
         self._knocks: dict[str, Message] = {}
-        self._hints: dict[int, tuple[str, str]] = {}
-        self._rivals: list[str] = []
-        self._duplicates = 0, ""  # as last reported
-        self._unused: tuple[tuple[int, int], ...] = ()
-        self._occupants: dict[str, tuple[int, str]] = {}  # the id and recorded address of the member at an address
-        self._caller, self._caller_until = "", -math.inf  # a node with data that has called this empty one
-        self._quorum: list[int] = []  # the empty nodes that could form a cluster
-        self._started_at = self._quorum_since = now
         self._holds_votes = bool(record.cluster)
         self._leaderless_since: float | None = now
         self._left_at = math.inf
-        self._ticket, self._objection, self._ordered_at = 0, "", math.inf  # the last order to recover
         self._warning, self._warn_at = "", now + WARN_SECONDS
         for founder in record.accepted.founders if record.accepted and not record.cluster else ():
             self.discovery.remember(founder.address, now)
@@ -101,17 +105,13 @@ class Pilot:
             self._knocks[message.address] = message
             if self.discovery.has_same_peers(message):
                 self.discovery.remember(message.address, now)
-        if message.has_data and self.phase is Phase.EMPTY:
-            # A cluster with other peers may only be looking for a member that once had this address.
-            until = math.inf if self.discovery.has_same_peers(message) else now + FORGET_SECONDS
-            if until >= self._caller_until:
-                self._caller, self._caller_until = message.address or "an unknown address", until
-        if message.recovery not in (0, self._ticket) and self._ordered_at == math.inf:
-            self._ticket, self._objection, self._ordered_at = message.recovery, "", now
+        if self.phase is Phase.EMPTY:
+            self._newcomer.hear(message, now)
+        self._succession.take_order(message.recovery, now)
 
     def refuse_recovery(self, ticket: int, objection: str) -> None:
         """Tell the person who has ordered a recovery why it does not happen."""
-        self._ticket, self._objection, self._ordered_at = ticket, objection, math.inf
+        self._succession.refuse_order(ticket, objection)
 
     def leave(self, now: float) -> None:
         """Announce that this node stops. It may do so when the phase is ENDED."""
@@ -128,9 +128,7 @@ class Pilot:
         self.discovery.stored = [member.address for member in view.membership.members if member.id != self.record.id]
         self._show(view, self.card.waits_for, now)
         self._answer_knocks(now)
-        self._consider_recovery(view, now)
-        self._follow_successor(view, now)
-        self._settle_claims(view, now)
+        self._follow_recoveries(view, now)
         if self.phase is Phase.LEAVING and self._may_stop(view, now):
             self.phase = Phase.ENDED
         if self.phase is Phase.ENDED:
@@ -138,15 +136,16 @@ class Pilot:
         before = self.record
         pause = self._govern(view, now)
         if self.phase is Phase.EMPTY:
-            try:
-                waits_for = self._find_or_found(now)
-            except (OSError, StorageError) as error:
-                waits_for = f"its disk to accept a write ({error})"
+            waits_for = self._find_cluster(now)
         else:
-            self._watch_for_duplicates(view, now)
+            if not self.record.withdrawal and self._lookout.must_withdraw(self.card):
+                self._withdraw("copy", "its data directory is a copy of a running member's")
+            self._lookout.watch_for_duplicates(self.card, self.record, view, now)
             waits_for = self._follow(view, now) if self._leaderless_since is None else self._search(view, now)
-            pause = min(pause, self._look_for_empty_nodes(view, now))
-            self._pass_on_findings(view)
+            if not self.record.is_removed and not self.record.withdrawal:
+                is_joining = self.phase is Phase.JOINING
+                pause = min(pause, self._lookout.look_for_empty_nodes(self.card, view, now, is_joining=is_joining))
+            self._lookout.pass_on_findings(self.card, self.record, view)
         if waits_for and (self.phase is Phase.EMPTY or not self.card.address):
             waits_for = self.discovery.listen_advice or waits_for
         self._show(view, waits_for, now)
@@ -157,81 +156,22 @@ class Pilot:
 
     # An empty node
 
-    def _find_or_found(self, now: float) -> str:
-        discovery, record = self.discovery, self.record
-        discovery.resolve(now, discovery.pace(now))
-        discovery.ask(discovery.peers, now, discovery.pace(now))
-        cards = [card for _, card in discovery.cards() if card.id != record.id]
-        # A node with other peers that only knocks may be of any cluster that once had this address. So it counts only
-        # as a co-founder, and only while no other cluster is in sight.
-        founded = [card for card in cards if record.accepted and card.cluster == record.accepted.cluster]
-        clusters = self._clusters_of_peers()
-        if founded and all(card.cluster == founded[0].cluster or not card.has_data for card in clusters):
-            clusters = founded[:1]
-        if len(clusters) > 1:
-            found = " and ".join(sorted(f"{card.cluster} at {card.name}" for card in clusters))
-            return f"a person to choose between the clusters {found}; set `cluster`, or correct `peers`"
-        if clusters:
-            # In a crowd of newcomers, a sample must do to notice a second cluster.
-            has_sample = clusters[0].has_data and len(cards) >= 2 * CROWD
-            if founded or has_sample or discovery.has_asked(discovery.peers):
-                self._enter(_joined(record, clusters[0]), f"joining the cluster of {clusters[0].name}")
-            return "the answers of its peers"
-        if self._settings.cluster:
-            awaited = f"a peer that belongs to the cluster {self._settings.cluster} (the setting `cluster`)"
-            answers = [discovery.card_at(address) for address in discovery.other_peers()]
-            if answers and all(card is not None and not card.has_data for card in answers):
-                return f"{awaited}, but no peer has any data; to begin again with an empty store, remove that setting"
-            return awaited
-        if caller := self._find_caller(now):
-            self._quorum = []
-            return (
-                f"the cluster of the node at {caller}, which has contacted it; to join that cluster, use its `peers`, "
-                "and let this node reach it; to form a separate one, keep that cluster from contacting this address, "
-                "and restart this node"
-            )
-        quorum = bootstrap.find_quorum(self.card, discovery)
-        obstacle = bootstrap.find_obstacle(quorum, discovery)
-        ids = [] if obstacle else [card.id for card in quorum]
-        if ids != self._quorum:
-            self._quorum, self._quorum_since = ids, now
-        record = bootstrap.accept(record, [card for card in cards if card.may_found])
-        if not obstacle and record == self.record:  # so that its own card in the quorum is up to date
-            record = self._proposer.advance(record, quorum, now)
-            if record.accepted != self.record.accepted and now - self._quorum_since < bootstrap.SEARCH_SECONDS:
-                discovery.note_news(now)  # so the cards stay fresh, and would show a call
-                return "an existing cluster to contact it, before it forms a new one"
-        if record.cluster:
-            self._enter(record, f"forming a cluster of {', '.join(sorted(card.name for card in quorum))}")
-        else:
-            self._save(record)
-        return obstacle or "its peers to agree to a new cluster"
-
-    def _find_caller(self, now: float) -> str:
-        """Return the address of a node with data that has called this empty one, or nothing."""
-        if self.phase is not Phase.EMPTY:
-            return ""
-        if now < self._caller_until:
-            return self._caller
-        # The knock of release 0.9 does not say whether its node has data.
-        return next((address for address, card in self.discovery.cards() if card.has_data), "")
-
-    def _clusters_of_peers(self) -> list[Card]:
-        cards = [card for card in map(self.discovery.card_at, self.discovery.peers) if card is not None]
-        return recovery.living_clusters(
-            [card for card in cards if self._settings.cluster in ("", card.cluster, *card.predecessors)]
-        )
+    def _find_cluster(self, now: float) -> str:
+        step = self._newcomer.advance(self.card, self.record, now)
+        try:
+            if step.entry:
+                self._enter(step.record, step.entry)
+            else:
+                self._save(step.record)
+        except (OSError, StorageError) as error:
+            return f"its disk to accept a write ({error})"
+        return step.waits_for
 
     def _enter(self, record: Record, reason: str) -> None:
         self._host.enter(record)
         self._host.log(logging.INFO, f"{reason}; its id is {record.cluster}")
         self._warn_at = math.inf  # the next wait is a new one
         self.record, self.phase = record._replace(has_log=True), Phase.JOINING
-
-    def _save(self, record: Record) -> None:
-        if record != self.record:
-            self._host.save(record)
-            self.record = record
 
     # A node of a cluster, without a leader or without a place
 
@@ -248,13 +188,13 @@ class Pilot:
         discovery.resolve(now, age_max)
         # A crowd must not fall upon each other because a busy leader has missed one question.
         if not discovery.is_crowded or not any(card.leader for card in cards):
-            discovery.ask(self._all_addresses(view), now, age_max)
+            discovery.ask(all_addresses(discovery, view), now, age_max)
         # The recorded address of a leader that has just moved is still the old one.
         leader_addresses = [card.address for card in leaders] + [card.leader_address for card in cards]
         discovery.ask_leader(leader_addresses, len(view.membership.members), now)
         if self.record.withdrawal:
-            return self._describe_successors()
-        has_asked = self._has_asked_all(view)
+            return self._succession.describe_wait(self.card)
+        has_asked = has_asked_all(discovery, view)
         if has_asked and self._holds_votes:  # and `_follow_successor` has seen every answer
             self._holds_votes = False
             self._host.allow_votes()
@@ -263,16 +203,6 @@ class Pilot:
         others = [card for _, card in discovery.cards()]
         advice = recovery.advise(self.card, others, view.membership) if has_asked else ""
         return advice or f"a leader of the cluster {self.record.cluster}, which needs a majority of its voters"
-
-    def _describe_successors(self) -> str:
-        clusters = [card for card in self._successors() if card.has_data]
-        if len(clusters) > 1:
-            found = " and ".join(sorted(f"{card.cluster} at {card.name}" for card in clusters))
-            return f"a person to choose between the clusters {found}, which both replace its own; stop one of them"
-        return (
-            "a node with the data of the cluster that has replaced its own; start one, or if they are gone for good, "
-            f"run {recovery.recover_command(self.card)}"
-        )
 
     def _apply_to(self, leader: Card) -> str:
         refusal = dict(leader.refused).get(self.record.id, "")
@@ -286,11 +216,21 @@ class Pilot:
             return "its own address, because it has no route to any peer; if that lasts, set `advertise`"
         return f"the leader {leader.name} to reach it at {address}; if that is wrong, set `advertise`"
 
+    # Recoveries
+
+    def _follow_recoveries(self, view: View, now: float) -> None:
+        if self._succession.consider_order(self.card, view, now):
+            record = self.record._replace(recovers=True, is_removed=False)
+            self._restart(record, f"recovering the cluster {record.cluster}")
+        self._follow_successor(view, now)
+        if self.phase is not Phase.ENDED:
+            self._save(self._succession.settle_claims(self.record, view, now))
+
     def _follow_successor(self, view: View, now: float) -> None:
         """Leave a cluster that a person has replaced by a recovery, or, if this node has no data, by a restore."""
         if not self.record.cluster or self.phase is Phase.ENDED:
             return
-        old, successors = self.record.cluster, self._successors()
+        old, successors = self.record.cluster, self._succession.find_successors(self.record.cluster)
         if successors and not self.record.withdrawal:  # even with a leader: a person has decided which cluster counts
             self._withdraw("recovered", f"the cluster {old} has been replaced by {successors[0].cluster}")
         if self.phase is Phase.LEAVING or self.record.is_removed or self.record.withdrawal == "copy":
@@ -298,73 +238,16 @@ class Pilot:
         if not successors and not self.card.has_data and not _is_member(view) and self._has_lost_leader(now):
             leads = any(card.cluster == old and card.leader == card.id for _, card in self.discovery.cards())
             if not leads and self.discovery.has_asked(self.discovery.peers):
-                successors = self._clusters_of_peers()
+                successors = clusters_of_peers(self._settings, self.discovery)
         if len(successors) == 1 and successors[0].cluster != old and successors[0].has_data:
-            record = _joined(new_record(self.record.name, self._generator), successors[0])
+            record = joined(new_record(self.record.name, self._generator), successors[0])
             record = record._replace(abandons=old, former_id=self.record.former_id or self.record.id)
             self._restart(record, f"leaving the cluster {old} for {record.cluster}")
-
-    def _settle_claims(self, view: View, now: float) -> None:
-        """Check what `_consider_recovery` would have checked, for a directory that was recovered while it was stopped.
-
-        The directory may be a copy for a test, and the members of the original must not follow that.
-        """
-        claims, discovery = self.record.claims, self.discovery
-        if not claims or self.phase is Phase.ENDED:
-            return
-        if any(card.cluster == claims[-1] and card.leader for _, card in discovery.cards()):
-            self._host.log(logging.ERROR, f"the cluster {claims[-1]} has a leader, so this one does not replace it")
-            self._save(self.record._replace(claims=()))
-        elif now - self._started_at >= CLAIM_SECONDS and self._has_asked_all(view):
-            self._save(self.record._replace(claims=(), predecessors=claims))
-
-    def _has_asked_all(self, view: View) -> bool:
-        return self.discovery.resolved_at > -math.inf and self.discovery.has_asked(self._all_addresses(view))
-
-    def _successors(self) -> list[Card]:
-        """Return one card of each cluster that has replaced this node's."""
-        cards = (answer.card for answer in self.discovery.answers.values())
-        return recovery.living_clusters([card for card in cards if card and self.record.cluster in card.predecessors])
-
-    def _withdraw(self, cause: str, reason: str) -> None:
-        self._host.withdraw()  # first, because the disk may refuse the record
-        self.record = self.record._replace(withdrawal=cause)
-        self._host.log(logging.ERROR if cause == "copy" else logging.WARNING, f"this node stops voting: {reason}")
-        self._host.save(self.record)
-
-    def _consider_recovery(self, view: View, now: float) -> None:
-        """Carry out an order to recover, if cards that were read well after it show no reason against it."""
-        if self._ordered_at == math.inf:
-            return
-        # The delay lets an election finish that was under way.
-        since = self._ordered_at + (0.0 if self.card.leader else self._settings.quiet_seconds)
-        if not self.card.leader:
-            if now < since:
-                return
-            self.discovery.resolve(now, now - since)
-            unasked = [
-                address for address in self._all_addresses(view) if not self.discovery.has_asked([address], since)
-            ]
-            self.discovery.ask(unasked, now, 0.0)
-            if unasked or self.discovery.resolved_at < since:
-                return
-        if objection := recovery.find_objection(self.card, [card for _, card in self.discovery.cards(since)]):
-            self.refuse_recovery(self._ticket, objection)
-        else:
-            record = self.record._replace(recovers=True, is_removed=False)
-            self._restart(record, f"recovering the cluster {record.cluster}")
 
     def _restart(self, record: Record, reason: str) -> None:
         self._host.log(logging.WARNING, reason)
         self.phase = Phase.ENDED
         self._host.restart(record)
-
-    def _all_addresses(self, view: View) -> list[str]:
-        return [*self.discovery.peers, *(member.address for member in view.membership.members)]
-
-    def _has_lost_leader(self, now: float) -> bool:
-        """Return whether this node has been without a leader for longer than an election takes."""
-        return self._leaderless_since is not None and now - self._leaderless_since >= self._settings.quiet_seconds
 
     # A member with a leader
 
@@ -428,6 +311,21 @@ class Pilot:
 
     # In every phase
 
+    def _save(self, record: Record) -> None:
+        if record != self.record:
+            self._host.save(record)
+            self.record = record
+
+    def _withdraw(self, cause: str, reason: str) -> None:
+        self._host.withdraw()  # first, because the disk may refuse the record
+        self.record = self.record._replace(withdrawal=cause)
+        self._host.log(logging.ERROR if cause == "copy" else logging.WARNING, f"this node stops voting: {reason}")
+        self._host.save(self.record)
+
+    def _has_lost_leader(self, now: float) -> bool:
+        """Return whether this node has been without a leader for longer than an election takes."""
+        return self._leaderless_since is not None and now - self._leaderless_since >= self._settings.quiet_seconds
+
     def _answer_knocks(self, now: float) -> None:
         knocks, self._knocks = self._knocks, {}
         for address, knock in knocks.items():
@@ -441,77 +339,9 @@ class Pilot:
             elif self._governor is not None:  # it admits only nodes that have just answered
                 self.discovery.ask([address], now, FRESH_SECONDS)
 
-    def _look_for_empty_nodes(self, view: View, now: float) -> float:
-        """Call each address at which no connected member is, and return the seconds until that is due again."""
-        if self.record.is_removed or self.record.withdrawal:
-            return math.inf
-        discovery, own = self.discovery, self.card
-        absent = view.unconnected | {own.id}  # a copy of this node may be at its recorded address
-        members = {(member.id, member.address) for member in view.membership.members if member.id not in absent}
-        members.add((own.id, own.address))
-        recorded = dict(members)
-        # A member may have recorded a name, while `peers` resolves to its IP address. Its card tells that once.
-        for address in discovery.peers:
-            card = discovery.card_at(address)
-            if card is not None and card.cluster == own.cluster and card.id in recorded:
-                self._occupants[address] = card.id, card.address
-        self._occupants = {at: who for at, who in self._occupants.items() if who in members and at in discovery.peers}
-        vacant = set(self._all_addresses(view)) - self._occupants.keys() - {address for _, address in members} - {""}
-        # A crowd of newcomers leaves this to the members that are ready, or each would call all the others.
-        if self.phase is Phase.JOINING and discovery.is_crowded:
-            leaders = [card for _, card in discovery.cards() if card.cluster == own.cluster and card.leader]
-            if leaders and own.leader != own.id:
-                return LOOK_SECONDS
-        discovery.look(vacant, now)
-        return LOOK_SECONDS if vacant else math.inf
-
-    def _watch_for_duplicates(self, view: View, now: float) -> None:
-        """Report nodes that share an id, and withdraw if this is the one that the leader does not use."""
-        discovery, own = self.discovery, self.card
-        discovery.ask(duplicates.find_suspects(own, discovery), now, discovery.pace(now))
-        proven = duplicates.find_duplicates(own, discovery)
-        leads = own.leader == own.id
-        self._unused = duplicates.choose_unused(own, proven, view.membership) if leads and view.is_settled else ()
-        verdicts = {run: card.id for _, card in discovery.cards() if card.cluster == own.cluster for run in card.unused}
-        # A verdict is out of date if this node hears the leader that gave it. And two copies of a sole voter both lead:
-        # they are two clusters, and neither stops.
-        is_unused = verdicts.get((own.id, own.run)) not in (None, own.leader)
-        if is_unused and not leads and not self.record.withdrawal:
-            self._withdraw("copy", "its data directory is a copy of a running member's")
-        alarm = len(proven), duplicates.describe_duplicates(proven)
-        if not proven and self.record.withdrawal == "copy":
-            alarm = 1, f"the data directory of {own.name} at {own.address} is a copy; {duplicates.ADVICE}"
-        elif not proven and any(id == own.id for id, _ in verdicts):  # only the leader reaches the other one
-            alarm = 2, f"another node runs from a copy of the data directory of {own.name}; the leader's log names it"
-        if alarm != self._duplicates:
-            self._duplicates = alarm
-            self._host.report_duplicates(*alarm)
-
-    def _pass_on_findings(self, view: View) -> None:
-        """Tell the host where members have answered, and which peers belong to a second cluster."""
-        own, members = self.card, {member.id: member.address for member in view.membership.members}
-        cards = self.discovery.cards()
-        ours = [(at, card) for at, card in cards if card.cluster == own.cluster and card.id in members]
-        # If a member answers at its recorded address, any other node with its id is a copy, or has stopped.
-        ours.sort(key=lambda item: item[0] == members[item[1].id])
-        # Until the log has a configuration, only the hints have the names of the founders.
-        founders = () if view.membership.index else bootstrap.first_voters(self.record)
-        hints = {founder.id: (founder.name, founder.address) for founder in founders}
-        hints |= {card.id: (card.name, at) for at, card in ours if not card.withdrawal}
-        if own.address:
-            hints[own.id] = own.name, own.address
-        if hints != self._hints:
-            self._hints = hints
-            self._host.hint(hints)
-        rivals = sorted(
-            address for address, card in cards if _are_rivals(own, card) and address in self.discovery.peers
-        )
-        if rivals != self._rivals:
-            self._rivals = rivals
-            self._host.report_rivals(rivals)
-
     def _show(self, view: View, waits_for: str, now: float) -> None:
-        record, governor, caller = self.record, self._governor, self._find_caller(now)
+        record, governor = self.record, self._governor
+        caller = self._newcomer.find_caller(now) if self.phase is Phase.EMPTY else ""
         leader = view.membership.find(view.leader) if self._leaderless_since is None else None
         card = self.card._replace(
             address=self.discovery.own_address,
@@ -529,7 +359,7 @@ class Pilot:
             known=() if record.cluster else self.discovery.first_hand(),
             caller=caller,
             withdrawal=record.withdrawal,
-            unused=self._unused,
+            unused=self._lookout.unused,
             promised=record.promised,
             # Founders that did not see the proposal need it until the log has a configuration.
             accepted=None if view.membership.index else record.accepted,
@@ -541,8 +371,8 @@ class Pilot:
             last_entry=(0, 0) if self._leaderless_since is None else view.last_entry,
             is_leaving=self.phase is Phase.LEAVING or record.is_removed,
             waits_for=waits_for,
-            recovery=self._ticket,
-            objection=self._objection,
+            recovery=self._succession.ticket,
+            objection=self._succession.objection,
             is_paused=governor is not None and governor.is_paused,
             spares=governor.spares if governor else (),
             ready_voters=governor.ready_voters if governor else (),
@@ -570,22 +400,3 @@ class Pilot:
 
 def _is_member(view: View) -> bool:
     return view.standing in ("voter", "learner")
-
-
-def _joined(record: Record, member: Card) -> Record:
-    """Return the record of an empty node that goes to the cluster of this card."""
-    proposals = [
-        node.accepted for node in (record, member) if node.accepted and node.accepted.cluster == member.cluster
-    ]
-    return record._replace(
-        cluster=member.cluster, predecessors=member.predecessors, accepted=max(proposals, default=None)
-    )
-
-
-def _are_rivals(one: Card, other: Card) -> bool:
-    """Return whether two nodes have the data of two clusters, and neither is about to follow the other."""
-    if one.id == one.leader == other.id == other.leader and one.run != other.run:
-        return True  # two copies of one directory both lead
-    if one.cluster == other.cluster or not (one.has_data and other.has_data):
-        return False
-    return not any(old.cluster in new.predecessors and not old.leader for old, new in ((one, other), (other, one)))
