@@ -127,6 +127,12 @@ def test_leader_that_was_slow_from_its_start_stays_for_an_hour():
     assert WAIT_MAX - 2 < moves_in(rounds)[0][0] * STEP <= WAIT_MAX
 
 
+@pytest.mark.parametrize("later", [None, voters(5)[2]], ids=["is silent", "has restarted"])
+def test_leader_remembers_the_last_move_if_its_predecessor_no_longer_reports_it(later):
+    slow = voters(5, disk=[1])
+    assert moves_in([changed(slow, [2], moves=1, moved_ago=1), *[slow | {2: later}] * 10 * ROUNDS_MIN]) == []
+
+
 def test_report_may_grow_but_not_be_cut():
     data = REPORT.pack(MARK, 1000, 2000, True, True, 2, 3_000_000, 1) + TRIP.pack(7, 500)
     assert decode_report(data + b"later", keeps_up=True) == Report(0.001, 0.002, {7: 0.0005}, True, True, 2, 3.0)

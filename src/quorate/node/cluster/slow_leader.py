@@ -67,6 +67,12 @@ class Round:
     bytes_per_second: float = 0.0
 
 
+class _LastMove(NamedTuple):
+    at: float
+    moves: int
+    mover: int
+
+
 @dataclass(frozen=True)
 class Evidence:
     """What a leader remembers of earlier rounds."""
@@ -79,6 +85,8 @@ class Evidence:
     slow_until: float = -math.inf
     syncs: Mapping[int, tuple[float, float]] = field(default_factory=dict)
     """The last mean sync of each voter, and the time of that round."""
+    last_move: _LastMove | None = None
+    """The newest move that a voter has reported, in any term. That voter may miss a round, or restart."""
 
 
 class Move(NamedTuple):
@@ -96,7 +104,8 @@ class Move(NamedTuple):
 def judge(evidence: Evidence, round: Round) -> tuple[Evidence, Move | None]:
     """Return the evidence for the next round, and the move to make now, if there is one."""
     if round.term != evidence.term or round.at - evidence.at > SPELL_GAP:
-        evidence = Evidence(round.term)
+        evidence = Evidence(round.term, last_move=evidence.last_move)
+    evidence = replace(evidence, last_move=_find_last_move(evidence.last_move, round))
     syncs = {id: last for id, last in evidence.syncs.items() if round.at - last[1] <= SYNC_MEMORY}
     syncs |= {id: (report.sync, round.at) for id, report in round.reports.items() if report and report.sync}
     round = _without_load(round, {id: sync for id, (sync, _) in syncs.items()})
@@ -108,7 +117,7 @@ def judge(evidence: Evidence, round: Round) -> tuple[Evidence, Move | None]:
     is_new_spell = round.at - evidence.slow_until > SPELL_GAP
     evidence = replace(evidence, slow_since=round.at if is_new_spell else evidence.slow_since, slow_until=round.at)
     proven = [id for id in gains if evidence.faster[id] >= ROUNDS_MIN]
-    moves = _next_move(round, evidence.slow_since)
+    moves = _next_move(evidence, round)
     if not proven or not moves:
         return evidence, None
     target = min(proven, key=gains.__getitem__)
@@ -162,14 +171,23 @@ def _much_faster(round: Round, delay: float) -> dict[int, float]:
     return {id: other for id, other in estimates.items() if delay >= max(other + GAIN_MIN, other * FACTOR_MIN)}
 
 
-def _next_move(round: Round, slow_since: float) -> int:
+def _find_last_move(known: _LastMove | None, round: Round) -> _LastMove | None:
+    """Return the newest move among the known one and those in the reports."""
+    moves = {known.mover: known} if known else {}
+    for id, report in round.reports.items():
+        if report and report.moves:
+            moves[id] = _LastMove(round.at - report.moved_ago, report.moves, id)
+    return max(moves.values(), default=None)
+
+
+def _next_move(evidence: Evidence, round: Round) -> int:
     """Return how many moves in a row a move would make now, or 0 if it has to wait for the last one."""
-    movers = [(report.moved_ago, report.moves, id) for id, report in round.reports.items() if report and report.moves]
-    if not movers:
+    if evidence.last_move is None:
         return 1
-    ago, moves, mover = min(movers)
+    at, moves, mover = evidence.last_move
+    ago = round.at - at
     # A leader that has been slow ever since it took over from a slow one shows that the slowness follows the leader.
-    has_followed = mover != round.leader and slow_since - (round.at - ago) < SPELL_GAP
+    has_followed = mover != round.leader and evidence.slow_since - at < SPELL_GAP
     wait = WAIT_MAX if has_followed else min(WAIT_FIRST * WAIT_FACTOR ** (moves - 1), WAIT_MAX)
     if ago < wait:
         return 0
