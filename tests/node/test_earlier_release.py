@@ -2,9 +2,11 @@
 
 import contextlib
 import shutil
+import signal
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,6 +16,7 @@ from cli.running import PATIENCE
 from earlier import release
 from node.clusters import transfer
 from node.served import SHORT_LOGS, Served
+from node.test_slow_leader import STEADY
 from polling import until
 from quorate.errors import Unsupported
 from quorate.node.autopilot.documents import ROSTER_KEY
@@ -137,6 +140,36 @@ def counting(url):
         finally:
             ends.set()
         assert total.result() > 0
+
+
+@pytest.mark.parametrize("old_python", [release("d090fc9f")])
+def test_slow_leader_hands_over_only_to_an_upgraded_member_and_disturbs_no_other(tmp_path, old_python):
+    with Served(tmp_path, [f"{name}={value}" for name, value in STEADY.items()]) as cluster:
+
+        def throttle_leader():
+            """Let `a` run for a tenth of one second, and return the term and the leader that `c` knows then."""
+            for _ in range(5):
+                cluster.nodes["a"].process.send_signal(signal.SIGSTOP)
+                time.sleep(0.18)
+                cluster.nodes["a"].process.send_signal(signal.SIGCONT)
+                time.sleep(0.02)
+            [status] = cluster.statuses("c")
+            return status["term"], status["leader"]
+
+        cluster.start("a")
+        cluster.start("bc", old_python)
+        lead(cluster, "a")
+        with counting(cluster.url):
+            assert len({throttle_leader() for _ in range(10)}) == 1
+            assert not any(cluster.statuses("a")[0]["slow_leader"].values())
+            cluster.stop("b")
+            logs = list(cluster.nodes["b"].lines())
+            cluster.start("b")
+            until(lambda: throttle_leader()[1] == "b", 2 * PATIENCE)
+        cluster.logged("a", "has handed the leadership to b, because its process is slow")
+        cluster.verify()
+        cluster.stop("c")
+        assert not [line for line in (*logs, *cluster.nodes["c"].lines()) if " ERROR " in line or " WARNING " in line]
 
 
 @pytest.mark.parametrize("old_python", [release("8cc7a125")])
