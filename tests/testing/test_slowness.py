@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import random
-
 import pytest
 
 from quorate.node.cluster import slow_leader
 from quorate.testing.simulation.cluster import SimCluster
 from quorate.testing.simulation.failure import SimulationFailed
-from quorate.testing.simulation.slowness import Slowness
+from quorate.testing.simulation.slowness import CAUSES, Slowness
 
-CAUSES = {"process": 0.09, "disk": 0.05, "link": 0.05}
+SEEDS = range(1, 13)
 each_cause = pytest.mark.parametrize("cause", CAUSES)
 
 
@@ -55,29 +53,31 @@ def test_setting_turns_it_off():
     assert cluster.run(10).guess_leader() == first
 
 
-def wander(seed):
-    """Let a random slowness go from node to node, most often to the leader."""
-    draw = random.Random(seed)
-    cluster, slowness, _ = started(seed, nodes=draw.choice([3, 4, 5]))
-    for _ in range(12):
-        cause = draw.choice(list(CAUSES))
-        ids = {cluster.guess_leader() or 1, *draw.sample(list(cluster.nodes), draw.choice([0, 0, 1, 2]))}
-        for seconds, lasts in ((CAUSES[cause], draw.uniform(1, 8)), (0.0, draw.uniform(0, 6))):
-            for id in ids:
-                slowness.slow(id, cause, seconds)
-            cluster.run(lasts)
-    cluster.heal().check()
-    return slowness.moves
+def play(seeds):
+    """Return the moves in these seeds of the profile `slow`."""
+    moves = []
+    for seed in seeds:
+        cluster = SimCluster(nodes=3 + seed % 3, seed=seed, profile="slow")
+        cluster.run(30).heal().check()
+        moves += cluster.faults.slowness.moves
+    return moves
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_leadership_settles_under_wandering_slowness(seed):
-    assert 1 <= len(wander(seed)) <= 3
+def test_profile_moves_leaders_for_each_cause():
+    assert {made.move.cause for made in play(SEEDS)} == set(CAUSES)
 
 
-def test_invariant_notices_moves_without_a_back_off(monkeypatch):
-    monkeypatch.setattr(slow_leader, "WAIT_MAX", 0.0)
-    cluster, slowness, _ = started()
-    slowness.follows_leader = ("disk", 0.05)
-    with pytest.raises(SimulationFailed, match="leadership settles"):
-        cluster.run(15)
+BUGS = {
+    "no back-off": ({"WAIT_MAX": 0.0}, "right after the last move"),
+    "moves for no gain": ({"GAIN_MIN": -1.0, "FACTOR_MIN": 0}, "is no faster"),
+    "misses that the slowness follows": ({"WAIT_MAX": slow_leader.WAIT_FIRST}, "has followed it"),
+}
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_invariant_notices_a_planted_bug(bug, monkeypatch):
+    constants, words = BUGS[bug]
+    for name, value in constants.items():
+        monkeypatch.setattr(slow_leader, name, value)
+    with pytest.raises(SimulationFailed, match=f"(?s)leadership settles.*{words}"):
+        play(SEEDS)

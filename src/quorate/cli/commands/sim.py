@@ -32,6 +32,7 @@ PROFILES = (
     "lease",
     "storm",
     "rollbacks",
+    "slow",
 )
 
 

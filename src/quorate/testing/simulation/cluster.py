@@ -362,6 +362,8 @@ class SimCluster(World):
 
     def _end_all_faults(self) -> None:
         self.faults.end()
+        if self.faults.slowness is not None:
+            self.faults.slowness.end()
         self.network.mend()
         self.network.set(latency_us=self.profile.latency_us)
         self.failing_disks.clear()

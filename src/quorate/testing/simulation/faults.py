@@ -14,6 +14,7 @@ from quorate.testing.simulation.membership import MembershipOperator
 from quorate.testing.simulation.node import SimNode
 from quorate.testing.simulation.profiles import Profile
 from quorate.testing.simulation.rollbacks import DiskCopy, RollbackCheckers
+from quorate.testing.simulation.slowness import CAUSES, Slowness
 from quorate.testing.simulation.world import SECOND, World
 
 __all__ = ["FAULTS", "Faults"]
@@ -39,8 +40,9 @@ FAULTS: Final = (
     "wipe",
     "restart_all",
     "rollback",
+    "slow_nodes",
 )
-ALWAYS: Final = ("membership", "rollback")
+ALWAYS: Final = ("membership", "rollback", "slow_nodes")
 """Kinds that a swarm never leaves out, because a profile that has them is about them."""
 UNKNOWN_NODE: Final = 99
 
@@ -59,7 +61,17 @@ class Faults:
     The methods of the kinds return whether the fault was possible at that moment.
     """
 
-    __slots__ = ("_are_planned", "_is_careful", "_kinds", "_operator", "_profile", "_random", "_world", "counts")
+    __slots__ = (
+        "_are_planned",
+        "_is_careful",
+        "_kinds",
+        "_operator",
+        "_profile",
+        "_random",
+        "_world",
+        "counts",
+        "slowness",
+    )
 
     def __init__(self, world: World, operator: MembershipOperator, profile: Profile, draw: random.Random) -> None:
         self._world = world
@@ -75,6 +87,7 @@ class Faults:
         self._is_careful = random.Random(f"{world.seed}/rollbacks").random() < 0.5
         """Whether a disk goes back only if a majority has everything. Otherwise nearly every run loses something."""
         self.counts: dict[str, int] = {}
+        self.slowness = Slowness(world) if profile.slow_nodes else None
 
     def begin(self) -> None:
         """Let faults happen from now on."""
@@ -158,6 +171,21 @@ class Faults:
         node, life = process
         if node.life == life:
             node.resume()
+
+    def slow_nodes(self) -> bool:
+        """Processes, disks or links become slow: the leader's, some, all, or those of whichever node leads."""
+        slowness, ids = self.slowness, list(self._world.nodes)
+        if slowness is None or slowness.is_active:
+            return False
+        cause, seconds = self._random.choice(list(CAUSES.items()))
+        leader = [self._world.guess_leader() or ids[0]]
+        slow = self._random.choice([leader, leader, self._random.sample(ids, len(ids) // 2), ids, []])
+        for id in slow:
+            slowness.slow(id, cause, seconds)
+        if not slow:
+            slowness.follows_leader = cause, seconds
+        self._end_later(8.0 if slow else 30.0, Slowness.end, slowness)  # a second move could come only after 10 s
+        return True
 
     # -- network
 

@@ -84,6 +84,8 @@ class Profile:
     """Mean seconds between two nodes that return from an older copy of their disk. The members must not change."""
     mixed_releases: float = 0.25
     """Share of seeds in which some processes compare no histories, as in a rolling upgrade. Not with ``rollback``."""
+    slow_nodes: float = 0
+    """Mean seconds until some processes, disks or links are slow again. With this fault, slow leaders hand over."""
 
     def __post_init__(self) -> None:
         if self.rollback and (self.membership or self.wipe):
@@ -217,6 +219,18 @@ PROFILES: Final[Mapping[str, Profile]] = MappingProxyType(
                 **{**_ROUGH, "crash": 2, "isolate_leader": 3, "partition": 3},
                 rollback=3,
                 snapshot_every=40,
+            ),
+            Profile(
+                "slow",
+                "slow processes, disks and links, and leaders that hand over; other faults are rare, so that they can",
+                slow_nodes=2,
+                crash=30,
+                pause=30,
+                partition=40,
+                one_way=40,
+                transfer=30,
+                membership=20,
+                loss=0.01,
             ),
         )
     }
