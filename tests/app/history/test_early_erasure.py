@@ -151,11 +151,11 @@ async def test_history_that_may_be_erased_counts_as_room_for_outcomes(monkeypatc
         await asyncio.gather(*(mill.end(str(number)) for number in range(20)))
         await mill.sift.queue.pause()
         await rig.client.set_limits(store_bytes=3 << 20)
-        with pytest.raises(quorate.CallFailed, match="tasks that wait need"):
+        with pytest.raises(quorate.CallFailed, match="results of waiting tasks"):
             await start_tasks(8)
         await rig.clock.advance(2 * HOUR)
         await start_tasks(6)
-        with pytest.raises(quorate.CallFailed, match="tasks that wait need"):
+        with pytest.raises(quorate.CallFailed, match="results of waiting tasks"):
             await start_tasks(12)
 
 

@@ -479,7 +479,7 @@ async def test_starts_are_refused_while_the_store_has_room_for_all_outcomes(monk
     async with run_app(app) as rig:
         await render.queue.pause()
         await rig.client.set_limits(store_bytes=16 << 20)
-        with pytest.raises(quorate.CallFailed, match=r"tasks that wait need .* limit STORE_BYTES"):  # noqa: PT012
+        with pytest.raises(quorate.CallFailed, match=r"limit STORE_BYTES is kept for the results"):  # noqa: PT012
             for _ in range(200):
                 runs.append(await render.at(timeout=PATIENCE).start())
                 await rig.settle()

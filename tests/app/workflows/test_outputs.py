@@ -148,7 +148,7 @@ async def test_restart_drops_the_items_and_keeps_the_numbers(world):
     await run.signal(world.Flow.go, None)
     await run.result(timeout=PATIENCE)
     await world.rig.crash(run)
-    with pytest.raises(Compacted, match="read on with after=1") as raised:
+    with pytest.raises(Compacted, match="continue with after=1") as raised:
         await world.words(run, after=0)
     assert raised.value.first_available == 2
     assert await world.words(run) == await world.words(run, after=1) == [(2, "round 2")]

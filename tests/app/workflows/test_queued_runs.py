@@ -192,7 +192,7 @@ async def check_deadlock(world):
     await parents[1].signal(world.Job.go, None)
     await world.rig.settle()
     status = await world.Job.at("child of one").status()
-    assert (status.status, status.reason[:41]) == ("queued", "deadlock: the places of the limit jobs fo")
+    assert (status.status, status.reason[:42]) == ("queued", "deadlock: the permits of the limit jobs fo")
     await until(world.health, {"limit_deadlock": status.reason})
     await parents[1].cancel()
     assert await parents[0].result(timeout=PATIENCE) == "child"

@@ -263,7 +263,8 @@ class Dispatcher:
             for queue in itertools.islice(stalled, STALLS_SHOWN):
                 item = next(iter(queue.waiting))
                 stalls.add(stall := (item.owned, item.key, _label(item)))
-                reason = queue.obstacle or f"the receiver does not keep up, and {fair_queue.size:,} wait in this worker"
+                behind = f"the receiver is not keeping up, and {fair_queue.size:,} are waiting in this worker"
+                reason = queue.obstacle or behind
                 problems.add(*stall, f"has waited for over {STALL_SECONDS:g} s: {reason}", failures=1)
         for stall in self._stalls - stalls:
             problems.remove(*stall)

@@ -431,9 +431,9 @@ class WorkflowHandle(_Reference, Generic[In, Out]):
         waiting, awaited = context.program.task, self._program.task
         if waiting and awaited and waiting.queue is awaited.queue and waiting.queue.concurrency is not None:
             error = ConfigError(
-                f"the task {context.program.name} waits for {self.definition.name}, and holds a place in their queue "
-                f"{waiting.queue.name} meanwhile: let a workflow that no task awaits execute both, or use another "
-                "queue"
+                f"the task {context.program.name} waits for {self.definition.name}, and meanwhile counts toward the "
+                f"concurrency of their queue {waiting.queue.name}: let a workflow that no task awaits execute both, or "
+                "use another queue"
             )
             raise mark_retried(error, False)  # each attempt would end in the same way
 

@@ -158,7 +158,7 @@ async def read_events(
             raise NoSuchRun(f"{run_name} was erased, and a new run has its id: read the new run from its beginning")
         if after is not None and after < page.after:
             raise Compacted(
-                f"{run_name} has restarted, which has dropped its items up to number {page.after}: read on with "
+                f"{run_name} has restarted, which has dropped its items up to number {page.after}: continue with "
                 f"after={page.after}",
                 first_available=page.after + 1,
             )

@@ -138,7 +138,7 @@ cdef class BaseRunLoop:
                     elif not handle.cancelled():
                         handle._run()
                 except (SystemExit, KeyboardInterrupt) as error:
-                    self.refuse(f"a task of run() raised {error!r}")
+                    self.refuse(f"an asyncio task of run() raised {error!r}")
             self.refuse(KEEPS_YIELDING)
         finally:
             del ready[: self._done]

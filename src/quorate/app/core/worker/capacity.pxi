@@ -156,7 +156,7 @@ cdef class Line:
             return f"all {THREADS} threads of its component are busy; start more workers, or use `async def`"
         if self.store is not None and 2 * self.store.requests >= self.store.size:
             return f"the store has not answered {self.store.requests} requests of its worker yet; try again later"
-        return "its worker does not keep up; try again later, or start more workers"
+        return "its worker is not keeping up; try again later, or start more workers"
 
     def expected_wait(self, ahead):
         """Return the seconds until the turn of an invocation that has ``ahead`` others of its key before it."""

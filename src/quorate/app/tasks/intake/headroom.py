@@ -83,8 +83,8 @@ class Headroom:
             limit = self._find_exceeded(is_relayed=is_relayed)
         if limit is not None:
             raise LimitExceeded(
-                f"the tasks that wait need the rest of the cluster limit {limit.name} for their outcomes: let them "
-                f"end, raise it with `quorate limits`, or {HISTORY_ADVICE}"
+                f"the remaining room under the cluster limit {limit.name} is kept for the results of waiting tasks: "
+                f"let them end, raise it with `quorate limits`, or {HISTORY_ADVICE}"
             )
         return is_relayed and self._is_nearly_full()
 

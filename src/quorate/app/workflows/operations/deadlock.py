@@ -66,7 +66,7 @@ class DeadlockFinder:
                 if await self._are_blocked(holders):
                     workflow, _, id = split_run_name(holders[0])
                     return (
-                        f"deadlock: the places of the limit {limit}{name and f' for the group {name!r}'} are held by "
+                        f"deadlock: the permits of the limit {limit}{name and f' for the group {name!r}'} are held by "
                         f"runs that wait for queued runs, such as {workflow} {id!r}; give parents and children "
                         "different limits, raise the limit, or cancel a holder"
                     )

@@ -20,7 +20,7 @@ __all__ = [
 
 WAITS: Final = ("sleep", "signal", "child")
 """The kinds of steps that only wait, so that the worker has nothing to execute for them."""
-_ADVICE: Final = "Deploy code that makes the same steps again, and put the change under `if self.patched(...)`"
+_ADVICE: Final = "Deploy code that executes the same steps as before, and put the change under `if self.patched(...)`"
 
 
 class Fault(NamedTuple):
