@@ -13,8 +13,9 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from quorate.app.core._core import join_term
 from quorate.app.stores.reverse_scan import read_backward
-from quorate.app.values.terms import encode_part, encode_term, split_parts
+from quorate.app.values.terms import encode_part, split_parts
 
 ZONES = st.integers(-1439, 1439).map(lambda minutes: timezone(timedelta(minutes=minutes)))
 NUMBERS = st.one_of(
@@ -28,6 +29,10 @@ FAMILIES = [
 TERMS = st.lists(st.sampled_from(FAMILIES), min_size=1, max_size=3).flatmap(
     lambda parts: st.tuples(*[st.tuples(st.tuples(*parts), st.integers(1, 3)).map(lambda x: x[0][: x[1]])] * 2)
 )
+
+
+def encode_term(term):
+    return join_term(b"", term, encode_part)
 
 
 @given(TERMS)

@@ -35,6 +35,7 @@ from quorate.app.model.methods import Method
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.key import Storage
+from quorate.app.state.runs import record_of
 from quorate.app.state.store import Address
 from quorate.app.state.view import StateView
 from quorate.app.stores.batcher import Batcher
@@ -65,13 +66,6 @@ class SourceRow(NamedTuple):
 
     workflow: str
     id: bytes
-
-
-class _RecordFields(msgspec.Struct, gc=False):
-    row: bytes = b""
-
-
-_decode_record: Final = msgspec.msgpack.Decoder(_RecordFields).decode
 
 
 def message_id_of(row: bytes) -> str:
@@ -165,10 +159,7 @@ class RowStart(Incoming):
     async def _find_earlier(self, state: StateView) -> msgspec.Raw | None:
         key = state.key
         if key.committed.value:
-            try:
-                return STARTED if _decode_record(key.committed.value[0]).row == self.row else DECLINED
-            except msgspec.DecodeError:  # the key belongs to a component that once had this workflow's name
-                return DECLINED
+            return STARTED if record_of(key.committed).row == self.row else DECLINED
         return None if not key.queue and await self._check_row() else DECLINED
 
     def _check_row(self) -> Awaitable[bool]:

@@ -16,10 +16,11 @@ from quorate.app.history.requests import EraseRuns
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.key import KeyState
+from quorate.app.state.runs import record_of
 from quorate.app.state.store import Entry
 from quorate.app.state.view import StateView
 from quorate.app.transport.waiting import gather_all
-from quorate.app.workflows.journal.retention import Retention, may_have_rows, record_of, retentions_of
+from quorate.app.workflows.journal.retention import Retention, may_have_rows, retentions_of
 from quorate.errors import InvalidArgument, Rejected
 
 __all__ = ["RunEraser"]

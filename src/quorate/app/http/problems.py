@@ -15,6 +15,7 @@ from pydantic import PydanticUserError
 
 from quorate.app.http.results import json_encoder, shown_attributes
 from quorate.app.model.extensions import Extensions
+from quorate.app.workflows.journal.records import shorten
 from quorate.errors import (
     CallFailed,
     Canceled,
@@ -70,7 +71,8 @@ class HttpProblem(Exception):
 
     def __init__(self, type: str, detail: str = "", **members: Any) -> None:
         status, title = TYPES.get(type, (500, type))
-        self.members: Final = {"type": type, "title": title, "status": status, "detail": _shortened(detail), **members}
+        detail = shorten(detail, DETAIL_CHARACTERS_MAX)  # it may quote the request
+        self.members: Final = {"type": type, "title": title, "status": status, "detail": detail, **members}
 
     @property
     def is_temporary(self) -> bool:
@@ -92,21 +94,15 @@ class HttpProblem(Exception):
 
 def invalid(field: str, detail: str) -> HttpProblem:
     """Return the HTTP error for an invalid argument, parameter or header."""
-    return HttpProblem("InvalidArgument", detail, field=_shortened(field))
+    return HttpProblem("InvalidArgument", detail, field=shorten(field, DETAIL_CHARACTERS_MAX))
 
 
 def unavailable(name: str, cause: Exception) -> HttpProblem:
     """Return the HTTP error for an overload or an outage. ``cause`` is only logged: the client must not see it."""
     if (now := time.monotonic()) >= _quiet_until.get(type(cause), now):
         _quiet_until[type(cause)] = now + LOG_PAUSE_SECONDS
-        _log.warning("an HTTP request has ended with %s: %s: %s", name, type(cause).__name__, _shortened(str(cause)))
+        _log.warning("an HTTP request has ended with %s: %s: %s", name, type(cause).__name__, shorten(str(cause)))
     return HttpProblem(name, "the log of the web server has the cause")
-
-
-def _shortened(text: str) -> str:
-    """Truncate a text that may quote the request, and escape the characters that UTF-8 cannot encode."""
-    text = text if len(text) <= DETAIL_CHARACTERS_MAX else f"{text[: DETAIL_CHARACTERS_MAX - 1]}…"
-    return text.encode(errors="backslashreplace").decode()
 
 
 def problem_of(error: Exception, extensions: Extensions) -> HttpProblem:

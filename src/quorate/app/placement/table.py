@@ -570,11 +570,6 @@ class Table:
         claims = self.claims.get(component)
         return None if claims is None else claims.get(slot)
 
-    def worker_of(self, process: WorkerProcess) -> Worker | None:
-        """Return the worker record of a process, or None while the process has no session."""
-        worker = self.workers.get(process.worker)
-        return worker if worker is not None and worker.process == process.id else None
-
     def _group_workers(self) -> _WorkerGroups:
         if self._grouped_at != self.worker_changes:
             self._groups, self._grouped_at = _WorkerGroups(self.workers.values(), self.drains), self.worker_changes

@@ -1,4 +1,4 @@
-"""Support for workflow runs in the state layer: the retention of the results of their calls.
+"""Support for workflow runs in the state layer: their records, and the retention of the results of their calls.
 
 The id of a call from a run names that run, and nested calls derive their ids from it. So the sweep of any such result
 can ask the store whether the run might repeat the call, and no message has to release it.
@@ -11,12 +11,14 @@ from typing import Final, Literal
 import msgspec
 
 from quorate.app.core._core import Changes
-from quorate.app.core.records.head import Result, decode_head
+from quorate.app.core.records.head import Head, Result, decode_head
 from quorate.app.core.records.runs import RunHead
 from quorate.app.state.key import KeyState
 from quorate.app.state.store import Address, Entry
 
-__all__ = ["ENDED_RUNS", "HOLD_SECONDS", "STEP_RESULT", "caller_of", "hold_result", "is_open_run"]
+__all__ = [
+    "ENDED_RUNS", "HOLD_SECONDS", "STEP_RESULT", "RunFields", "caller_of", "hold_result", "is_open_run", "record_of",
+]  # fmt: skip
 
 ENDED_RUNS: Final[Literal["ended runs"]] = "ended runs"
 """The kind of work that the reminders of all ended runs of a slot make together."""
@@ -24,6 +26,33 @@ STEP_RESULT: Final = b"step:"
 HOLD_SECONDS: Final = 3600.0
 """A result is kept at least this long, for copies of its call that are still in flight."""
 HOLD_AGAIN_SECONDS: Final = 6 * 3600.0
+
+
+class RunFields(msgspec.Struct, gc=False):
+    """The fields of a ``RunRecord`` that are read without activating its run."""
+
+    incarnation: str = ""
+    version: int = 1
+    status: str = ""
+    stage: str | None = None
+    started: float = 0.0
+    due: float = 0.0
+    ended: float | None = None
+    parents: int = 0
+    has_results: bool = False
+    has_replaced: bool = False
+    row: bytes = b""
+
+
+_decode_fields: Final = msgspec.msgpack.Decoder(RunFields).decode
+
+
+def record_of(head: Head) -> RunFields:
+    """Decode the run record in a key's head. All fields have their defaults if the key has no run."""
+    try:
+        return _decode_fields(head.value[0]) if head.value else RunFields()
+    except msgspec.DecodeError:  # the key belongs to a component that once had this workflow's name
+        return RunFields()
 
 
 def caller_of(run: Address, step_id: str) -> str:

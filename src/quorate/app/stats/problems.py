@@ -190,12 +190,6 @@ class Problems:
         if self._problems:  # usually empty
             self._discard(owned.slot_id[0], [(owned.slot_id, key, action)])
 
-    def remove_key(self, owned: ProblemSlot, key: bytes) -> None:
-        """Remove the problems of a key whose work has been given up."""
-        component = owned.slot_id[0]
-        if problems := self._problems.get(component):
-            self._discard(component, [id for id in problems if id[:2] == (owned.slot_id, key)])
-
     def set_steps(self, owned: ProblemSlot, key: bytes, steps: Mapping[str, FailingStep]) -> None:
         """Replace the listed failing steps of a run with ``steps``, which maps names to their failures."""
         component = owned.slot_id[0]

@@ -17,9 +17,9 @@ from decimal import Decimal
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-from quorate.app.core._core import encode_float_part, encode_text_part, join_term
+from quorate.app.core._core import encode_float_part, encode_text_part
 
-__all__ = ["END", "FAMILIES", "Scalar", "Term", "encode_part", "encode_term", "parse_part", "split_parts"]
+__all__ = ["END", "FAMILIES", "Scalar", "Term", "encode_part", "parse_part", "split_parts"]
 
 Scalar: TypeAlias = str | bytes | bool | int | float | Decimal | UUID | enum.Enum | date | datetime | time
 Term: TypeAlias = Scalar | tuple[Scalar, ...] | None
@@ -56,15 +56,6 @@ _PART: Final = re.compile(rb"[bs].*?\0\x01|n.{8}(?:=|[<>].{8}.*?[.\xd1])|[dmt].{
 _pack_family_and_integer: Final = struct.Struct(">cQ").pack
 
 
-def encode_term(term: Any) -> bytes:
-    """Return the bytes of a scalar or a tuple of scalars. Raises ValueError.
-
-    >>> encode_term(("anna", 2)) < encode_term(("anna", 10.5)) < encode_term("anna!")
-    True
-    """
-    return join_term(b"", term, encode_part)
-
-
 def encode_part(value: Any) -> bytes:
     """Return the bytes of a scalar. Raises ValueError."""
     encode = _ENCODERS.get(type(value))
@@ -84,7 +75,7 @@ def encode_part(value: Any) -> bytes:
 def split_parts(data: bytes) -> list[bytes]:
     """Return the encoded parts at the start of ``data``. The first byte of each part is its family.
 
-    >>> [part[:1] for part in split_parts(encode_term(("anna", 2)))]
+    >>> [part[:1] for part in split_parts(encode_part("anna") + encode_part(2) + b".")]
     [b's', b'n']
     """
     parts, start = [], 0

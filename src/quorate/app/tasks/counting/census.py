@@ -24,6 +24,7 @@ from quorate.app.indexes.builds import watched_builds
 from quorate.app.model.search import index_prefix
 from quorate.app.placement.clock_offsets import ClockOffsets
 from quorate.app.placement.table import Table
+from quorate.app.state.runs import record_of
 from quorate.app.state.scan import PacedScan
 from quorate.app.state.store import IndexRange, IndexStore, Match, StateStore
 from quorate.app.tasks.counting.figures import COUNTED, Census, TaskCounts
@@ -66,14 +67,6 @@ MeasureOutbox: TypeAlias = Callable[[str], Awaitable[Mapping[str, WorkCount]]]
 
 class SearchableStore(StateStore, IndexStore, Protocol):
     """A store with indexes."""
-
-
-class _RecordFields(msgspec.Struct):
-    """The fields of a ``RunRecord`` that the oldest wait needs."""
-
-    started: float
-    stage: str | None = None
-    due: float = 0.0
 
 
 async def take_census(
@@ -260,8 +253,7 @@ class _TaskReader:
         start = RUNNING_RUNS
         for limit in RUN_PAGES:
             rows = await self._read(start, prefix_end(RUNNING_RUNS), limit)
-            values = [value for row in rows for value in decode_head(row.head).value]
-            records = [msgspec.msgpack.decode(value, type=_RecordFields) for value in values]
+            records = [record_of(decode_head(row.head)) for row in rows]
             due_times = [record.due or record.started for record in records if record.stage == stage]
             since = min([since, *(due - self._offsets.lowest for due in due_times)])
             if len(rows) < limit or any(record.started >= since for record in records):

@@ -37,6 +37,7 @@ from quorate.app.tasks.intake.lookups import count_enqueued
 from quorate.app.tasks.intake.rows import INCOMING, VERSION, IncomingRow, task_of
 from quorate.app.tasks.intake.turns import FairRowReader, in_fair_order
 from quorate.app.tasks.stand_ins import is_stand_in
+from quorate.app.transport.waiting import gather_all
 from quorate.app.workflows.workflow import ID_BYTES_MAX
 from quorate.errors import Moved, QuorateError
 from quorate.store import KeyValue, commands
@@ -248,11 +249,8 @@ class IncomingRelay(Relay):
         deletions = [commands.do_delete(core.prefix + name) for name in names]
         batches = in_batches(deletions, self._client.capabilities.transaction_operations - 1)
         writes = [self._client._runner.run(core.transact(fence, batch, [], None)) for batch in batches]
-        for result in await asyncio.gather(*writes, return_exceptions=True):
-            if isinstance(result, BaseException):
-                raise result
-            if not result.succeeded:
-                raise Moved("another worker relays the enqueued tasks now")
+        if not all(result.succeeded for result in await gather_all(writes)):
+            raise Moved("another worker relays the enqueued tasks now")
         if (name_cache := name_cache_of(self._client)) is not None:
             name_cache.forget(names)
 

@@ -56,9 +56,9 @@ _QUEUED_PREFIXES: Final = ("admission to the limit", "its start at")
 a queued run in ``WorkflowStatus.waits``."""
 
 
-def shorten(text: str) -> str:
-    """Truncate an error's text to ``ERROR_TEXT_MAX`` characters, and escape what UTF-8 cannot encode."""
-    text = text if len(text) <= ERROR_TEXT_MAX else f"{text[: ERROR_TEXT_MAX - 1]}…"
+def shorten(text: str, length_max: int = ERROR_TEXT_MAX) -> str:
+    """Truncate an error's text to ``length_max`` characters, and escape what UTF-8 cannot encode."""
+    text = text if len(text) <= length_max else f"{text[: length_max - 1]}…"
     return text.encode(errors="backslashreplace").decode()
 
 

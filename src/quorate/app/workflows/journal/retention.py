@@ -16,8 +16,6 @@ import time
 from collections.abc import Hashable
 from typing import Final, Protocol, final
 
-import msgspec
-
 from quorate.app.cleanup.erasure import erase_result
 from quorate.app.core._core import Batch, Changes
 from quorate.app.core.records.call_id import CallId
@@ -30,20 +28,21 @@ from quorate.app.delivery.work import Done, QueueId, Verdict, WorkItem, WorkKind
 from quorate.app.runtime.host import Host
 from quorate.app.runtime.slot import OwnedSlot
 from quorate.app.state.key import PAGE_ENTRIES, KeyState
-from quorate.app.state.runs import ENDED_RUNS
+from quorate.app.state.runs import ENDED_RUNS, RunFields, record_of
 from quorate.app.state.store import Address, Due, Entry
 from quorate.errors import Moved, QuorateError
 
-__all__ = ["Retention", "may_have_rows", "record_of", "retentions_of"]
+__all__ = ["Retention", "may_have_rows", "retentions_of"]
 
 ERASURE_POLICY: Final = QueuePolicy(8, 1)
 """The concurrency limits of the queue of erasures. One item in that queue erases the due runs of one slot."""
 RUNS_PER_BATCH: Final = 128
 ERASURE_DELAY_FRACTION: Final = 0.2
+ERASURE_DELAY_SECONDS_MIN: Final = 1.0
 ERASURE_DELAY_SECONDS_MAX: Final = 30.0
-"""To erase a slot's runs in batches, an erasure may be delayed by ``ERASURE_DELAY_FRACTION`` of the retention, but
-at most by this many seconds. Keep the maximum well below one minute, because the health report lists an erasure that is
-a minute late as overdue."""
+"""To erase a slot's runs in batches, an erasure may be delayed by ``ERASURE_DELAY_FRACTION`` of the retention, within
+these bounds, and never by more than the retention itself. Keep the maximum well below one minute, because the health
+report lists an erasure that is a minute late as overdue."""
 BUSY_RUN_SECONDS: Final = 5.0
 """How long an erasure waits for a run that is busy."""
 EXPIRY_MARGIN_SECONDS: Final = 60.0
@@ -68,20 +67,6 @@ class RetentionOptions(Protocol):
     @property
     def retention(self) -> float: ...
     def retention_of(self, status: str) -> float: ...
-
-
-class _RecordFields(msgspec.Struct, gc=False):
-    """The fields of a ``RunRecord`` that an erasure needs."""
-
-    version: int = 1
-    status: str = ""
-    ended: float | None = None
-    parents: int = 0
-    has_results: bool = False
-    row: bytes = b""
-
-
-_decode: Final = msgspec.msgpack.Decoder(_RecordFields).decode
 
 
 @final
@@ -139,7 +124,8 @@ class Retention(WorkKind):
             overdue = now - max(row.due for row in spared)
             next_due = min(next_due, now + min(max(overdue, ROW_RETRY_SECONDS), ROW_RETRY_SECONDS_MAX))
         retention = min(options.retention, options.failed_retention)
-        delay = 0.0 if self._clock.is_manual else min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
+        delay = min(retention * ERASURE_DELAY_FRACTION, ERASURE_DELAY_SECONDS_MAX)
+        delay = 0.0 if self._clock.is_manual else max(delay, min(retention, ERASURE_DELAY_SECONDS_MIN))
         return Done(due=None if next_due == math.inf else max(next_due, now + delay))
 
     async def find_deleted_source_rows(self, workflow: str, states: list[KeyState]) -> set[bytes]:
@@ -240,7 +226,7 @@ class Retention(WorkKind):
         return record.ended is not None and not record.parents and record.ended + retention <= self._clock.now()
 
     def _erase(
-        self, state: KeyState, record: _RecordFields, name: bytes, options: RetentionOptions, rows: list[Entry] | None
+        self, state: KeyState, record: RunFields, name: bytes, options: RetentionOptions, rows: list[Entry] | None
     ) -> Batch:
         """Queue the erasure of a loaded key if it is due. ``name`` is the name of the key's erasure reminder."""
         changes = Changes(Entry("reminder", name, None))
@@ -300,14 +286,6 @@ def retentions_of(owned: OwnedSlot) -> RetentionOptions:
     return options
 
 
-def may_have_rows(head: Head, record: _RecordFields) -> bool:
+def may_have_rows(head: Head, record: RunFields) -> bool:
     """Return whether a run may have stored rows besides its head."""
     return bool(head.generations or head.has_bundle or record.has_results)
-
-
-def record_of(head: Head) -> _RecordFields:
-    """Decode the run record in a key's head. All fields have their defaults if the key has no run."""
-    try:
-        return _decode(head.value[0]) if head.value else _RecordFields()
-    except msgspec.DecodeError:  # the key belongs to a component that once had this workflow's name
-        return _RecordFields()

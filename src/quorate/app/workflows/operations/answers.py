@@ -26,6 +26,7 @@ from quorate.app.core.transient import is_transient
 from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation
+from quorate.app.state.runs import record_of
 from quorate.app.workflows.journal.records import identity_of
 from quorate.app.workflows.journal.stored import StoredRun
 from quorate.errors import CallFailed, QuorateError, RequestTimeout
@@ -40,16 +41,7 @@ HOLD_SECONDS: Final = 1.0
 DEACTIVATION_DELAY_SECONDS: Final = 0.1
 """How long an ended run stays in memory, unless its caller has the outcome and it has no messages to send."""
 
-
-class _RecordFields(msgspec.Struct, gc=False):
-    """The fields of a ``RunRecord`` that :func:`scope_of_signal` needs."""
-
-    incarnation: str = ""
-    has_replaced: bool = False
-
-
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode_record_fields: Final = msgspec.msgpack.Decoder(_RecordFields).decode
 
 
 def add_run_identity(answer: JournalEntry, stored: StoredRun) -> JournalEntry:
@@ -70,8 +62,8 @@ def scope_of_signal(head: Head, name: str) -> str:
 
     A run that has replaced an earlier run with the same id gets its own scope, so the earlier run's keys do not apply.
     """
-    record = _decode_record_fields(head.value[0]) if head.value else None
-    return f"{name}/{identity_of(record.incarnation)}" if record is not None and record.has_replaced else name
+    record = record_of(head)
+    return f"{name}/{identity_of(record.incarnation)}" if record.has_replaced else name
 
 
 def deactivate_ended(activation: Activation) -> None:
@@ -200,7 +192,7 @@ class _ResultInvocation(Invocation):
         """End the invocation, because the answer has been sent without the outcome."""
         if self.task is not None:
             self.task.cancel()
-        self.fail(RequestTimeout(f"{self._activation}: the caller of result() does not wait any more"))
+        self.fail(RequestTimeout(f"{self._activation}: the caller of result() is no longer waiting"))
 
 
 class Waiters:
