@@ -128,7 +128,7 @@ async def test_health_says_what_to_do_when_a_limit_is_rolled_back_to_workers_of_
 
 @limited(None, ONE)
 async def test_operator_can_neither_drop_the_messages_of_a_limit_nor_erase_it(world, monkeypatch):
-    def refuse(self, name):
+    def refuse(self, names):
         raise ConnectionError
 
     holder = await world.start(world.Job, "holder", script=wait_for_go)
@@ -137,7 +137,7 @@ async def test_operator_can_neither_drop_the_messages_of_a_limit_nor_erase_it(wo
     async with open_admin(world.rig.client, "limited") as admin:
         state = Inspector(admin, WorkerReader(admin))
         with monkeypatch.context() as patch:
-            patch.setattr(LimitServer, "_remove_run", refuse)
+            patch.setattr(LimitServer, "_remove_runs", refuse)
             await holder.signal(world.Job.go, None)
             await world.rig.settle()
             (message,) = (await state.messages("Job", None, 10))["messages"]

@@ -308,7 +308,7 @@ BUGS_WITH_STORIES = (
     _plant(
         "direct-holder-is-not-stored",
         "A limit is exceeded after its server has died.",
-        Edit(LIMIT_SERVER, "self._write(self._changes_for_run(Waiter(", "bool(self._changes_for_run(Waiter("),
+        Edit(LIMIT_SERVER, "self._store_runs(holders)", "pass"),
     ),
     _plant(
         "kept-result-forgets-failure",

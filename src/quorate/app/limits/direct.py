@@ -12,6 +12,7 @@ holder from then on, whose last commit sends ``leave``.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final, final
@@ -37,42 +38,35 @@ class DirectPermits:
     def __init__(self, tasks: Tasks, send: Callable[[list[DirectAsk], list[str]], Awaitable[list[bool]]]) -> None:
         self.is_offered = False
         """Whether the server has said on its open stream that it takes such requests."""
-        self.is_sending = False
-        self._tasks, self._send = tasks, send
+        self._loop, self._send = tasks.loop, send
         self._asks: dict[DirectAsk, asyncio.Future[bool]] = {}
         self._releases: list[str] = []
         self._paused_until = 0.0
+        self._wake = asyncio.Event()
+        tasks.repeat(self._send_next, after=math.inf, wake=self._wake)
 
     def ask(self, name: str, group: str, priority: int) -> asyncio.Future[bool] | None:
         """Return a future that says whether a run has got its permit, or None if the run has to queue."""
         if not self.is_offered or len(self._asks) >= ASKS_MAX or time.monotonic() < self._paused_until:
             return None
-        answer = self._asks[name, group, priority] = self._tasks.loop.create_future()
-        self._send_soon()
+        answer = self._asks[name, group, priority] = self._loop.create_future()
+        self._wake.set()
         return answer
 
     def release(self, name: str) -> None:
         """Return the permit of a run whose end is durable."""
         self._releases.append(name)
-        self._send_soon()
+        self._wake.set()
 
-    def _send_soon(self) -> None:
-        if not self.is_sending:
-            self.is_sending = True
-            self._tasks.start(self._send_all())
-
-    async def _send_all(self) -> None:
+    async def _send_next(self) -> float:
         """Send one request at a time. The asks and releases that come up meanwhile share the next one."""
+        asks, releases, self._asks, self._releases = self._asks, self._releases, {}, []
         try:
-            while self._asks or self._releases:
-                asks, releases, self._asks, self._releases = self._asks, self._releases, {}, []
-                try:
-                    grants = await self._send(list(asks), releases)
-                except QuorateError:
-                    asks, self._asks, self._paused_until = asks | self._asks, {}, time.monotonic() + PAUSE_SECONDS
-                    grants = [False] * len(asks)
-                for answer, is_granted in zip(asks.values(), grants, strict=True):
-                    if not answer.done():
-                        answer.set_result(is_granted)
-        finally:
-            self.is_sending = False
+            grants = await self._send(list(asks), releases) if asks or releases else []
+        except QuorateError:
+            asks, self._asks, self._paused_until = asks | self._asks, {}, time.monotonic() + PAUSE_SECONDS
+            grants = [False] * len(asks)
+        for answer, is_granted in zip(asks.values(), grants, strict=True):
+            if not answer.done():
+                answer.set_result(is_granted)
+        return math.inf

@@ -40,6 +40,7 @@ import msgspec
 
 from quorate.app.core import rules
 from quorate.app.core._core import Batch, Changes, new_message_id
+from quorate.app.core.batches import in_batches
 from quorate.app.core.records.messages import StoredMessage
 from quorate.app.limits.client import HEARTBEAT_SECONDS, LimitClients
 from quorate.app.limits.queue import WaitQueue
@@ -74,6 +75,7 @@ __all__ = ["LimitServer"]
 
 GRANTS_PER_PASS_MAX: Final = 200
 """How many permits are granted in one pass of the event loop."""
+WRITTEN_RUNS_MAX: Final = 32
 LIST_LENGTH_MAX: Final = 100
 """The maximum length of each list that ``look()`` and ``rivals()`` return."""
 BLOCKING_RUNS_MAX: Final = 1000
@@ -188,7 +190,7 @@ class LimitServer(Component[None]):
                 # Count a start against the rate, to be safe. The run may instead have started and ended normally, while
                 # the ``confirm`` message that reports its start is still in flight.
                 self._count_start(run)
-                self._remove_run(run.name)
+                self._remove_runs([run.name])
                 self._write(self._add_record_to(Changes()))
                 self._grant_soon()
 
@@ -233,8 +235,7 @@ class LimitServer(Component[None]):
         for session in self._links.keys() - {worker.session for worker in table.workers.values()}:
             self._drop_link(session)
         if removed := self._runs_per_workflow.keys() - table.declarations.keys():
-            for name in [name for name in self._runs if split_run_name(name)[0] in removed]:
-                self._remove_run(name)
+            self._remove_runs([name for name in self._runs if split_run_name(name)[0] in removed])
         self._apply_worker_reports()
 
     # Called by the clients in workers
@@ -342,20 +343,19 @@ class LimitServer(Component[None]):
     @read
     async def grant_directly(self, asks: list[DirectAsk], releases: list[str]) -> list[bool]:
         """Free the permits of ended runs, and give free permits to new runs. Return which of those have got one."""
-        for name in releases:
-            if name in self._runs:
-                self._remove_run(name)
+        self._remove_runs(releases)
         self._grant_permits()
         queue, state, now, since = self._queue, self._activation.state, time.monotonic(), self._clock.now()
-        is_open, count = self._may_grant() and since >= self._paused_until and not queue.bounds.rates, len(self._runs)
+        is_open, holders = self._may_grant() and since >= self._paused_until and not queue.bounds.rates, list[Waiter]()
         for name, group, priority in [ask for ask in asks if ask[0] not in self._runs]:  # reads may be retried
             if not (is_open and queue.has_free_permit(group)):
                 self._queuing_until = max(self._queuing_until, now + QUEUING_SECONDS)
             elif now >= self._queuing_until:
                 self._add_run(run := Waiter(name, group, priority, since, 0, STARTED))
-                self._write(self._changes_for_run(Waiter(name, group, _DIRECT_PRIORITY, since, priority)))
+                holders.append(Waiter(name, group, _DIRECT_PRIORITY, since, priority))
                 self._activation.environment.deadlines.add(now + DIRECT_SECONDS, self._admit_direct_holder, run)
-        queue.count_grants(now, len(self._runs) - count)
+        self._store_runs(holders)
+        queue.count_grants(now, len(holders))
         if any(grants := [name in self._runs for name, _, _ in asks]):
             if state.refusal is not None or not state.key.is_loaded:
                 raise Refused(state.key.discarded())
@@ -381,7 +381,7 @@ class LimitServer(Component[None]):
             )
             run = self._last_queued_run = Waiter(name, group, priority, since, number)
             self._add_run(run)
-            self._write(self._changes_for_run(run))
+            self._store_runs([run])
             self._grant_soon()
 
     @call(idempotent=True, retry=_RETRY_FOREVER)
@@ -390,16 +390,15 @@ class LimitServer(Component[None]):
         """Handle a run's report that it has started with its permit: count the start against the limit's rates."""
         if (run := self._runs.get(name)) is not None and run.state == GRANTED:
             self._count_start(run)
-            self._write(self._add_record_to(self._changes_for_run(run)))
+            self._write(self._add_record_to(self._changes_for_runs([run])))
             self._grant_soon()
 
     @call(idempotent=True, retry=_RETRY_FOREVER)
     @tolerates_duplicates
     async def leave(self, name: str) -> None:
         """Free the permit of a run, or end its wait."""
-        if name in self._runs:
-            self._remove_run(name)
-            self._grant_soon()
+        self._remove_runs([name])
+        self._grant_soon()
 
     def _add_run(self, run: Waiter) -> None:
         self._runs[run.name] = run
@@ -408,22 +407,23 @@ class LimitServer(Component[None]):
         if run.state == GRANTED:
             self._unstarted_holders.add(run)
 
-    def _remove_run(self, name: str) -> None:
-        run = self._runs.pop(name)
-        self._runs_per_workflow[workflow := split_run_name(name)[0]] -= 1
-        if not self._runs_per_workflow[workflow]:
-            del self._runs_per_workflow[workflow]
-        self._unstarted_holders.discard(run)  # count no start: a run that has started reports that with ``confirm``
-        self._queue.remove(run)
-        self._activation.environment.deadlines.remove(run)
-        self._write(self._changes_for_run(run))
+    def _remove_runs(self, names: list[str]) -> None:
+        runs = [self._runs.pop(name) for name in names if name in self._runs]
+        for run in runs:
+            self._runs_per_workflow[workflow := split_run_name(run.name)[0]] -= 1
+            if not self._runs_per_workflow[workflow]:
+                del self._runs_per_workflow[workflow]
+            self._unstarted_holders.discard(run)  # count no start: a run that has started reports that with ``confirm``
+            self._queue.remove(run)
+            self._activation.environment.deadlines.remove(run)
+        self._store_runs(runs)
 
     def _admit(self, run: Waiter) -> None:
         """Store that a run has its permit, and send it ``admit`` in the same commit."""
         workflow, token, id = split_run_name(run.name)
         if not self._queue.bounds.rates:
             self._count_start(run)
-        changes, arguments = self._changes_for_run(run), _encode((token, run.state == GRANTED))
+        changes, arguments = self._changes_for_runs([run]), _encode((token, run.state == GRANTED))
         changes.messages.append(
             StoredMessage(new_message_id(), workflow, id.encode(), "", "admit", arguments, self._clock.now())
         )
@@ -599,12 +599,17 @@ class LimitServer(Component[None]):
         is_member = self.clients.worker_name() in self._table.workers
         return self._activation.ending is None and self.clients.host.is_alive() and is_member
 
-    def _changes_for_run(self, run: Waiter) -> Changes:
-        """Return the changes that store a run's request, or that delete the request if the run has left."""
-        head = self._activation.state.key.latest
+    def _store_runs(self, runs: list[Waiter]) -> None:
+        for batch in in_batches(runs, min(self._activation.state.key.slot.storage.store.entries_max, WRITTEN_RUNS_MAX)):
+            self._write(self._changes_for_runs(batch))
+
+    def _changes_for_runs(self, runs: list[Waiter]) -> Changes:
+        """Return the changes that store the requests of runs, or that delete them if the runs have left."""
+        head, changes = self._activation.state.key.latest, Changes()
         generation = head.generation(_RUNS_MAP)
-        value = _encode(msgspec.structs.replace(run, name="")) if run.name in self._runs else None
-        changes = Changes(Entry("item", f"{_RUNS_MAP}/{generation}/{run.name}".encode(), value))
+        for run in runs:
+            value = _encode(msgspec.structs.replace(run, name="")) if run.name in self._runs else None
+            changes.add(Entry("item", f"{_RUNS_MAP}/{generation}/{run.name}".encode(), value))
         if _RUNS_MAP not in (head.generations or ()):
             changes.generations[_RUNS_MAP] = generation
         return changes

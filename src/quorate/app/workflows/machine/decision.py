@@ -36,7 +36,6 @@ __all__ = [
     "ReleaseLogs",
     "RemoveStepRow",
     "RetractItems",
-    "ReturnPermit",
     "ScheduleTick",
     "StartAttempt",
     "StopAttempt",
@@ -260,12 +259,6 @@ class Warn(Action):
     """Log a warning about a flaw in the workflow's code that does not stop the run, once for each source line."""
 
     flaw: Fault
-
-
-class ReturnPermit(Action):
-    """Tell the workflow's limit that the run with this name has ended; see ``limits/direct.py``."""
-
-    name: str
 
 
 class CountEnd(Action):

@@ -34,7 +34,6 @@ from quorate.app.workflows.machine.decision import (
     ReadJournal,
     ReleaseLogs,
     RemoveStepRow,
-    ReturnPermit,
     StartAttempt,
     Unload,
 )
@@ -137,8 +136,6 @@ def _act_on_commit(run: RunState, event: Committed) -> None:
     """Act on a commit that has become durable. An outcome has no visible effect before this point."""
     if run.awaits is not event.commit:
         return
-    if event.commit.freed_permit:
-        run.actions.append(ReturnPermit(event.commit.freed_permit))
     stored_steps, outcomes, replay = run.storing, run.outcomes, run.replay
     run.awaits, run.storing, run.outcomes = None, [], []
     open_step: OpenStep

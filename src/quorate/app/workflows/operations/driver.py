@@ -377,6 +377,8 @@ class Driver:
                 self.stored.outputs.wake_readers()
 
     def _on_commit(self, commit: RunCommit, error: BaseException | None) -> None:
+        if commit.freed_permit and error is None:
+            self._engine.direct_permits(self.run.program).release(commit.freed_permit)
         self._queue_event(Committed(commit) if error is None else events.Abort(error))
 
     def _watch_request_commit(self) -> None:
@@ -445,7 +447,7 @@ class Driver:
         await self._with_exclusive_access(partial(self._decide_and_commit, commits), lets_messages_pass=True)
         self._engine.failing_since = None
         for commit in commits:
-            self._queue_event(Committed(commit))
+            self._on_commit(commit, None)
 
     async def _decide_and_commit(self, commits: list[RunCommit]) -> None:
         rows = await self.read_rows()
@@ -586,9 +588,6 @@ class Driver:
         if (marks := self._engine.mark_tables_by_database.get(action.database)) is not None:
             marks.remove(action.step_id)
 
-    def _return_permit(self, action: actions.ReturnPermit) -> None:
-        self._engine.direct_permits(self.run.program).release(action.name)
-
     # Logs and counts
 
     def _warn(self, fault: Fault) -> None:
@@ -705,7 +704,6 @@ _ACTION_HANDLERS: Final[dict[type[actions.Action], Callable[[Driver, Any], objec
     actions.Detach: Driver._detach_attempts,
     actions.ForgetAttempt: Driver._forget_attempt,
     actions.RemoveStepRow: Driver._remove_step_row,
-    actions.ReturnPermit: Driver._return_permit,
     actions.ReleaseLogs: Driver._release_logs,
     actions.LogStuck: Driver._log_stuck,
     actions.Warn: lambda driver, action: driver._warn(action.flaw),
