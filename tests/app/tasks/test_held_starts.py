@@ -4,6 +4,7 @@ import asyncio
 import collections
 import contextlib
 
+import msgspec
 import pytest
 
 import quorate.aio
@@ -12,6 +13,7 @@ from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, end_session, until
 from app.tasks.test_enqueue import names
 from app.tasks.test_queues import Shop
+from quorate.app import running
 from quorate.app.admin.connection import open_admin
 from quorate.app.admin.run_reader import open_runs
 from quorate.app.admin.run_rows import RunFilter
@@ -139,13 +141,17 @@ async def test_cancel_reaches_a_held_start(patient):
         await until(lambda: shop.begun, ["long", "wanted"])
 
 
+async def fill_two(shop):
+    await shop.start("long1")
+    await shop.start("long2")
+    await until(lambda: sorted(shop.begun), ["long1", "long2"])
+
+
 async def hold_a_burst(shop, workers, monkeypatch):
     """Fill two workers, and enqueue more tasks than the relay sends while their starts are held. Return their ids."""
     monkeypatch.setattr(turns, "PAGE_ROWS", 4)
     monkeypatch.setattr(relay, "OPEN_STARTS_MAX", 4)
-    await shop.start("long1")
-    await shop.start("long2")
-    await until(lambda: sorted(shop.begun), ["long1", "long2"])
+    await fill_two(shop)
     await enqueue(shop.work, *names(30))
     await until(lambda: count_held(*workers) >= 4)
     return names(30)
@@ -177,6 +183,23 @@ async def test_cancel_with_a_filter_finds_a_burst_before_it_begins(patient, monk
         async with open_admin(shop.client, shop.app.name) as admin, open_runs(admin) as reader:
             selection = await select_for_cancel(reader, RunFilter("work", stage="waiting"))
         assert len(selection.runs) == len(ids)
+
+
+@in_event_loop
+async def test_cancel_from_quorate_0_9_finds_a_burst_during_an_upgrade(patient, monkeypatch):
+    def describe_worker(*arguments, **named):
+        worker = describe(*arguments, **named)
+        return msgspec.structs.replace(worker, knows_lease_moves=worker.name != "b")
+
+    shop, describe = Shop(), running.describe_worker
+    monkeypatch.setattr(running, "describe_worker", describe_worker)
+    monkeypatch.setattr(WorkerQueues, "hurry", lambda self, task: None)
+    async with serve(shop, 2):
+        await fill_two(shop)
+        await enqueue(shop.work, *names(5))
+        async with open_admin(shop.client, shop.app.name) as admin, open_runs(admin) as reader:
+            selection = await select_for_cancel(reader, RunFilter("work", stage="waiting"))
+        assert len(selection.runs) == 5
 
 
 @in_event_loop
@@ -272,3 +295,18 @@ async def test_relay_sends_no_further_page_to_an_owner_that_holds_one(patient, m
         assert counts[0] == counts[-1] < 20
         shop.release.set()
         await until(lambda: shop.begun, ["long", *names(20)])
+
+
+@in_event_loop
+async def test_relay_sends_the_next_page_while_an_owner_still_holds_its_spare_starts(patient, monkeypatch):
+    shop = Shop()
+    monkeypatch.setattr(turns, "FIRST_PAGE_ROWS", 7)
+    monkeypatch.setattr(turns, "PAGE_ROWS", 7)
+    monkeypatch.setattr(start_sender, "BUSY_STARTS", 4)
+    monkeypatch.setattr(start_sender, "SPARE_STARTS", 3)
+    monkeypatch.setattr(start_sender, "BUSY_SECONDS", FOREVER)
+    async with serve(shop) as (worker,):
+        await shop.work.aenqueue_many((name,) for name in [*names(3), "long", *names(20)[3:]])
+        await until(lambda: count_held(worker) > 3)
+        shop.release.set()
+        await until(lambda: shop.begun, [*names(3), "long", *names(20)[3:]])

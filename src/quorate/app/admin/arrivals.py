@@ -123,7 +123,7 @@ async def _describe_arrivals(reader: AppRuns, filter: RunFilter) -> str:
 
 
 async def _hurry(reader: AppRuns, task: str) -> None:
-    """Ask for the status of a run that does not exist, which hurries its task; see ``tasks/dispatch/hurries.py``."""
+    """Ask for the status of a run that does not exist, which hurries its task; see ``dispatch/held_starts.py``."""
     admin = reader.admin
     if not reader.has_no_owners(task):
         with contextlib.suppress(QuorateError):

@@ -25,6 +25,7 @@ ANSWER_SECONDS = 5.0
 BUSY_STARTS: Final = 32
 BUSY_SECONDS: Final = 0.4
 """An owner that has not answered a batch of ``BUSY_STARTS`` is *busy*, for at most ``BUSY_SECONDS``."""
+SPARE_STARTS: Final = BUSY_STARTS - 1
 
 
 class RelayedRow(NamedTuple):
@@ -53,7 +54,7 @@ class StartSender:
         self._failed: list[RelayedRow] = []
 
     def send(self, rows: Sequence[RelayedRow]) -> list[asyncio.Task[None]]:
-        """Send the starts of rows that are not in ``open``. Return the tasks, each of which sends to one owner."""
+        """Send the starts of rows that are not in ``open``. Return a task to wait for, for each owner."""
         definitions, table = self._outbox.definitions, self._outbox.table
         claims: dict[tuple[str, Slot], Claim | None] = {}
         batches: dict[tuple[str, str], tuple[list[RelayedRow], list[Call]]] = {}
@@ -76,10 +77,18 @@ class StartSender:
             ))  # fmt: skip
         tasks = []
         for (workflow, worker), (batch_rows, calls) in batches.items():
-            tasks.append(task := self._tasks.start(self._send_batch(worker, batch_rows, calls)))
-            self._batches[task] = workflow, time.monotonic() + BUSY_SECONDS * (len(calls) >= BUSY_STARTS)
-            task.add_done_callback(self._batches.pop)
+            # Nobody waits for the last starts of a large batch. The owner executes them while the next rows are read.
+            count = len(calls) - SPARE_STARTS * (len(calls) >= BUSY_STARTS + SPARE_STARTS)
+            tasks.append(self._start_batch(workflow, worker, batch_rows[:count], calls[:count]))
+            if count < len(calls):
+                self._start_batch(workflow, worker, batch_rows[count:], calls[count:])
         return tasks
+
+    def _start_batch(self, workflow: str, worker: str, rows: list[RelayedRow], calls: list[Call]) -> asyncio.Task[None]:
+        task = self._tasks.start(self._send_batch(worker, rows, calls))
+        self._batches[task] = workflow, time.monotonic() + BUSY_SECONDS * (len(calls) >= BUSY_STARTS)
+        task.add_done_callback(self._batches.pop)
+        return task
 
     def has_busy_owner(self, workflow: str) -> bool:
         """Return whether an owner may be holding many starts of a task. More of them would only wait there longer."""

@@ -21,6 +21,7 @@ from contextvars import ContextVar
 from typing import Any, Final, Literal, NamedTuple, TypeAlias, final
 
 from quorate._system import thread_clock
+from quorate.app.core._core import Deadlines
 from quorate.app.model.thread_activity import ThreadActivity
 from quorate.engine.queues import get_within
 from quorate.errors import NoQuorum, Overloaded
@@ -399,11 +400,11 @@ class StepThreads:
     allows more attempts at a time than a component usually has.
     """
 
-    def __init__(self, threads: ThreadPool, workflow: str, count: int = 0) -> None:
-        self._threads = threads
+    def __init__(self, threads: ThreadPool, workflow: str, deadlines: Deadlines, count: int = 0) -> None:
+        self._threads, self._deadlines = threads, deadlines
         self._workflow = workflow
         self._attempt_limit = asyncio.Semaphore(max(threads.component_max, count))
-        self._release_timers: dict[ThreadPlace, asyncio.TimerHandle] = {}
+        self._places: set[ThreadPlace] = set()
 
     async def acquire(self, step: str) -> None:
         """Wait for a place in the pool for a step, and store it in ``current_place`` of the current asyncio task."""
@@ -414,9 +415,8 @@ class StepThreads:
             self._attempt_limit.release()
             raise
         current_place.set(place)
-        self._release_timers[place] = asyncio.get_running_loop().call_later(
-            UNUSED_PLACE_SECONDS, self._release_if_unused, place
-        )
+        self._places.add(place)
+        self._deadlines.add(time.monotonic() + UNUSED_PLACE_SECONDS, self._release_if_unused, place)
 
     def _release_if_unused(self, place: ThreadPlace) -> None:
         if not place.is_used and place.state == "held":
@@ -427,6 +427,7 @@ class StepThreads:
         self._attempt_limit.release()
         # If the garbage collector closes the attempt's coroutine, this runs in another context. `current_place` is then
         # not the attempt's place.
-        if (place := current_place.get()) in self._release_timers:
-            self._release_timers.pop(place).cancel()
+        if (place := current_place.get()) in self._places:
+            self._places.remove(place)
+            self._deadlines.remove(place)
             self._threads.release(place)

@@ -14,6 +14,5 @@
     link.py            a worker's exchange with one dispatcher
     admission.py       the room that the worker has
     held_starts.py     the relayed starts that wait for that room, and not in the backlog
-    hurries.py         suspends that wait for a task whose run a request has not found
     execution.py       from an offer to the end of its attempt
 """

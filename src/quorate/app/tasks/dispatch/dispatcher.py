@@ -7,7 +7,6 @@ owners. Whenever such a report may have been lost, some worker calls the task *s
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import logging
 import math
@@ -234,6 +233,5 @@ class QueueDispatcher:
         return bool(behind)
 
     async def _nudge(self, worker: str, nudge: Nudge) -> None:
-        with contextlib.suppress(QuorateError):  # it is repeated until the worker polls
-            await self._messenger.ask(worker, nudge, None)
+        await self._messenger.nudge(worker, nudge)  # it is repeated until the worker polls
         self._nudges_under_way -= 1

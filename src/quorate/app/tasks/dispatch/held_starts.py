@@ -6,6 +6,9 @@ task counts as incoming. The relay has a bound on its unanswered starts, and so 
 
 No dispatcher knows of a held start, and no other worker can take it. So whenever that could matter, the start is
 *released*: it gets no permit, and enters the backlog as any other start does.
+
+A cancel has to wait for the run of its task, and so would always come too late. Therefore a cancel or a status that
+finds no run *hurries* the task: no owner holds any of its starts that were enqueued until then.
 """
 
 from __future__ import annotations
@@ -80,7 +83,7 @@ class HeldStarts:
             return permit
         is_urgent = self._offered_priority is not None and priority > self._offered_priority
         if is_urgent or not self._admission.is_quick(task):
-            self.release_all()  # or this start would overtake them
+            self.release()  # or this start would overtake them
             return None
         start = _Start(due, time.monotonic(), task, activation, self._loop.create_future())
         if (lane := self.lanes.get((priority, group))) is None:
@@ -127,20 +130,14 @@ class HeldStarts:
             self._offered_at, self._offered_due = time.monotonic(), time_of(rows[-1].name)
         if places and self._top_priority is not None and self._top_priority > (priority := places[-1][0]):
             self._offered_priority, self._top_priority = priority, None
-            self.release_all()
+            self.release()
             return False
         return True
 
-    def release_all(self) -> None:
-        """Let all starts enter the backlog."""
+    def release(self, task: str | None = None) -> None:
+        """Let the starts of one task enter the backlog, or else all starts."""
         for place, lane in list(self.lanes.items()):
-            while lane:
-                self._answer(place, lane[0], None)
-
-    def release(self, task: str) -> None:
-        """Let the starts of one task enter the backlog."""
-        for place, lane in list(self.lanes.items()):
-            for start in [start for start in lane if start.task == task]:
+            for start in [start for start in lane if task in (None, start.task)]:
                 self._answer(place, start, None)
 
     def _answer(self, place: tuple[int, str], start: _Start, permit: TaskPermit | None) -> None:

@@ -94,7 +94,7 @@ class QueueLink:
         """Stop polling, and give the offers up."""
         self._poller.cancel()
         self._end_stall_checks()
-        self.starts.release_all()
+        self.starts.release()
         for execution in self._held.values():
             execution.stop()
 

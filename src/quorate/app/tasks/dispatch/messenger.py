@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import time
 from collections.abc import Awaitable, Callable, Mapping
@@ -18,11 +19,11 @@ from quorate.app.model.definition import Definition
 from quorate.app.placement.clock_offsets import owner_of
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.runtime.environment import Environment
-from quorate.app.tasks.dispatch.messages import QueueRequest, TaskRow
+from quorate.app.tasks.dispatch.messages import Nudge, QueueRequest, TaskRow
 from quorate.app.tasks.dispatch.pings import CHECK_SECONDS, Pings
 from quorate.app.tasks.stand_ins import stand_in_definition
 from quorate.app.workflows.attempts.admission import Lease
-from quorate.errors import Unreachable
+from quorate.errors import QuorateError, Unreachable
 
 __all__ = ["Messenger", "ask_worker"]
 
@@ -71,6 +72,11 @@ class Messenger:
         if worker == self._worker_name():
             return await self._serve(request)
         return await ask_worker(self._caller, worker, request, result, WORKER_SECONDS)
+
+    async def nudge(self, worker: str, nudge: Nudge) -> None:
+        """Send a nudge. Unlike the other methods, this ignores errors."""
+        with contextlib.suppress(QuorateError):
+            await self.ask(worker, nudge, None)
 
     async def take(self, row: TaskRow, runner: AttemptToken) -> Lease | None:
         """See :meth:`TaskRuns.take`. Does not wait for a frozen or dead owner, because the sender keeps room free."""

@@ -26,7 +26,6 @@ from quorate.app.tasks.children.pool import Processes, TaskChildren
 from quorate.app.tasks.dispatch.admission import CHILDREN, THREADS, Admission, TaskPermit
 from quorate.app.tasks.dispatch.dispatcher import QueueDispatcher
 from quorate.app.tasks.dispatch.execution import AttemptFactory, Execution, ExecutorParts, SparePlaces
-from quorate.app.tasks.dispatch.hurries import Hurries
 from quorate.app.tasks.dispatch.link import QueueLink
 from quorate.app.tasks.dispatch.messages import Nudge, Offers, QueueRequest, TaskRow
 from quorate.app.tasks.dispatch.messenger import Messenger
@@ -47,6 +46,8 @@ __all__ = ["WorkerQueues"]
 MANY_ATTEMPTS: Final = 5000
 """A worker with this many attempts advises to declare the queue ``default``."""
 FENCE_RETRY_SECONDS: Final = 1.0
+HURRY_SECONDS: Final = 2.0
+"""A hurry also covers the starts of so many further seconds, so that it is rarely sent, and tolerates a fast clock."""
 
 _served_at: Final = operator.attrgetter("served_at")
 _log = logging.getLogger("quorate.app")
@@ -101,16 +102,18 @@ class WorkerQueues:
         self._dispatchers: dict[str, QueueDispatcher] = {}
         self._shared_room = asyncio.Lock()
         self._seen_changes: object = None
-        self._may_hold = {task.name: (-1, False) for task in tasks if _has_only_queue_bounds(task, step_pools[task])}
-        """The tasks whose starts may be held, each with the table's revision and the last result of ``_is_spread``."""
-        self._hurries = Hurries(environment.tasks, self._table, messenger, pending)
+        holdable = () if self._parts.clock.is_manual else tasks
+        self._may_hold = {task.name: (-1, False) for task in holdable if _has_only_queue_bounds(task, step_pools[task])}
+        """The tasks whose starts may be held, each with the table's revision and the last result of ``_can_hold``."""
+        self._hurried_until = dict.fromkeys(self._may_hold, 0.0)
+        """For each of those tasks, the time before which an enqueued start is not held; see :meth:`hurry`."""
         self._may_advise = any(program.task_step.queue.concurrency is None for program in tasks)
         clients.count_waiting_tasks = self._count_at_limit
         environment.runtime.threads.on_lent = self._admission.note_lent_thread
 
     def _set_up_bounds(self, program: Program, threads: int | None) -> dict[str, int]:
         """Return the bounds of a task, and let it have as many threads as they allow."""
-        task, pool = program.task_step, self._environment.runtime.threads
+        task, pool, deadlines = program.task_step, self._environment.runtime.threads, self._environment.deadlines
         bounds = {f"queue {task.queue.name}": task.queue.concurrency, f"task {program.name}": task.policy.concurrency}
         if isinstance(children := self._step_pools[program], TaskChildren):
             self._processes = children.processes
@@ -121,7 +124,7 @@ class WorkerQueues:
             if task.queue.concurrency is None:
                 bounds[f"threads {program.name}"] = pool.component_max
             else:
-                self._step_pools[program] = StepThreads(pool, program.name, task.queue.concurrency)
+                self._step_pools[program] = StepThreads(pool, program.name, deadlines, task.queue.concurrency)
         return {name: size for name, size in bounds.items() if size is not None}
 
     @property
@@ -252,22 +255,34 @@ class WorkerQueues:
     ) -> Awaitable[TaskPermit | None] | None:
         """See :class:`PermitSource`."""
         link = self._links.get(self.offers[task].queue)
-        if link is None or task not in self._may_hold or self._parts.clock.is_manual or self._hurries.is_hurried(task):
+        if link is None or task not in self._may_hold or due < self._hurried_until[task]:
             return None
         if self._may_hold[task][0] != self._table.revision:
-            self._may_hold[task] = self._table.revision, self._is_spread(task)
+            self._may_hold[task] = self._table.revision, self._can_hold(task)
         return link.starts.wait(task, priority, group, due, activation) if self._may_hold[task][1] else None
 
     def hurry(self, task: str) -> None:
         """See :class:`PermitSource`."""
-        if task in self._may_hold and not self._parts.clock.is_manual:
-            self._hurries.hurry(self.offers[task].queue, task)
+        if task in self._may_hold and self._hurried_until[task] < self._parts.clock.now() + HURRY_SECONDS / 2:
+            self._stop_holding(task)
+            for worker in self._roster.members:
+                nudge = Nudge(self.offers[task].queue, [], task)
+                self._environment.tasks.start(self._parts.messenger.nudge(worker.name, nudge))
 
-    def _is_spread(self, task: str) -> bool:
-        """Return whether each worker that may execute a task owns slots of it. Any other would be left idle."""
-        table = self._table
+    def _stop_holding(self, task: str) -> None:
+        self._hurried_until[task] = self._parts.clock.now() + HURRY_SECONDS
+        for link in self._links_of(task):
+            link.starts.release(task)
+
+    def _can_hold(self, task: str) -> bool:
+        """Return whether each worker that may execute a task owns slots of it. Any other would be left idle.
+
+        A worker of Quorate 0.9 rules holding out too, because a cancel from its command or console hurries no task.
+        """
+        table, members = self._table, self._roster.members
         owners = {claim.worker for claim in table.claims.get(task, {}).values()}
-        return all(one.name in owners or not may_execute(table, one, task) for one in self._roster.members)
+        is_spread = all(one.name in owners or not may_execute(table, one, task) for one in members)
+        return is_spread and all(one.knows_lease_moves for one in members)  # which Quorate 0.9 does not
 
     def adopt(self, token: str) -> TaskPermit | None:
         """See :class:`PermitSource`."""
@@ -301,9 +316,8 @@ class WorkerQueues:
         if isinstance(request, Nudge):
             if request.queue in self._links:
                 self._links[request.queue].note_waiting(request.waiting)
-                if request.hurried in self._may_hold:
-                    self._hurries.note_nudge(request.hurried)
-                    self._links[request.queue].starts.release(request.hurried)
+            if request.hurried in self._may_hold:
+                self._stop_holding(request.hurried)
             return None
         if request.queue not in self._dispatchers:
             raise Moved(f"the workers of the queue {request.queue} have changed; try again")

@@ -140,7 +140,7 @@ class FairRowReader:
     async def _read(self, start: bytes, end: bytes, count: int) -> Found:
         """Return at least ``count`` rows, if the range has that many. Rows with unanswered starts do not count."""
         page = await self._read_visible(start, end, count)
-        if page.more and page[0].key in self._unanswered_names:
+        if page.more and page[0].key in self._unanswered_names and self._filter.may_start(task_of(page[0].key)):
             lane = lane_of(page[0].key)
             page = await self._read_visible(
                 start, end, count + sum(name.startswith(lane) for name in self._unanswered_names)

@@ -110,7 +110,7 @@ class Engine:
         self.parking: Final = Parking(host, dispatcher, limit_clients)
         """Requests permits for steps, and keeps the requests of runs that are unloaded while their steps wait."""
         self.step_pools: Final[dict[Program, StepPool]] = {
-            program: StepThreads(self.runtime.threads, program.name) for program in programs
+            program: StepThreads(self.runtime.threads, program.name, self.deadlines) for program in programs
         }
         """For each workflow, the threads that run its plain ``def`` steps, or its child processes (``process=True``).
         """

@@ -26,7 +26,7 @@ from quorate.app.runtime.activation import Activation
 from quorate.app.runtime.incoming import Incoming
 from quorate.app.runtime.invocation import Invocation, Refused
 from quorate.app.values import flags
-from quorate.app.workflows.attempts.admission import AttemptPermit
+from quorate.app.workflows.attempts.admission import AttemptPermit, PermitSource
 from quorate.app.workflows.attempts.awaited import explain_awaited_worker
 from quorate.app.workflows.attempts.detached import Interest
 from quorate.app.workflows.attempts.engine import Engine
@@ -207,7 +207,7 @@ class Runs(Component[str]):
             digest, shape = program.describe_input(input)
             headers = program.extensions.outgoing_headers()
             row = context.row if type(context) is RowStart else b""
-            wait = self._wait_for_room(options) if row and queues is not None else None
+            wait = self._wait_for_room(queues, options or StartOptions()) if row and queues is not None else None
             permit = None if wait is None else await wait
             if headers is not None or (options is not None and options.since is not None):
                 options = self._backdate_options(options, headers or {})
@@ -216,9 +216,10 @@ class Runs(Component[str]):
                 headers = headers or None
             if row:
                 options = _with_row(options, row)
-            if wait is None and program.queued is not None:
-                permit = self._admit_new_task(options)
-            token = "" if program.limit is None else await self._ask_limit(options)
+            is_due = options is None or not (options.after or options.deadline == 0)
+            if is_due and wait is None and queues is not None:
+                permit = queues.admit_new(program.name)  # which saves the task its way through the backlog
+            token = await self._ask_limit(options) if is_due and program.limit is not None else ""
             start = events.Start(data, digest, shape, headers, options, parent, bool(permit), token)
             await driver.request(start, permit)
         except _REFUSALS as error:
@@ -238,27 +239,17 @@ class Runs(Component[str]):
 
     async def _ask_limit(self, options: StartOptions | None) -> str:
         """Return the token of a free permit of the workflow's limit, or an empty string if the run has to wait."""
-        if options is not None and (options.after or options.deadline == 0):
-            return ""
         program, token = self.__quorate_program__, self.engine.new_id(4)
         group, priority = ("", 0) if options is None else (options.group, options.priority or 0)
         answer = self.engine.direct_permits(program).ask(join_run_name(program.name, token, self.key), group, priority)
         return token if answer is not None and await answer else ""
 
-    def _wait_for_room(self, options: StartOptions | None) -> Awaitable[AttemptPermit | None] | None:
+    def _wait_for_room(self, queues: PermitSource, options: StartOptions) -> Awaitable[AttemptPermit | None] | None:
         """Return a short wait for the permit of a relayed task, unless it has a delay or a deadline to watch."""
-        queues, options = self.engine.queues, options or StartOptions()
-        if queues is None or options.after or options.deadline is not None:
+        if options.after or options.deadline is not None:
             return None
         task, due = self.__quorate_program__.name, options.since or self.engine.now()
         return queues.admit_relayed(task, options.priority or 0, options.group, due, self._activation)
-
-    def _admit_new_task(self, options: StartOptions | None) -> AttemptPermit | None:
-        """Return a permit if a new task can begin here at once, which saves its way through the backlog."""
-        queues, is_due = self.engine.queues, options is None or not (options.after or options.deadline == 0)
-        if queues is None or not (is_due and self.engine.has_queues):
-            return None
-        return queues.admit_new(self.__quorate_program__.name)
 
     async def _input_difference(self, input: Any) -> str | None:
         """Return how ``input`` differs from the input with which the run was first started, or None if they match."""
@@ -291,18 +282,18 @@ class Runs(Component[str]):
     @call(idempotent=True)
     async def cancel(self) -> None:
         """Store a cancellation request."""
-        self._hurry_if_absent(self._driver or await self._load())
+        await self._hurry_if_absent()
         await self._request(events.CancelRequest())
 
-    def _hurry_if_absent(self, driver: Driver) -> None:
-        """Keep a run that may be enqueued from waiting behind a burst; see ``tasks/dispatch/hurries.py``."""
-        if driver.stored.record is None and self.engine.queues is not None:
+    async def _hurry_if_absent(self) -> None:
+        """Keep a run that may be enqueued from waiting behind a burst; see ``tasks/dispatch/held_starts.py``."""
+        if (await self._load()).stored.record is None and self.engine.queues is not None:
             self.engine.queues.hurry(self.__quorate_program__.name)
 
     @read
     async def status(self) -> WorkflowStatus:
         """Return the status."""
-        self._hurry_if_absent(self._driver or await self._load())
+        await self._hurry_if_absent()
         status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._require_record())
         if record.is_queued:
             reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
