@@ -410,7 +410,10 @@ class Core:
             except (RequestTimeout, Overloaded) as error:
                 # A leader that has just lost its majority does not know yet.
                 if left <= 0:
-                    raise NoQuorum("no leader answered in time; a majority of the members must run") from error
+                    raise NoQuorum(
+                        "no leader answered in time; a majority of the members must run, and a node that is far "
+                        "behind needs a longer timeout to catch up"
+                    ) from error
             yield Pause(0.02)
 
     # Sessions

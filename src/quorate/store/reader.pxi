@@ -273,9 +273,10 @@ cdef class Reader:
                         usleep(1)  # without a pause, this thread would have the GIL again before another one wakes
                 if keys_only:
                     keys.append(bytes_of(item_key(rows.rows[i]), rows.rows[i].key_length))
+                    item_release(rows.rows[i])
                 else:
                     keys.append(key_value(rows.rows[i], 0))
-                    rows.rows[i] = NULL
+                rows.rows[i] = NULL
         finally:
             release_rows(&rows)
         return keys, cut > 0

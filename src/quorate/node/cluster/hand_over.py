@@ -66,8 +66,8 @@ class HandOver:
         if has_moved:
             run.count_hand_over(move.cause)
         logging.getLogger("quorate.node").warning(
-            "this node %s the leadership to %s, because its %s is slow: a write takes about %.0f ms here, and would "
-            "take %.0f ms there; %s",
+            "this node %s the leadership to %s, because its %s is slow: a sync and a round trip take about %.0f ms "
+            "here, and %.0f ms there; %s",
             "has handed" if has_moved else "could not hand",
             run.name_of(move.target),
             move.cause,
