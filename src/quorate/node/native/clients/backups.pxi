@@ -13,13 +13,6 @@ cdef enum:
 cdef uint64_t BACKUP_IDLE_US = 60000000
 
 
-cdef int begin_backup(Loop *loop, Client *client) except -1 nogil:
-    """Hold the current version of the store for a client that holds none."""
-    client.backup = snapshot_begin(loop.store)
-    loop.clients.with_backup.push_back(client)
-    return 0
-
-
 cdef uint64_t held_by_backups(Loop *loop) noexcept nogil:
     """Return how much memory is in use only for backups, or will be when the store is replaced."""
     cdef uint64_t held = 0, revision, counted_revision = <uint64_t>-1

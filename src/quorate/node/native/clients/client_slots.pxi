@@ -58,6 +58,13 @@ cdef void track_frame(Client *client, size_t size, uint64_t now) noexcept nogil:
         set_timer(client.clients, &client.input_due, now + CLIENT_FRAME_TIMEOUT_US + size, now)
 
 
+cdef int begin_backup(Loop *loop, Client *client) except -1 nogil:
+    """Hold the current version of the store for a client that holds none."""
+    client.backup = snapshot_begin(loop.store)
+    loop.clients.with_backup.push_back(client)
+    return 0
+
+
 cdef void end_backup(Loop *loop, Client *client) noexcept nogil:
     """Release the version that a client was reading, if there is one."""
     cdef size_t position = 0
