@@ -16,6 +16,8 @@ cdef enum:
     READER_IDLE_SECONDS = 10   # after which unused readers are closed
     WRITING_RATIO = 4          # the log grows by at most a quarter of a snapshot while that is written
     SENDING_RATIO = 3
+    # A larger store is sent in the same time as one of this size: three seconds. Readiness and redundancy wait for it.
+    SENDING_PACED_MIB = 96
 
 
 # Failures
@@ -249,14 +251,15 @@ cdef FileReader *reader_of(SnapshotWorker *worker, SnapshotJob *job) except? NUL
 
 
 cdef int pace_sending(SnapshotWorker *worker, SnapshotJob *job, uint64_t member, uint64_t size) except -1 nogil:
-    """Wait until a member that catches up may get so many more bytes."""
+    """Wait until a member that catches up may get so many more bytes. `job.size` is that of the store or its snapshot."""
+    cdef uint64_t snapshot_mib = max(job.size >> 20, <uint64_t>SENDING_PACED_MIB)
     cdef Pacer *pacer
     if worker.sending.size() > MEMBERS_MAX:
         worker.sending.clear()  # some are of former members
     pacer = &worker.sending[member]
     if pacer.wal == NULL or pacer_is_unused(pacer):
         pacer_begin(pacer, worker.snapshots.wal, SENDING_RATIO)
-    job.is_paced = job.is_paced and pacer_wait(pacer, size)
+    job.is_paced = job.is_paced and pacer_wait(pacer, size * SENDING_PACED_MIB // snapshot_mib)
     return 0
 
 

@@ -332,6 +332,7 @@ cdef int fetch_entries(Loop *loop, const Update *update) except -1 nogil:
     for i in range(update.fetches.size()):
         job = new_job(JOB_FETCH)
         job.fetch = update.fetches[i]
+        job.size = max(loop.snapshots.size, forest_bytes(loop.store.trees))
         job.is_paced = commits_advance(loop)
         worker_put(&loop.snapshots.transfer, job)
     return 0
