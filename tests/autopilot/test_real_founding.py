@@ -36,7 +36,11 @@ def test_empty_majority_founds_nothing_while_a_peer_is_silent(fleet):
     with quorate.connect(fleet.url("b")) as client, pytest.raises(quorate.NotHappened, match="waits for an answer"):
         client.get("key", consistency="local", timeout=2)
     fleet.start("a")
-    fleet.waits("a", "no node with the data of b, c; start them, or if they are gone for good, run `quorate recover")
+    fleet.waits(
+        "a",
+        "no running node with the data of b, c; start them again, and the cluster continues; "
+        "a recovery can lose writes, so only if they are gone for good, run `quorate recover",
+    )
     fleet.waits("b", f"a leader of the cluster {cluster}")
 
 

@@ -156,7 +156,7 @@ def test_one_of_two_copies_of_a_voter_withdraws_and_both_raise_the_alarm(process
     processes.kill(["b", used, unused])
     processes.start(unused)
     processes.waits(unused, "its data directory is a copy")
-    processes.waits("a", "finds no node with the data of b, c")
+    processes.waits("a", "finds no running node with the data of b, c")
     processes.lose(unused)
     processes.run(["b", used])
     until(lambda: processes.command("ab", "status").exit_code == 0)

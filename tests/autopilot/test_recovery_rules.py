@@ -61,7 +61,7 @@ def empty(name, cluster="M", founders=""):
     return card(name, cluster, has_data=False, accepted=proposal if founders else None)
 
 
-START_OR_RECOVER = "a majority of the voters, but finds no node with the data of a, b; start them, or"
+START_OR_RECOVER = "a majority of the voters, but finds no running node with the data of a, b; start them again"
 BEGIN_AGAIN = "a node with the data of its cluster, but no node that answers has any"
 
 

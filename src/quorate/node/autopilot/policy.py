@@ -206,7 +206,7 @@ def _why_gone(situation: Situation, member: Member, silence_max: float) -> str:
     else:
         applying = [card.name for card in situation.applicants if not _was_removed(situation, card)]
         is_displaced = member.silence >= NAMESAKE_SECONDS and (bool(namesakes) or member.name in applying)
-    return "is replaced by another node of its name" if is_displaced else ""
+    return "has been replaced by another node with the same name" if is_displaced else ""
 
 
 def _why_outgoing(situation: Situation, voter: Member) -> str:

@@ -32,8 +32,9 @@ def advise(own: Card, cards: Sequence[Card], membership: Membership) -> str:
     silent = missing_majority(own, cards, membership) if is_member else []
     if silent:
         return (
-            f"a majority of the voters, but finds no node with the data of {', '.join(silent)}; start them, or if "
-            f"they are gone for good, run {recover_command(own)}"
+            f"a majority of the voters, but finds no running node with the data of {', '.join(silent)}; start them "
+            "again, and the cluster continues; a recovery can lose writes, so only if they are gone for good, run "
+            f"{recover_command(own)}"
         )
     # A founder has no data until the first election, and it advises a recovery itself if that cannot happen.
     founders = {founder.id for card in ours if card.accepted for founder in card.accepted.founders}
