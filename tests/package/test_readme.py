@@ -69,7 +69,13 @@ def test_another_process_takes_over_the_lock(tmp_path: Path) -> None:
         terminals.start(first)
         assert terminals.holders() == [second]
         terminals.kill(second)
-        assert len(until(terminals.holders)) == 1
+        [third] = until(terminals.holders)
+
+        # Ctrl-C ends a process without a traceback.
+        [waiter] = terminals.processes.keys() - {third}
+        terminals.processes[waiter].send_signal(signal.SIGINT)
+        assert terminals.processes[waiter].wait(60) == 0
+        assert "Traceback" not in terminals.output(waiter)
 
 
 def test_every_example_is_named_by_a_page() -> None:
