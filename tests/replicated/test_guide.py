@@ -37,7 +37,8 @@ def test_service_survives_a_restart_of_all_nodes() -> None:
                 stopping.set()
 
         serve = runpy.run_path("service.py", {"print": record})["serve"]
-        await asyncio.wait_for(asyncio.gather(*(serve(name, members, stopping) for name in members)), 100)
+        services = (serve(name, address, list(members.values()), stopping) for name, address in members.items())
+        await asyncio.wait_for(asyncio.gather(*services), 100)
 
     with reserved_ports(3) as port:
         for total in (3, 6):
