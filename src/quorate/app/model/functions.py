@@ -7,6 +7,7 @@ import contextvars
 import functools
 import inspect
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent import futures
 from datetime import datetime, timezone
@@ -73,18 +74,21 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
         # Pass no name for a job. The pool remembers the CPU use of each name, and each run of a job has a different
         # name.
         place = await threads.acquire_in_session(component, context.name if component != "jobs" else "")
-    outcome: futures.Future[Any] = futures.Future()
     variables, ended = contextvars.copy_context(), asyncio.Event()
+    claim = threading.Lock()  # the thread takes it to begin, or a cancel to prevent that
+    result: Any = None
+    failure: BaseException | None = None
 
     def run() -> None:
+        nonlocal result, failure
         current_place.set(place)
-        if outcome.set_running_or_notify_cancel():
+        if claim.acquire(blocking=False):
             try:
-                outcome.set_result(function())
+                result = function()
             except BaseException as error:
-                outcome.set_exception(error)
+                failure = error
 
-    cancellation = None
+    cancellation, is_prevented = None, False
     try:
         threads.start(place, functools.partial(variables.run, run), ended.set, functools.partial(_describe, context))
         while not ended.is_set():
@@ -92,12 +96,13 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
                 await ended.wait()
             except asyncio.CancelledError as error:  # noqa: PERF203
                 place.cancel()
+                is_prevented |= claim.acquire(blocking=False)
                 # Keep the first CancelledError, because AnyIO recognizes its own cancellations by their message.
-                if outcome.cancel() or error.args != (KEEP_LATE,):
+                if is_prevented or error.args != (KEEP_LATE,):
                     cancellation = cancellation or error
                 elif sys.version_info >= (3, 11) and (task := asyncio.current_task()) is not None:
                     task.uncancel()
-                if not outcome.cancelled() and context.deadline is not None:
+                if not is_prevented and context.deadline is not None:
                     threads.canceled[place] = LateThread(
                         component, _subject_of(context), context.name, context.deadline
                     )
@@ -105,14 +110,14 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
         threads.canceled.pop(place, None)
         threads.release(place)
     try:
-        if cancellation is None:
-            return outcome.result()
-        if not outcome.cancelled() and outcome.exception() is not None:
-            free_locals(outcome.exception())  # type: ignore[arg-type]
-        raise cancellation
+        if cancellation is None and failure is None:
+            return result
+        if cancellation is not None and failure is not None:
+            free_locals(failure)
+        raise failure if cancellation is None else cancellation  # type: ignore[misc]
     finally:
         # The traceback of an error refers to this frame. A cycle would keep all that the function has held.
-        outcome = cancellation = None  # type: ignore[assignment]
+        result = failure = cancellation = None
 
 
 def _describe(context: Context) -> str:

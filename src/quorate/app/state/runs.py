@@ -39,6 +39,8 @@ class RunFields(msgspec.Struct, gc=False):
     due: float = 0.0
     ended: float | None = None
     parents: int = 0
+    is_waiting: bool = False
+    has_paused_call: bool = False
     has_results: bool = False
     has_replaced: bool = False
     row: bytes = b""
@@ -72,12 +74,8 @@ async def hold_result(state: KeyState, name: bytes) -> float | None:
     storage = state.slot.storage
     _, component, key, step_id = name.decode().split(":", 3)
     address = storage.formats.locate(Address(component, 0, bytes.fromhex(key)))
-    value = decode_head((await storage.read(storage.store.load(address)))[1]).value
-    try:
-        run = msgspec.msgpack.decode(value[0], type=RunHead) if value else None
-    except msgspec.DecodeError:  # a component has taken the name of a workflow that was removed
-        run = None
-    if run is None or run.ended is not None or not step_id.startswith(run.incarnation):
+    run = record_of(decode_head((await storage.read(storage.store.load(address)))[1]))
+    if not run.incarnation or run.ended is not None or not step_id.startswith(run.incarnation):
         return None
     if run.is_waiting and not run.has_paused_call:
         return None

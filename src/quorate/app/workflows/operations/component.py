@@ -208,7 +208,6 @@ class Runs(Component[str]):
             headers = program.extensions.outgoing_headers()
             row = context.row if type(context) is RowStart else b""
             wait = self._wait_for_room(queues, options or StartOptions()) if row and queues is not None else None
-            permit = None if wait is None else await wait
             if headers is not None or (options is not None and options.since is not None):
                 options = self._backdate_options(options, headers or {})
                 if headers and (row_header := headers.pop(ROW_HEADER, "")) and not row and _is_message():
@@ -216,6 +215,7 @@ class Runs(Component[str]):
                 headers = headers or None
             if row:
                 options = _with_row(options, row)
+            permit = None if wait is None else await wait
             is_due = options is None or not (options.after or options.deadline == 0)
             if is_due and wait is None and queues is not None:
                 permit = queues.admit_new(program.name)  # which saves the task its way through the backlog
