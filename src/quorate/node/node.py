@@ -245,7 +245,9 @@ class NativeNode:
             addresses = [self._listen_address] if self._listen_address else []
             addresses += [f"unix:{self._beside}"] if self._beside else []
             losses = LossReporter(self.name, self.data_dir, addresses)
-            self._warnings = WarningLog(self._run, self.name, losses, self._expected_refusals, self.data_dir)
+            self._warnings = WarningLog(
+                self._run, self.name, losses, self._expected_refusals, self.data_dir, has_budget=self.memory is not None
+            )
             self._started_at = time.monotonic()
             if self._stops != stops:  # a signal handler called stop() before there was a node to stop
                 self.stop()

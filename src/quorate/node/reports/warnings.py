@@ -110,8 +110,11 @@ class WarningLog:
         losses: LossReporter,
         expected: Collection[str] = (),
         data_dir: str | os.PathLike[str] | None = None,
+        *,
+        has_budget: bool = False,
     ) -> None:
         self._data_dir = data_dir
+        self._has_budget = has_budget  # then the cluster limits the store, which may still use its reserve
         self._expected = expected  # counters that are no cause for a warning
         self._losses = losses
         self._check_memory_above = CAPACITY_MIN
@@ -170,7 +173,7 @@ class WarningLog:
         if store_bytes > self._check_memory_above:
             self._check_memory_above = store_bytes + store_bytes // 10
             budget = find_budget(is_durable=is_durable, data_dir=self._data_dir)
-            if budget is not None and store_bytes > budget.capacity:
+            if budget is not None and store_bytes > (budget.store_bytes_max if self._has_budget else budget.capacity):
                 self._warn(f"this process may run out of memory: {describe_shortage(budget.capacity, store_bytes)}")
 
     def _warn_of_lost_data(self, run: Any) -> bool:
