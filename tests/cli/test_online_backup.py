@@ -14,7 +14,7 @@ import pytest
 import quorate
 from cli.running import PATIENCE, invoke, until
 from node.client_wire import DONE, OVERLOADED, WireClient
-from node.clusters import Cluster
+from node.clusters import TIGHT, Cluster
 from node.secret_files import quorate_secret
 from quorate.cli.commands import snapshot
 from quorate.cli.data.backup import save_running
@@ -25,8 +25,6 @@ from quorate.storage._storage import open_reader
 from quorate.store import Store
 
 VALUES = {f"key/{number:02}": os.urandom(50_000) for number in range(60)}
-SMALL = MemoryBudget(64 * MIB)
-"""Its backups may hold 2 MiB, which is less than all values."""
 
 
 def filled(cluster: Cluster) -> str:
@@ -80,11 +78,18 @@ def test_writes_during_a_backup_are_not_part_of_it(one: Cluster, tmp_path: Path)
 
 def test_backup_begins_again_when_it_holds_more_than_a_memory_limit_allows(tmp_path: Path) -> None:
     changed = dict.fromkeys(VALUES, bytes(50_000))
-    with Cluster(1, memory=SMALL) as cluster, quorate.connect(url := filled(cluster), timeout=PATIENCE) as client:
+    with Cluster(1, memory=TIGHT) as cluster, quorate.connect(url := filled(cluster), timeout=PATIENCE) as client:
         save(url, tmp_path / "few", lambda: client.put_many(list(changed.items())[:20]))
         assert values_in(tmp_path / "few") == VALUES
         save(url, tmp_path / "all", lambda: client.put_many(changed))
         assert values_in(tmp_path / "all") == changed
+
+
+def test_backup_may_hold_a_whole_store_that_fits_the_memory_limit(tmp_path: Path) -> None:
+    with Cluster(1, memory=MemoryBudget(64 * MIB)) as cluster:
+        with quorate.connect(url := filled(cluster), timeout=PATIENCE) as client:
+            save(url, tmp_path / "backup", lambda: client.put_many(dict.fromkeys(VALUES, bytes(50_000))))
+        assert values_in(tmp_path / "backup") == VALUES
 
 
 def test_memory_limit_ends_the_oldest_backup_when_all_together_hold_too_much() -> None:
@@ -92,7 +97,7 @@ def test_memory_limit_ends_the_oldest_backup_when_all_together_hold_too_much() -
         return reader.answer(reader.ask(Kind.QUERY, backup_query(offset))).outcome
 
     with ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(1, memory=SMALL))
+        cluster = stack.enter_context(Cluster(1, memory=TIGHT))
         client = stack.enter_context(quorate.connect(filled(cluster), timeout=PATIENCE))
         readers = [stack.enter_context(WireClient(cluster.leader())) for _ in range(3)]
         for reader in readers:

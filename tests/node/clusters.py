@@ -14,6 +14,7 @@ from quorate._system import USES_LINUX
 from quorate.client._requests import LoopAnswers
 from quorate.config import RaftConfig
 from quorate.errors import Rejected
+from quorate.node.memory import MemoryBudget
 from quorate.node.node import NativeNode
 from quorate.storage import Faults
 
@@ -25,6 +26,15 @@ STORE_VERSION = 4
 WATCHES_PROCESSES = USES_LINUX and hasattr(os, "pidfd_open")
 """Whether a node learns of the end of a client's process."""
 T = TypeVar("T")
+
+
+class TightBudget(MemoryBudget):
+    """Has room for 5 MiB, which is less than two stores of 3 MB."""
+
+    log_growth_max = 640 << 10
+
+
+TIGHT = TightBudget(64 << 20)
 
 
 def free_sockets(count: int) -> list[socket.socket]:

@@ -11,11 +11,12 @@ import pytest
 
 import quorate
 from node.client_wire import DONE, OVERLOADED, WireClient
-from node.clusters import PATIENT, Cluster, until
+from node.clusters import PATIENT, TIGHT, Cluster, until
 from node.served import Served
 from node.test_snapshots import fill, snapshot, wait_settled
 from quorate.engine.messages import Kind, backup_query
-from quorate.node.memory import MIB, MemoryBudget
+from quorate.node.memory import MIB
+from quorate.store import commands
 
 PATIENCE = 60.0
 STEADY = replace(PATIENT, election_timeout_min_ms=1500, election_timeout_max_ms=3000, disk_stall_ms=20_000)
@@ -55,6 +56,19 @@ def test_restarted_node_frees_the_log_that_it_has_applied(tmp_path, size):
         node.start()
         node.wait_ready(PATIENCE)
         until(lambda: node.status()["memory"]["resident"] < resident + 45_000_000, PATIENCE)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_snapshot_follows_a_store_that_has_shrunk(tmp_path, is_restarted):
+    with Cluster(1, tmp_path, config=replace(SHORT_TAIL, snapshot_log_bytes=1_000_000)) as cluster:
+        node = cluster.leader(PATIENCE)
+        until(lambda: fill(node, 0, 100, size=100_000) or snapshot(node)["bytes"] > 10_000_000, PATIENCE)
+        node.execute(commands.delete_range("key-000005", ""), timeout=PATIENCE)
+        if is_restarted:
+            node.stop()
+            node.start()
+        until(lambda: 0 < snapshot(node)["bytes"] < 1_000_000, PATIENCE)
+        assert len(rows(node)) == 5
 
 
 def test_follower_gets_a_snapshot_if_the_segments_cannot_be_read(tmp_path):
@@ -102,7 +116,7 @@ def test_memory_limit_ends_a_backup_that_would_keep_a_replaced_store(tmp_path):
         return reader.answer(reader.ask(Kind.QUERY, backup_query(offset))).outcome
 
     config = replace(SHORT_TAIL, snapshot_log_bytes=1_000_000, compaction_tail=0)
-    with Cluster(3, tmp_path, config=config, faults=True, memory=MemoryBudget(64 * MIB)) as cluster:
+    with Cluster(3, tmp_path, config=config, faults=True, memory=TIGHT) as cluster:
         leader = cluster.leader(PATIENCE)
         away = followers(cluster, leader)[0]
         fill(leader, 0, 30, size=100_000)

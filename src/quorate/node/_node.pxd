@@ -748,6 +748,10 @@ cdef cppclass Snapshots:
     uint64_t base_index
     uint64_t base_term
     uint64_t kept_needed_at       # when a member last needed entries before that base
+    uint64_t peak_bytes           # of the store, since the newest snapshot began
+    uint64_t peak_covered         # the same before the snapshot that is being written
+    uint64_t level_bytes          # the size of the store when it last changed much, and that time
+    uint64_t level_at
     uint64_t seen_commit          # the commit index, and when it last advanced or had nothing to wait for
     uint64_t committed_at
     # Memory of old versions, which is freed in portions.

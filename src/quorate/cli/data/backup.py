@@ -156,6 +156,11 @@ def _chunk(node: NativeClient, offset: int, revision: int, timeout: float) -> tu
     except InvalidArgument:
         raise Unsupported("it runs an older version; upgrade it, or stop it and save its directory") from None
     except Overloaded:
+        if offset:
+            raise Overloaded(
+                "it is overloaded, or too many keys have changed during the backup for its memory limit; try again "
+                "when there are fewer writes, or give it more memory"
+            ) from None
         raise Overloaded("it is busy with other backups or requests; try again later") from None
     except AccessDenied:
         raise

@@ -3,7 +3,7 @@
 The first request holds the current version of the store, so all pieces show the same revision while entries are applied. The
 loop encodes each piece when it is asked for: that takes as long as a small range, and needs no disk. Rows that are replaced
 meanwhile stay in memory, so a backup ends with its connection, or when its client stops asking. At worst, each backup holds a
-whole copy of the store. A memory limit has no room for that, so under one, backups also end when they hold too much.
+whole copy of the store. A memory limit has room for only one, so under a limit, backups also end when they hold too much.
 """
 
 cdef enum:
@@ -28,10 +28,23 @@ cdef uint64_t held_by_backups(Loop *loop) noexcept nogil:
 
 
 cdef void limit_backups(Loop *loop) noexcept nogil:
-    """Under a memory limit, end the oldest backups while they hold more than a snapshot may (schedule.pxi). Once a turn."""
-    cdef uint64_t held_max = 2 * loop.snapshots.growth_max
+    """Under a memory limit, end the oldest backups while they hold too much. Once a turn.
+
+    The limit has room for two full stores (node/memory.py). Backups get what the store and its snapshot leave of that.
+    """
+    cdef Snapshots *snapshots = loop.snapshots
+    cdef uint64_t room = 8 * snapshots.growth_max  # that is a quarter of a full store
+    cdef uint64_t used, held
     cdef Client *oldest
-    while held_max and not loop.clients.with_backup.empty() and held_by_backups(loop) > held_max:
+    if not room or loop.clients.with_backup.empty():
+        return
+    used = forest_bytes(loop.store.trees)
+    if snapshots.own == PROGRESS_WORKING:
+        used += forest_held_bytes(loop.store.trees, snapshots.held_index)
+    while not loop.clients.with_backup.empty():
+        held = held_by_backups(loop)
+        if held <= snapshots.growth_max or used + held <= room:
+            return
         oldest = loop.clients.with_backup.front()
         end_backup(loop, oldest)
         oldest.backup_held_too_much = True

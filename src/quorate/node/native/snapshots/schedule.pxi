@@ -1,7 +1,8 @@
 """When a snapshot is due, how urgent it is, and how much of the log it replaces.
 
 A snapshot is due when the log has grown by an *interval*: the expected size of that snapshot, or `snapshot_log_bytes` if that
-is more. A voter then waits for its turn (raft/snapshots.pxi), but only for a quarter of an interval.
+is more. A voter then waits for its turn (raft/snapshots.pxi), but only for a quarter of an interval. A snapshot is also due
+when most of the store was deleted, or a restart or a new member would need the memory for all that once more.
 
 While the snapshot is written, the log grows, and the rows that new entries replace stay in memory for it. The writer is paced by
 the log (storage/pacing.pxi). If either grows too far all the same, the pauses end. Under a memory limit, writes then wait at
@@ -12,6 +13,7 @@ cdef enum:
     SMALL_STORE_BYTES = 4194304  # its snapshot disturbs nobody, and needs no turn
     KEPT_INTERVALS = 8           # of the log, at most, for members that are catching up
     KEPT_IDLE_US = 1000000
+    LEVEL_US = 2000000           # a deletion counts as finished when the size of the store has hardly changed for so long
     STALL_US = 250000            # without a commit; then the leader may be waiting for a member that catches up
 
 
@@ -26,17 +28,32 @@ cdef inline uint64_t snapshot_interval(Loop *loop) noexcept nogil:
     return max(loop.snapshots.log_bytes, last_size, grown_size)
 
 
+cdef bint has_shrunk(Loop *loop) noexcept nogil:
+    """Follow the size of the store. Return whether it has lost more than half since the newest snapshot, and is level again."""
+    cdef Snapshots *snapshots = loop.snapshots
+    cdef uint64_t size = forest_bytes(loop.store.trees)
+    snapshots.peak_bytes = max(snapshots.peak_bytes, size)
+    if max(size, snapshots.level_bytes) - min(size, snapshots.level_bytes) > snapshots.peak_bytes // 32:
+        snapshots.level_bytes = size
+        snapshots.level_at = loop.core.now_us
+    return (
+        snapshots.peak_bytes - size > max(size, snapshots.log_bytes, <uint64_t>SMALL_STORE_BYTES)
+        and loop.core.now_us - snapshots.level_at > LEVEL_US
+    )
+
+
 cdef bint snapshot_may_begin(Loop *loop) noexcept nogil:
     """Return whether to begin a snapshot now, and ask for a turn if one is needed."""
     cdef Snapshots *snapshots = loop.snapshots
     cdef uint64_t interval = snapshot_interval(loop)
+    cdef bint is_outdated = has_shrunk(loop) or snapshots.log_since >= interval
     cdef bint is_due, is_pressing, needs_turn
     if snapshots.own != PROGRESS_NONE:
         return False
     # A shorter log may free a segment of a full disk.
     is_pressing = (loop.disk.full and snapshots.log_since) or snapshots.unreadable_index > snapshots.index
     is_due = (
-        snapshots.log_bytes and not loop.disk.lost and (is_pressing or snapshots.log_since >= interval)
+        snapshots.log_bytes and not loop.disk.lost and (is_pressing or is_outdated)
         and clock_microseconds() >= snapshots.retry_at
     )
     needs_turn = is_due and forest_bytes(loop.store.trees) > SMALL_STORE_BYTES

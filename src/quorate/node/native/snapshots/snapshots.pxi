@@ -139,6 +139,7 @@ cdef int release_kept_log(Loop *loop) except -1 nogil:
 cdef int report_first_snapshot(Loop *loop) except -1 nogil:
     """Tell the core which snapshot the node started with."""
     cdef uint64_t base
+    loop.snapshots.peak_bytes = forest_bytes(loop.store.trees)
     if loop.snapshots.index > loop.core.own_snapshot_index:
         base = tail_base(loop.core, loop.snapshots.index)
         report_snapshot(loop, base, base)
@@ -197,6 +198,8 @@ cdef int begin_snapshot(Loop *loop, uint64_t now) except -1 nogil:
     copy_configuration(job, configuration, configuration_index)
     snapshots.own = PROGRESS_WORKING
     snapshots.log_covered = snapshots.log_since
+    snapshots.peak_covered = snapshots.peak_bytes
+    snapshots.peak_bytes = 0
     return worker_put(&snapshots.writer, job)
 
 
@@ -204,6 +207,7 @@ cdef int snapshot_failed(Loop *loop, SnapshotJob *job) except -1 nogil:
     """A snapshot of this node failed. The log grows until another one succeeds after a pause."""
     cdef Snapshots *snapshots = loop.snapshots
     snapshots.own = PROGRESS_NONE
+    snapshots.peak_bytes = max(snapshots.peak_bytes, snapshots.peak_covered)
     snapshots.backoff = min(max(2 * snapshots.backoff, SNAPSHOT_BACKOFF_MIN_US), SNAPSHOT_BACKOFF_MAX_US)
     snapshots.retry_at = clock_microseconds() + snapshots.backoff
     return note_failure(loop, job)
@@ -480,6 +484,7 @@ cdef int snapshot_installed(Loop *loop, SnapshotJob *job) except -1 nogil:
         store_exchange(store, fresh)
         snapshots.log_since = 0
         snapshots.log_covered = 0
+        snapshots.peak_bytes = 0
         skip_to_snapshot(loop, job.index)
         begin_reclaiming(snapshots)
     # Freeing the sessions and events of the old store may take long.
