@@ -117,15 +117,15 @@ def test_small_newcomer_is_refused(first, client, tmp_path_factory):
         newcomer(first, tmp_path_factory.mktemp("b"), SMALL).start()
 
 
-def test_node_with_a_budget_does_not_warn_of_its_reserve(tmp_path, monkeypatch, caplog):
+def test_node_with_a_budget_does_not_warn_of_its_reserve(monkeypatch, caplog):
     monkeypatch.setattr(memory, "read_memory_limit", lambda: SMALL.limit)
     with (
-        Cluster(1, tmp_path, memory=SMALL) as cluster,
+        Cluster(1, memory=SMALL) as cluster,
         quorate.connect(f"quorate://{cluster.leader().address}") as client,
     ):
         fill(client, 5)
         assert client.status()["store"]["bytes"] > SMALL.capacity
-        cluster.leader()._warnings._check_memory(client.status()["store"]["bytes"], is_durable=True)
+        cluster.leader()._warnings._check_memory(client.status()["store"]["bytes"], is_durable=False)
         assert "may run out of memory" not in caplog.text
         fill(client, 9)
         until(lambda: "may run out of memory" in caplog.text)
