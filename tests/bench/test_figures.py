@@ -19,7 +19,7 @@ BENCH = TREE / "bench"
 if not BENCH.exists():
     pytest.skip("bench/ is not here", allow_module_level=True)
 MACHINE = r"^.+, \d+ cores, disk sync [\d,]+ µs, Python 3\S+ \(.+, (?:shared|static), .*PGO.*\), Python loop \d+ ns"
-PENDING = {"caller", "failover", "footprint", "tails", "tasks"}
+PENDING = {"failover", "tasks"}
 """Pages that are new, or whose commands have changed since they were measured."""
 
 

@@ -91,6 +91,7 @@ def mentions_of_releases(text: str) -> list[str]:
         r"\[[^\]]*\]\([./\w]*upgrading\.md[^)]*\)",  # a link to the page that has such notes
         r"\d[\d.]*(?:\sto\s[\d.]+)?\s*(?:[%×]|(?:[mµn]?s|seconds?|[kKMG]i?B|times)\b)",  # a quantity
         r"\| \d+\.\d+ (?=\|)",  # a figure in a table
+        r"[\d.,]+ \([\d.,]+–[\d.,]+\)",  # a median with its range
         rf"\bversion\s{re.escape(__version__.rpartition('.')[0])}\b",  # the present
     )
     prose = re.sub("|".join(not_mentions), "", text, flags=re.M)
