@@ -46,7 +46,7 @@ TIMED = {
     ),
     "tails": Page(
         ["tails --seconds 10 --rounds 3 --peer-rounds 1 --plot docs/guide/latency.svg"],
-        22,
+        25,
         ["etcd", "ZooKeeper"],
         single_round=["etcd", "ZooKeeper"],
     ),

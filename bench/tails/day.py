@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -25,33 +25,10 @@ from common.output import machine
 from common.private_network import isolate_network
 from common.processes import MAIN, child, receive, send
 from tails import service
+from tails.disk import bare_syncs, quantiles
 from tails.report import plot, render
 from tails.scenes import EXCUSED_SECONDS, SCENES, Stage, erase, slow_leader
 from tails.systems import GROUP, SYSTEMS, System
-
-QUANTILES = {"p50": 0.5, "p99": 0.99, "p99.9": 0.999, "max": 1.0}
-
-
-def quantiles(seconds: Sequence[float]) -> dict[str, float]:
-    """Return milliseconds."""
-    ordered = sorted(seconds)
-    return {name: 1000 * ordered[min(int(share * len(ordered)), len(ordered) - 1)] for name, share in QUANTILES.items()}
-
-
-def bare_syncs(folder: str, seconds: float) -> dict[str, float]:
-    """Write and sync a record with each tick, into a file whose blocks exist, as a log does."""
-    count, times = max(1, int(seconds / service.TICK)), []
-    with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
-        file.write(bytes(count * len(service.VALUE)))
-        os.fsync(file.fileno())
-        began = time.perf_counter()
-        for number in range(count):
-            time.sleep(max(0.0, began + number * service.TICK - time.perf_counter()))
-            started = time.perf_counter()
-            os.pwrite(file.fileno(), os.urandom(len(service.VALUE)), number * len(service.VALUE))
-            getattr(os, "fdatasync", os.fsync)(file.fileno())
-            times.append(time.perf_counter() - started)
-    return quantiles(times)
 
 
 def summarize(samples: service.Samples, excused: float) -> dict[str, Any]:
@@ -91,8 +68,8 @@ def live_a_day(kind: type[System], options: argparse.Namespace) -> dict[str, Any
                 for group in range(stage.groups):
                     system.fill(group)
                 system.leader()
-                with measured():  # warms the service up, and lets the snapshots after the filling end
-                    time.sleep(min(options.seconds, 10.0))
+                with measured():  # warms the service up
+                    stage.settle()
             SCENES[name](stage)
             is_filled = SCENES[name] is not erase
             results[name] = summarize(samples, EXCUSED_SECONDS if SCENES[name] is slow_leader else 0.0)

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from common.processes import stop
+from tails.disk import wait_until_calm
 from tails.systems import BULK_VALUE, GROUP, System
 
 BULK_BYTES_PER_SECOND = 6.5e6
@@ -23,6 +24,10 @@ class Stage:
     groups: int
     seconds: float
     measured: Callable[[], AbstractContextManager[None]]
+
+    def settle(self) -> None:
+        """Let the effects of the writes end that only prepare a scene."""
+        wait_until_calm(str(self.system.folder), min(self.seconds, 10.0))
 
     def repeat(self, every: float = 0.0, seconds: float = 0.0) -> Iterator[int]:
         """Count at this interval, or as fast as possible, until the time of the scene is over."""
@@ -69,7 +74,7 @@ def leave_follower_behind(system: System, groups: int) -> int:
 def catch_up(stage: Stage) -> None:
     """a follower catches up"""
     system, member = stage.system, leave_follower_behind(stage.system, stage.groups)
-    time.sleep(min(stage.seconds, 5.0))
+    stage.settle()
     with stage.measured():
         system.start(member)
         system.leader()

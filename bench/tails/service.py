@@ -4,6 +4,7 @@ have returned, and times each from the moment it was due."""
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import json
 import selectors
@@ -158,7 +159,9 @@ async def serve(settings: dict[str, Any]) -> None:
     async with connect(settings) as operations:
         print(json.dumps("ready"), flush=True)
         while await loop.run_in_executor(None, sys.stdin.readline):
+            gc.disable()  # the samples would cause full collections, which are no fault of the cluster
             samples = await measure(operations, loop.run_in_executor(None, time_of_next_line))
+            gc.collect()
             print(json.dumps(samples), flush=True)
 
 
