@@ -104,11 +104,16 @@ def _summarize_errors(members: list[dict[str, Any]]) -> str:
 
     >>> _summarize_errors([{"address": at, "error": f"no node reachable: {at} (refused)"} for at in ("a:1", "b:1")])
     'no node reachable: a:1, b:1 (refused)'
+    >>> _summarize_errors([{"address": at, "error": f"{at} waits for c:1"} for at in ("a:1", "b:1")])
+    'each of a:1, b:1 waits for c:1'
     """
     addresses: dict[tuple[str, ...], list[str]] = {}
     for member in members:
         addresses.setdefault(tuple(member["error"].split(member["address"], 1)), []).append(member["address"])
-    return "; ".join(", ".join(group).join(reason) for reason, group in addresses.items())
+    return "; ".join(
+        ("each of " if len(group) > 1 and not reason[0] else "") + ", ".join(group).join(reason)
+        for reason, group in addresses.items()
+    )
 
 
 def _show_service(url: str | None, timeout: float, *, prometheus: bool, as_json: bool) -> None:

@@ -53,7 +53,7 @@ def query_members(url: str | None, timeout: float) -> list[dict[str, Any]]:
         for ours, theirs in ((founded[0], other), (other, founded[0])):
             for node in ours:
                 statuses[node.address][OTHER_CLUSTER] = {"nodes": len(theirs), "report": report}
-    if clusters:
+    if clusters or any(WAITING in status for status in statuses.values()):
         for status in statuses.values():
             if "error" in status:
                 status["error"] = member_error(status["error"])
