@@ -114,6 +114,7 @@ def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, sh
         assert "overtaken" not in http.get("/component").text
         worker.call(Account.at(MARKUP).pay("ben", 10))
         until(lambda: "Later messages have overtaken it" in words(http.get("/component")))
+        until(lambda: len(shell.json("messages bank")["messages"]) == 1)  # the later one is deleted after its delivery
         [retry] = re.findall(r'href="(/action[^"]*)">Retry', http.get("/component").text)
         assert "runs out of order" in words(http.get(html.unescape(retry)))
         assert "Done: Retry" in words(act(http, "/component", "Retry"))

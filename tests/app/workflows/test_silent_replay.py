@@ -155,6 +155,8 @@ async def test_bug_in_a_task_that_nothing_awaits_is_logged_once_when_it_happens(
         await self.go.wait()
         await asyncio.gather(task, declined)
 
+    gc.collect()  # the garbage of earlier tests may log too
+    caplog.clear()
     with ManualRun(script) as run:
         run.finish("a")
         [message] = caplog.messages
