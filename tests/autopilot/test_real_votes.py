@@ -112,7 +112,7 @@ def test_node_with_a_larger_size_leaves_the_cluster_as_it_was(fleet, leads):
 def test_node_with_voter_false_does_not_count_for_a_founding_and_serves_local_reads(fleet):
     fleet.start("ab")
     fleet.start("x", voter=False)
-    fleet.waits("a", "besides those with voter=false: x")
+    fleet.waits("a", "not counting those with voter=false: x")
     fleet.start("y", voter=False)
     fleet.run("c")
     fleet.wait_ready("abxy")

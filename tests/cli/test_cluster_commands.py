@@ -130,7 +130,7 @@ def test_members_and_transfer(cluster: ProcessCluster) -> None:
     assert all(member["voter"] for member in members)
     assert run_json(cluster.url, "members")["members"] == run_json(cluster.url, "members", "list")["members"]
     shown = run(cluster.url, "members").stdout
-    assert shown.split()[:4] == ["id", "name", "address", "part"]
+    assert shown.split()[:4] == ["id", "name", "address", "role"]
     follower = next(member["name"] for member in members if not member["leader"])
     assert run_json(cluster.url, "transfer", follower)["leader"] == follower
     assert "'z'" in run(cluster.url, "transfer", "z", code=1).output
