@@ -19,8 +19,6 @@ BENCH = TREE / "bench"
 if not BENCH.exists():
     pytest.skip("bench/ is not here", allow_module_level=True)
 MACHINE = r"^.+, \d+ cores, disk sync [\d,]+ µs, Python 3\S+ \(.+, (?:shared|static), .*PGO.*\), Python loop \d+ ns"
-PENDING = {"failover", "tasks"}
-"""Pages that are new, or whose commands have changed since they were measured."""
 
 
 @pytest.fixture
@@ -178,15 +176,20 @@ def test_results_are_those_of_the_full_commands(figures):
         for file in (BENCH / "results").iterdir()
     }
     expected = {name: page.commands for name, page in (figures.catalog.TIMED | figures.catalog.COUNTED).items()}
-    for name in PENDING:
-        stored[name] = expected[name]
     assert stored == expected
+
+
+def test_results_come_from_one_machine_and_clean_commits(figures):
+    machines = {
+        file.stem: figures.origins.machines_of(file.read_text("utf-8")) for file in figures.pages.RESULTS.iterdir()
+    }
+    assert [name for name, own in machines.items() if None in own] == [], "measure these at a clean commit"
+    assert machines == dict.fromkeys(machines, machines["core"])
+    assert len(machines["core"]) == 1
 
 
 def test_timed_results_have_ranges_and_a_quiet_machine(figures):
     for name, page in figures.catalog.TIMED.items():
-        if name in PENDING:
-            continue
         text = read(f"bench/results/{name}.md")
         figures.publish.check(text, page, is_timed=True)
         assert float(re.search(r"build release, (\S+) cores busy", text)[1]) <= figures.publish.BUSY_CORES_MAX
