@@ -123,7 +123,7 @@ def test_voter_that_cannot_connect_to_another_is_reported_and_yields_to_a_spare(
             (tmp_path / "b" / "c.sock").unlink()
             servers.commands["b"].end(signal.SIGKILL)
             servers.start("b", "--replace-after", "2")
-            until(lambda: "b: cannot reach c, so its vote does not count" in servers.status().output, PATIENCE)
+            until(lambda: "b: cannot reach c, so it does not count" in servers.status().output, PATIENCE)
             shown = servers.status()
             assert (shown.exit_code, "survives no further failure" in shown.output) == (1, True)
             servers.start("d", "--replace-after", "2")
