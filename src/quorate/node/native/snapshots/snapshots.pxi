@@ -199,7 +199,7 @@ cdef int begin_snapshot(Loop *loop, uint64_t now) except -1 nogil:
     snapshots.own = PROGRESS_WORKING
     snapshots.log_covered = snapshots.log_since
     snapshots.peak_covered = snapshots.peak_bytes
-    snapshots.peak_bytes = 0
+    snapshots.peak_bytes = forest_bytes(loop.store.trees)
     return worker_put(&snapshots.writer, job)
 
 
@@ -484,7 +484,7 @@ cdef int snapshot_installed(Loop *loop, SnapshotJob *job) except -1 nogil:
         store_exchange(store, fresh)
         snapshots.log_since = 0
         snapshots.log_covered = 0
-        snapshots.peak_bytes = 0
+        snapshots.peak_bytes = forest_bytes(store.trees)
         skip_to_snapshot(loop, job.index)
         begin_reclaiming(snapshots)
     # Freeing the sessions and events of the old store may take long.
