@@ -71,6 +71,21 @@ def test_snapshot_follows_a_store_that_has_shrunk(tmp_path, is_restarted):
         assert len(rows(node)) == 5
 
 
+def test_deletion_is_noticed_in_the_turn_after_a_snapshot_begins(tmp_path):
+    # A turn replays only a few entries, so in one of these logs the deletion follows the snapshot's start at once.
+    without_snapshots = replace(PATIENT, compaction_tail=5, max_apply_bytes=1, snapshot_log_bytes=0)
+    with ExitStack() as stack:
+        nodes = []
+        for count in range(50, 66, 2):
+            with Cluster(1, tmp_path / str(count), config=without_snapshots) as cluster:
+                node = cluster.leader(PATIENCE)
+                fill(node, 0, count, size=100_000)
+                node.execute(commands.delete_range("key-000005", ""), timeout=PATIENCE)
+            config = replace(without_snapshots, snapshot_log_bytes=4_300_000)
+            nodes += stack.enter_context(Cluster(1, tmp_path / str(count), config=config)).running
+        until(lambda: all(0 < snapshot(node)["bytes"] < 1_000_000 for node in nodes), PATIENCE)
+
+
 def test_follower_gets_a_snapshot_if_the_segments_cannot_be_read(tmp_path):
     with Cluster(3, tmp_path, config=SHORT_TAIL, faults=True) as cluster:
         leader = cluster.leader(PATIENCE)
