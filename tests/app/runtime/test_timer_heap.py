@@ -116,3 +116,19 @@ async def test_background_loop_survives_an_exception_and_sleeps_until_it_is_woke
     await until(lambda: runs, [0, 1, 2])
     await worker.close()
     assert task.cancelled()
+
+
+@in_event_loop
+async def test_task_that_a_canceled_one_starts_does_not_outlive_the_worker():
+    worker, begun = tasks.Tasks(), []
+
+    async def commit():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            begun.append(worker.start(asyncio.Event().wait()))  # like the fence for a commit with an unknown outcome
+
+    worker.start(commit())
+    await asyncio.sleep(0)
+    await worker.close()
+    assert [task.cancelled() for task in begun] == [True]

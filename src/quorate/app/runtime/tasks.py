@@ -23,6 +23,8 @@ __all__ = ["Tasks"]
 
 FAILURE_SECONDS: Final = 5.0
 """The pause of a background loop after an unexpected exception."""
+CLOSE_SECONDS: Final = 1.0
+"""How long a worker that stops waits for its canceled tasks."""
 
 _log = logging.getLogger("quorate.app")
 _guarding_factories: Final = WeakSet[Any]()
@@ -177,9 +179,16 @@ class Tasks:
                 seconds = FAILURE_SECONDS
 
     async def close(self) -> None:
-        """Cancel the background tasks, and give them a moment to end."""
+        """Cancel the background tasks, and those that they start as they end. Give them a moment for that."""
+        deadline = self.loop.time() + CLOSE_SECONDS
         tasks = [*self._tasks, *([] if self.starter.task is None else [self.starter.task])]
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks, timeout=1.0)
+        canceled: set[asyncio.Task[None]] = set()
+        while tasks:
+            for task in tasks:
+                task.cancel()
+            seconds = deadline - self.loop.time()
+            if seconds <= 0:
+                return
+            await asyncio.wait(tasks, timeout=seconds)
+            canceled.update(tasks)
+            tasks = [task for task in self._tasks if task not in canceled]
