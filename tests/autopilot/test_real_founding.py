@@ -127,12 +127,16 @@ def test_served_node_is_live_but_not_ready_while_it_waits(tmp_path):
         own = "--name", name, "--data-dir", name, "--listen", f"unix:{address}"
         return Command("serve", "--config", "node.toml", *own, *more, cwd=tmp_path)
 
+    def status_once_the_node_answers():
+        status = invoke("status", "--url", f"unix:{a},unix:{b}", "--timeout", "2", cwd=tmp_path)
+        return status if "waits" in status.output else None
+
     with serve("a", a, "--http", f"unix:{http}") as first:
         until(lambda: is_listening(http) and b"b.sock" in fetch(http, "/ready")[1])
         assert [fetch(http, path)[0] for path in ("/live", "/ready")] == [200, 503]
-        status = invoke("status", "--url", f"unix:{a},unix:{b}", "--timeout", "2", cwd=tmp_path)
+        status = until(status_once_the_node_answers)
         assert status.exit_code == 1
-        assert "start the cluster" not in status.output or "waits" not in status.output  # a slow node has not answered
+        assert "start the cluster" not in status.output
         with serve("b", b) as second:
             until(lambda: fetch(http, "/ready")[0] == 200)
             until(lambda: invoke("status", "--url", f"unix:{a}", cwd=tmp_path).exit_code == 0)

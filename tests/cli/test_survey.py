@@ -1,4 +1,4 @@
-"""``quorate status`` does not wait for an answer from an address that a member has left."""
+"""``quorate status`` at an address that a member has left: it does not wait for it, and does not ask to start it."""
 
 from dataclasses import replace
 
@@ -6,6 +6,7 @@ import pytest
 
 import quorate
 from autopilot.test_recovery_rules import membership
+from polling import until
 from quorate.cli.data.survey import _is_elsewhere, query_members
 from quorate.node.cluster.joining import Welcome
 from quorate.node.cluster.split_brain_evidence import Sighting
@@ -19,6 +20,19 @@ def test_member_that_has_answered_is_not_awaited_at_its_recorded_address(tmp_pat
             node.wait_ready(60)
             [member] = query_members(actual, timeout=3600)
     assert (member["address"], member["recorded_address"]) == (actual, recorded)
+
+
+def test_address_that_no_member_has_is_to_be_removed_from_the_url(tmp_path):
+    running, removed = f"unix:{tmp_path}/a", f"unix:{tmp_path}/b"
+    with quorate.Node("a", members={"a": running}, durability="memory") as node:
+        node.wait_ready(60)
+
+        def error_once_the_node_answers():
+            member, other = query_members(f"{running},{removed}", timeout=1)
+            return "term" in member and other["error"]
+
+        error = until(error_once_the_node_answers)
+    assert error.endswith("; no member has this address, so remove it from the URL, or start the node that should join")
 
 
 def sighting(name, index, address_of_c, cluster=b"M"):

@@ -194,11 +194,11 @@ def check_repeatable(lost: SessionLost, seconds_left: float) -> None:
         raise NotHappened(f"the client's session was lost during the request: {lost}") from lost
 
 
-def member_error(text: str) -> str:
+def member_error(text: str, advice: str = "start this member, or check its address and the network") -> str:
     """Reword the error of a client that may use only one member, for a cluster of which others have answered.
 
     >>> member_error("no node reachable: h:1 (refused); start the cluster (`quorate up` starts one) or correct it")
     'cannot reach h:1 (refused); start this member, or check its address and the network'
     """
-    where, advice, _ = text.removeprefix("no node reachable: ").partition("; start the cluster")
-    return f"cannot reach {where}; start this member, or check its address and the network" if advice else text
+    where, is_unreachable, _ = text.removeprefix("no node reachable: ").partition("; start the cluster")
+    return f"cannot reach {where}; {advice}" if is_unreachable else text

@@ -29,6 +29,7 @@ __all__ = ["query_members"]
 CONCURRENT_QUERIES: Final = 16
 GREETING_SECONDS: Final = 0.5
 """How long to wait for a node to say that it refuses clients. A client would try again until its timeout."""
+NO_MEMBER_ADVICE: Final = "no member has this address, so remove it from the URL, or start the node that should join"
 
 
 @dataclass(frozen=True)
@@ -54,10 +55,20 @@ def query_members(url: str | None, timeout: float) -> list[dict[str, Any]]:
             for node in ours:
                 statuses[node.address][OTHER_CLUSTER] = {"nodes": len(theirs), "report": report}
     if clusters or any(WAITING in status for status in statuses.values()):
-        for status in statuses.values():
-            if "error" in status:
-                status["error"] = member_error(status["error"])
+        _reword_errors(list(statuses.values()), is_founded=bool(founded))
     return list(statuses.values())
+
+
+def _reword_errors(statuses: list[dict[str, Any]], *, is_founded: bool) -> None:
+    """Replace the advice to start a cluster, because some of its nodes have answered."""
+    silent = [status for status in statuses if "error" in status]
+    # The URL may name the host of a silent member otherwise than the cluster does.
+    has_every_member_answered = is_founded and not any("id" in status for status in silent)
+    for status in silent:
+        if has_every_member_answered:
+            status["error"] = member_error(status["error"], NO_MEMBER_ADVICE)
+        else:
+            status["error"] = member_error(status["error"])
 
 
 def _collect(url: str | None, timeout: float) -> dict[str, _Answer]:
