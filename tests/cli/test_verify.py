@@ -10,8 +10,9 @@ import pytest
 
 import quorate
 from cli.running import PATIENCE, invoke, until
+from cli.test_online_backup import VALUES, filled
 from node.client_wire import DONE, OVERLOADED, WireClient
-from node.clusters import PATIENT, Cluster
+from node.clusters import PATIENT, TIGHT, Cluster
 from node.secret_files import quorate_secret
 from quorate.cli.commands.status import query_members
 from quorate.cli.data import digests
@@ -57,6 +58,16 @@ def test_members_agree_while_idle_and_under_load_also_after_a_snapshot(tmp_path)
         finally:
             is_over.set()
         writing.result()
+
+
+def test_digest_begins_again_at_full_speed_when_a_memory_limit_ends_it(monkeypatch):
+    with Cluster(1, memory=TIGHT) as cluster, quorate.connect(url := filled(cluster), timeout=PATIENCE) as client:
+        # Each pause replaces the whole store, so only a digest without pauses can end.
+        monkeypatch.setattr(digests.Pace, "wait", lambda *_: client.put_many(dict.fromkeys(VALUES, bytes(50_000))))
+        before = cluster.leader().status()["applied"]
+        report = digests.verify(query_members(url, PATIENCE), None, PATIENCE)
+    assert report["verdict"] == "same"
+    assert report["index"] > before
 
 
 def test_one_changed_byte_is_found(tmp_path):
