@@ -2,9 +2,11 @@
 
 import json
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -61,9 +63,17 @@ def test_members_agree_while_idle_and_under_load_also_after_a_snapshot(tmp_path)
 
 
 def test_digest_begins_again_at_full_speed_when_a_memory_limit_ends_it(monkeypatch):
+    pauses = []
+
+    def pause(*_):
+        """Outlast the timeout, and replace the whole store. So only a digest without pauses can end."""
+        pauses.append(PATIENCE)
+        client.put_many(dict.fromkeys(VALUES, bytes(50_000)))
+
+    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + sum(pauses), sleep=time.sleep)
+    monkeypatch.setattr(digests, "time", clock)
+    monkeypatch.setattr(digests.Pace, "wait", pause)
     with Cluster(1, memory=TIGHT) as cluster, quorate.connect(url := filled(cluster), timeout=PATIENCE) as client:
-        # Each pause replaces the whole store, so only a digest without pauses can end.
-        monkeypatch.setattr(digests.Pace, "wait", lambda *_: client.put_many(dict.fromkeys(VALUES, bytes(50_000))))
         before = cluster.leader().status()["applied"]
         report = digests.verify(query_members(url, PATIENCE), None, PATIENCE)
     assert report["verdict"] == "same"

@@ -46,7 +46,6 @@ class _Member:
     result: Result | None = None
     """None while the member takes part."""
     error: str | None = None
-    is_paced: bool = True
 
     def ask(self, kind: Kind, body: bytes) -> bytes | None:
         """Return the answer to a request, or set the result that explains why there is none."""
@@ -71,13 +70,12 @@ class _Member:
             self.state, digest = decode_digest(answer)
             self.digest = f"{digest:016x}" if self.state is DigestState.COMPLETE else None
 
-    def finish(self, index: int) -> None:
+    def finish(self, index: int, *, is_paced: bool) -> None:
         """Wait until the member has reached the index, and has hashed its store."""
         deadline = time.monotonic() + self.timeout
         pace = Pace()
         while self.result is None and self.state is not DigestState.COMPLETE:
             if self.state is DigestState.MISSED:
-                self.is_paced = False  # under a memory limit, a member ends a digest during which too many keys change
                 return
             if self.state is DigestState.WAITING:
                 if time.monotonic() >= deadline:
@@ -85,7 +83,7 @@ class _Member:
                     return
                 time.sleep(POLL_SECONDS)
             self.poll(index)
-            if self.is_paced:
+            if is_paced:
                 pace.wait(STEP_BYTES, self.applied)
 
 
@@ -102,7 +100,7 @@ def verify(statuses: list[dict[str, Any]], secret: Secret | None, timeout: float
         leaders = [(status["term"], at) for at, status in enumerate(statuses) if status.get("role") == "leader"]
         if leaders:
             comparison.exclude_ahead_of(members[max(leaders)[1]])
-        index = comparison.collect(time.monotonic() + timeout)
+        index = comparison.collect(timeout)
     _judge(members)
     results = {member.result for member in members}
     return {
@@ -128,6 +126,7 @@ class _Comparison:
         self._members = members
         self._pool = pool
         self._index = 0
+        self._is_paced = True
 
     def exclude_ahead_of(self, leader: _Member) -> None:
         """Exclude members that have applied what the leader does not have: the others would never reach their index."""
@@ -137,9 +136,9 @@ class _Comparison:
                 if member.applied > status["last_index"]:
                     member.result = "ahead"
 
-    def collect(self, deadline: float) -> int:
+    def collect(self, timeout: float) -> int:
         """Get the digests at one index, and return that index."""
-        distance = 0
+        distance, deadline = 0, time.monotonic() + timeout
         self._for_each(lambda member: member.ask(Kind.STATUS, b""))
         while self._active():
             start = self._newest()
@@ -147,9 +146,15 @@ class _Comparison:
             is_reached = self._wait_for_index()
             is_last = time.monotonic() >= deadline
             if is_reached and (is_last or not self._is_missed()):
-                self._for_each(lambda member: member.finish(self._index))
+                self._for_each(lambda member: member.finish(self._index, is_paced=self._is_paced))
                 if not self._is_missed():  # a member that was behind may have skipped the index by a snapshot
                     break
+                # Under a memory limit, a member also ends a digest during which too many keys change. The pauses may
+                # have used up the time, so the attempts without them get their own.
+                if self._is_paced:
+                    self._is_paced = False
+                    distance, deadline = 0, time.monotonic() + timeout
+                    continue
             if is_last:
                 break
             distance = 2 * (self._newest() - start) if is_reached else 0
