@@ -71,6 +71,18 @@ def test_snapshot_follows_a_store_that_has_shrunk(tmp_path, is_restarted):
         assert len(rows(node)) == 5
 
 
+def test_deletion_is_noticed_in_the_first_entries_that_a_restart_replays(tmp_path):
+    config = replace(PATIENT, compaction_tail=5, snapshot_log_bytes=1_000_000)
+    with Cluster(1, tmp_path, config=replace(config, snapshot_log_bytes=0)) as cluster:
+        fill(cluster.leader(PATIENCE), 0, 60, size=100_000)
+    with Cluster(1, tmp_path, config=replace(config, max_apply_bytes=1 << 24)) as cluster:  # one snapshot has it all
+        until(lambda: snapshot(cluster.leader(PATIENCE))["bytes"] > 6_000_000, PATIENCE)
+    with Cluster(1, tmp_path, config=replace(config, snapshot_log_bytes=0)) as cluster:
+        cluster.leader(PATIENCE).execute(commands.delete_range("key-000005", ""), timeout=PATIENCE)
+    with Cluster(1, tmp_path, config=config) as cluster:
+        until(lambda: 0 < snapshot(cluster.leader(PATIENCE))["bytes"] < 1_000_000, PATIENCE)
+
+
 def test_deletion_is_noticed_in_the_turn_after_a_snapshot_begins(tmp_path):
     # A turn replays only a few entries, so in one of these logs the deletion follows the snapshot's start at once.
     without_snapshots = replace(PATIENT, compaction_tail=5, max_apply_bytes=1, snapshot_log_bytes=0)

@@ -46,6 +46,7 @@ cdef int open_snapshots(Loop *loop, object storage, object config, uint64_t seed
     snapshots.node, snapshots.incarnation = identity.node, identity.incarnation
     snapshots.log_bytes = config.snapshot_log_bytes
     snapshots.growth_max = growth_max
+    snapshots.peak_bytes = forest_bytes(loop.store.trees)  # before the log is replayed, which may delete keys
     if storage.directory is not None and is_in_memory(storage.directory.path):
         snapshots.kept_max = 8 * growth_max
     snapshots.random = seed | 1
@@ -139,7 +140,6 @@ cdef int release_kept_log(Loop *loop) except -1 nogil:
 cdef int report_first_snapshot(Loop *loop) except -1 nogil:
     """Tell the core which snapshot the node started with."""
     cdef uint64_t base
-    loop.snapshots.peak_bytes = forest_bytes(loop.store.trees)
     if loop.snapshots.index > loop.core.own_snapshot_index:
         base = tail_base(loop.core, loop.snapshots.index)
         report_snapshot(loop, base, base)
