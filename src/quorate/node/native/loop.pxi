@@ -381,6 +381,7 @@ cdef void loop_main(void *context) noexcept nogil:
     loop.raft.leader = 0
     loop.raft.role = 0
     publish_end(loop)
+    wal_hurry(loop.disk.wal, True)  # or the stop would wait while a large file is deleted in steps
     # After publish_end(): these threads may need the GIL, which a waiting thread may hold until it sees the end.
     stop_snapshot_threads(loop)
     save_last_ages(loop)
