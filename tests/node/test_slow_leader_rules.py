@@ -48,6 +48,11 @@ def test_slow_leader_moves_and_names_the_cause(cause, count):
     assert move.target_delay < 0.002 < SLOW <= move.delay
 
 
+def test_link_is_not_blamed_for_round_trips_that_waited_for_the_process():
+    reports = changed(voters(link=[1], seconds=0.2), [1], lateness=0.18)
+    assert moves_in([reports] * ROUNDS_MIN)[0][1].cause == "process"
+
+
 def test_fastest_voter_is_chosen():
     reports = changed(voters(5, process=[1], disk=[2]), [3, 5], lateness=0.002)
     assert moves_in([reports] * ROUNDS_MIN)[0][1].target == 4

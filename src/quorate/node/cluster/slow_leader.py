@@ -121,7 +121,7 @@ def judge(evidence: Evidence, round: Round) -> tuple[Evidence, Move | None]:
     if not proven or not moves:
         return evidence, None
     target = min(proven, key=gains.__getitem__)
-    move = Move(target, max(own, key=own.__getitem__), sum(own.values()), gains[target], moves)
+    move = Move(target, _main_cause(own), sum(own.values()), gains[target], moves)
     return replace(evidence, faster={}), move
 
 
@@ -139,6 +139,12 @@ def delays_of(voter: int, round: Round) -> dict[Cause, float]:
         return {"link": math.inf}
     _, lateness, sync, trip = sorted(partners)[needed - 1]
     return {"process": own.lateness + lateness, "disk": max(own.sync, sync), "link": trip}
+
+
+def _main_cause(delays: dict[Cause, float]) -> Cause:
+    """Return the largest part. A round trip includes the time for which a process was stopped, so that is left out."""
+    parts: dict[Cause, float] = {**delays, "link": delays["link"] - delays.get("process", 0.0)}
+    return max(parts, key=parts.__getitem__)
 
 
 def _without_load(round: Round, syncs: Mapping[int, float]) -> Round:
