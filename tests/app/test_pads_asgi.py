@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import importlib.util
 import sys
 from pathlib import Path
@@ -100,6 +101,8 @@ CHUNK = {"type": "http.response.body", "body": b"tick", "more_body": True}
 async def test_handler_that_only_sends_learns_that_its_client_has_left(
     affinity, type, version, message, unread, caplog
 ):
+    gc.collect()  # the garbage of earlier tests may log too
+    caplog.clear()
     errors = []
     async with serving(affinity, sending_forever(message, errors)) as application:
         server = Server(application, type, *unread * [{"type": "websocket.receive", "text": ""}], version=version)

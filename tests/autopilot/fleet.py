@@ -111,7 +111,14 @@ class Fleet:
         return voters, "".join(member.name for member in members if member.role != "voter")
 
     def settle(self, voters, learners=""):
-        until(lambda: self.roles(voters[0]) == (voters, learners), PATIENCE)
+        """Wait until these roles are committed. Before that, a former voter may still be needed for a majority."""
+
+        def is_committed():
+            node = self.nodes[voters[0]]._native
+            view = node._manager().members(timeout=PATIENCE, local=True)
+            return not view.joint and view.index <= node.status()["commit"]
+
+        until(lambda: self.roles(voters[0]) == (voters, learners) and is_committed(), PATIENCE)
 
     def put(self, name, value):
         with self.nodes[name].client() as client:

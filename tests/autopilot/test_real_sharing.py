@@ -13,6 +13,7 @@ import pytest
 
 import quorate
 from autopilot.fleet import PATIENCE, STEADY
+from node.clusters import transfer
 from polling import until
 from quorate.api import sharing
 from quorate.node.autopilot.node import PeerNode
@@ -79,7 +80,7 @@ def test_members_stay_while_the_node_passes_on_and_the_last_stop_hands_the_vote_
         trio.settle("abw")
         index = configuration_index(trio)
         for old, new in (first, second), (second, first):
-            trio.nodes["a"]._native.transfer_leadership("w", timeout=PATIENCE)
+            transfer(trio.nodes["a"]._native, "w")
             old.stop()
             until(lambda new=new: new.running, PATIENCE)
             old.start().wait_ready(PATIENCE)

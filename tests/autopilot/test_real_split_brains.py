@@ -1,5 +1,6 @@
 """Ordinary events after which a lock could have two holders, or the cluster no way to go on, on real processes."""
 
+import gc
 import json
 import re
 import shlex
@@ -220,6 +221,8 @@ def test_nodes_say_that_none_has_data_and_how_to_begin_again(processes):
 
 
 def test_fault_in_the_pilot_is_logged_counted_and_fails_the_status(fleet, monkeypatch, caplog):
+    gc.collect()  # the garbage of earlier tests may log too
+    caplog.clear()
     fleet.run("a", size=1)
     monkeypatch.setattr("quorate.node.autopilot.runner.COMPLAINT_SECONDS", 0.1)
     with monkeypatch.context() as patch:

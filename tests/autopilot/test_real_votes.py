@@ -57,6 +57,7 @@ def test_votes_leave_a_host_that_has_the_majority_and_status_names_it_until_then
             del fleet.hosts[name]
         fleet.wait_ready(names)
 
+    fleet.settings["config"] = STEADY
     fleet.run("abc")
     run_on(fleet.hosts["a"], "de")
     fleet.settle("abcde")
@@ -70,14 +71,18 @@ def test_votes_leave_a_host_that_has_the_majority_and_status_names_it_until_then
 
 
 def test_five_nodes_found_with_three_voters_if_one_zone_would_have_the_majority(fleet):
+    def verdict():
+        shown = json.loads(status(fleet, "e", "--json").output)
+        return shown["survives"], shown["fatal_hosts"], shown["fatal_zones"]
+
+    fleet.settings["replace_after"] = 3600
     fleet.hosts |= {name: f"127.0.1.{ord(name)}" for name in "abcde"}
     for name, zone in zip("abcde", "xxxyz", strict=True):
         fleet.start(name, zone=zone)
     fleet.wait_ready("abcde")
     voters, _ = fleet.roles("e")
     assert voters[1:] == "de"
-    verdict = json.loads(status(fleet, "e", "--json").output)
-    assert (verdict["survives"], verdict["fatal_hosts"], verdict["fatal_zones"]) == (1, [], [])
+    until(lambda: verdict() == (1, [], []), PATIENCE)  # there is none during an election
     fleet.kill(voters[0])
     until(lambda: "the loss of the zone y, or of z" in status(fleet, "e", "--timeout", "1").output, PATIENCE)
 

@@ -38,7 +38,8 @@ def _frequent_renewals(monkeypatch):
 @pytest.fixture(scope="module")
 def servers():
     cluster_of(ETCD).close()
-    with Network(1) as network, (running := Servers(ETCD, 3, network, SETTINGS[ETCD])).cluster:
+    settings = SETTINGS[ETCD] | {"election-timeout": 3000}  # etcd gives up a transfer after that time
+    with Network(1) as network, (running := Servers(ETCD, 3, network, settings)).cluster:
         yield running
 
 

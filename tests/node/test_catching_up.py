@@ -127,6 +127,7 @@ def test_one_snapshot_is_enough_although_the_leader_makes_newer_ones(tmp_path):
         made = snapshot(leader)["made"]
         for first in itertools.count(3_000, 500):
             fill(leader, first, 500, keys=500)
+            until(lambda: not snapshot(leader)["making"], PATIENCE)  # or a slow disk lets the log outgrow what is kept
             if snapshot(leader)["made"] >= made + 3:
                 break
         assert snapshot(away)["installed"] == 0
