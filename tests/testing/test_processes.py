@@ -34,6 +34,18 @@ def test_a_killed_leader_is_replaced_and_can_restart(quorate_cluster: ProcessClu
     assert cluster.status(leader)["role"] in ("follower", "leader")
 
 
+@pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="needs /proc")
+def test_pause_returns_when_every_thread_has_stopped() -> None:
+    with ProcessCluster(1, durability="memory") as cluster:
+        for _ in range(20):
+            cluster.pause("a")
+            threads = Path(f"/proc/{cluster.pid('a')}/task").iterdir()
+            states = {(thread / "stat").read_text().rpartition(")")[2].split()[0] for thread in threads}
+            assert states == {"T"}
+            cluster.pause("a")  # again, which changes nothing
+            cluster.resume("a")
+
+
 def test_a_paused_node_loses_the_leadership_and_its_status() -> None:
     with ProcessCluster() as cluster:
         leader = cluster.leader()

@@ -232,7 +232,7 @@ class ProcessCluster:
         node.child.reply(timeout)
 
     def pause(self, name: str) -> None:
-        """Pause a node's process with SIGSTOP."""
+        """Pause a node's process with SIGSTOP, and wait until it has stopped."""
         child = self._node(name).child
         if not child.running:
             raise NodeFailed(f"node {name} is not running")
