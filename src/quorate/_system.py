@@ -55,6 +55,7 @@ __all__ = [
     "temporary_parent",
     "thread_clock",
     "wait_readable",
+    "wait_stopped",
 ]
 
 _IS_MACOS: Final = sys.platform == "darwin"
@@ -346,6 +347,20 @@ def poll_child(child: int) -> int | Literal["running", "stopped"]:
         if os.waitid(os.P_PID, child, os.WSTOPPED | os.WNOHANG):
             return "stopped"
     return "running"
+
+
+def wait_stopped(child: int, seconds: float) -> None:
+    """Wait until a child has stopped or ended, but at most ``seconds``. Its next ``os.waitpid`` still reports that.
+
+    Python for macOS has the call for this only since 3.13, and does not wait without it.
+    """
+    if not hasattr(os, "waitid"):
+        return
+    deadline = time.monotonic() + seconds
+    options = os.WSTOPPED | os.WEXITED | os.WNOHANG | os.WNOWAIT
+    with contextlib.suppress(ChildProcessError):  # another thread has collected its exit code
+        while not os.waitid(os.P_PID, child, options) and time.monotonic() < deadline:
+            time.sleep(0.001)
 
 
 def find_siblings() -> dict[int, float]:

@@ -46,6 +46,15 @@ def test_pause_returns_when_every_thread_has_stopped() -> None:
             cluster.resume("a")
 
 
+def test_program_can_still_wait_for_a_paused_node_itself() -> None:
+    with ProcessCluster(1, durability="memory") as cluster:
+        cluster.pause("a")
+        changed, status = os.waitpid(cluster.pid("a"), os.WUNTRACED | os.WNOHANG)
+        assert changed == cluster.pid("a")
+        assert os.WIFSTOPPED(status)
+        cluster.resume("a")
+
+
 def test_a_paused_node_loses_the_leadership_and_its_status() -> None:
     with ProcessCluster() as cluster:
         leader = cluster.leader()

@@ -168,10 +168,7 @@ class Child:
         """Pause the process with SIGSTOP, and wait for that. Its threads go on until one of them takes the signal."""
         self._signal(signal.SIGSTOP)
         if not self.paused and self.process is not None and self.running:
-            deadline = time.monotonic() + EXIT_SECONDS
-            with contextlib.suppress(ChildProcessError):  # another thread has collected its exit code
-                while _system.poll_child(self.process.pid) == "running" and time.monotonic() < deadline:
-                    time.sleep(0.001)
+            _system.wait_stopped(self.process.pid, EXIT_SECONDS)
         self.paused = True
 
     def resume(self) -> None:
