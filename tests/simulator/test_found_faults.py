@@ -377,6 +377,18 @@ STORIES = {
         | {"B": Node("workflow", []), "C": Node("workflow", []), "T": Node("task", []), "U": Node("task", [], slots=2)},
         [], seed=1891, workers=2, commit_latency=0.15, latency=0.03, gate={"rate": (2, 2.0)},
     ),
+    "the wait for a direct permit extends the deadline of a start from an outbox": Story(
+        workflow(limit=True),
+        [Event(0, "transact", starts="A/o2", deadline=4)],
+        seed=1149, pass_seconds=0.003, gate={"concurrency": 1}, outbox={"reuses_numbers": True},
+    ),
+    "a held start loses its place if the sender's clock is ahead": Story(
+        workflow(Node("step", plan=("crash",)))
+        | {"B": Node("workflow", []), "C": Node("workflow", [])}
+        | {"T": Node("task", [Node("step", seconds=1)]), "U": Node("task", [])},
+        [Event(0.19, "execute", run="A/r1"), Event(3, "enqueue", run="T/q4"), Event(3.14, "enqueue", run="U/q3")],
+        seed=1155, skew=0.05, queues={"concurrency": 1},
+    ),
 }  # fmt: skip
 
 

@@ -172,11 +172,12 @@ class StartOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     def counted_from(self, now: float) -> RelayedOptions:
         """Return these options with ``after`` and ``deadline`` reduced by the time between ``since`` and ``now``.
 
-        If the delay has ended, ``since`` becomes the time of that end, and otherwise None.
+        If the delay has ended, ``since`` becomes the time of that end, and otherwise None. If the sender's clock is
+        ahead and there is no delay, it becomes ``now``.
         """
         elapsed = 0.0 if self.since is None else max(now - self.since, 0.0)
         deadline = None if self.deadline is None else max(self.deadline - elapsed, 0.0)
-        due = None if self.since is None or elapsed <= self.after else self.since + self.after
+        due = None if self.since is None or elapsed < self.after else min(self.since + self.after, now)
         return RelayedOptions(self.group, self.priority, max(self.after - elapsed, 0.0), deadline, due, self.since)
 
     def with_parent_defaults(self, group: str, priority: int) -> StartOptions:

@@ -239,6 +239,8 @@ class Runs(Component[str]):
 
     async def _ask_limit(self, options: StartOptions | None) -> str:
         """Return the token of a free permit of the workflow's limit, or an empty string if the run has to wait."""
+        if isinstance(options, RelayedOptions) and options.deadline is not None:
+            return ""  # what is left of its deadline counts from the run's start, which the answer would delay
         program, token = self.__quorate_program__, self.engine.new_id(4)
         group, priority = ("", 0) if options is None else (options.group, options.priority or 0)
         answer = self.engine.direct_permits(program).ask(join_run_name(program.name, token, self.key), group, priority)
