@@ -21,7 +21,7 @@ _READS_ANY_NAME: Final = frozenset({"getattr", "attrgetter", "methodcaller"})
 _TAKES_NAMES_AS_TEXT: Final = frozenset({"setattr", "__setattr__", "vars", "__dict__"})
 _ADDS: Final = frozenset({"STORE_SUBSCR", "setdefault", "update", "append", "add"})
 _EVICTS: Final = frozenset({"clear", "pop"})
-_LITERALS: Final = frozenset({"LOAD_CONST", "LOAD_SMALL_INT", "BUILD_MAP", "BUILD_LIST"})
+_LITERALS: Final = frozenset({"LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT", "BUILD_MAP", "BUILD_LIST"})
 _REMOVES: Final = frozenset({"pop", "DELETE_SUBSCR"})
 _TESTS_FOR_NONE: Final = frozenset({"IS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT_NONE"})
 
