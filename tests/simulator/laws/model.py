@@ -179,6 +179,21 @@ class Loop(asyncio.AbstractEventLoop):
     def call_exception_handler(self, context):
         pass
 
+    @contextlib.contextmanager
+    def running(self):
+        """Be the running loop, also if an audit asks for a model from inside a task of a simulated process."""
+        outer_loop = asyncio._get_running_loop()
+        outer_task = outer_loop and asyncio.current_task()
+        if outer_task:  # from Python 3.14 on, a thread has one current task for all of its loops
+            asyncio._leave_task(outer_loop, outer_task)
+        asyncio._set_running_loop(self)
+        try:
+            yield
+        finally:
+            asyncio._set_running_loop(outer_loop)
+            if outer_task:
+                asyncio._enter_task(outer_loop, outer_task)
+
     def drain(self):
         while self.ready:
             if not (handle := self.ready.popleft()).cancelled():
@@ -217,17 +232,14 @@ class Model:
         names = program.execute(version, library.NAMES | _FakeQuorate(self).names())
         run = names[segment.history.workflow](segment.history.id)
         order = names["Order"](token=input_entry.value["token"], round=input_entry.value.get("round", 0))
-        outer_loop = asyncio._get_running_loop()  # an audit asks for a model from inside a simulated process
-        asyncio._set_running_loop(self._loop)
         try:
-            self._main = self._loop.create_task(self._run(run, order))
-            self._advance()
-            for entry in segment.outcomes():
-                self._deliver(entry)
+            with self._loop.running():
+                self._main = self._loop.create_task(self._run(run, order))
+                self._advance()
+                for entry in segment.outcomes():
+                    self._deliver(entry)
         except Mismatch as mismatch:
             self.mismatch = str(mismatch)
-        finally:
-            asyncio._set_running_loop(outer_loop)
 
     # Outcomes
 
