@@ -98,7 +98,7 @@ def test_status_says_how_to_repair_a_member_that_lost_its_disk(tmp_path: Path) -
 @pytest.mark.slow
 def test_status_fails_for_a_member_that_is_cut_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The member comes back at an address that the leader does not know."""
-    monkeypatch.setattr("quorate.cli.commands.status.SILENT_SECONDS", 0.0)
+    monkeypatch.setattr("quorate.cli.data.survival.SILENT_SECONDS", 0.0)
     with Cluster() as cluster:
         leader = cluster.leader()
         lost = next(node for node in cluster.nodes.values() if node is not leader)
