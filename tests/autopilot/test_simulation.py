@@ -192,6 +192,11 @@ def test_laws_hold_if_no_time_is_skipped() -> None:
     assert play(alone(faults.move_all, 5), 1, skips=False).clock.raft_lag == 0
 
 
+@pytest.mark.parametrize("seed", [254, 300], ids=["trouble in the roster", "removal before a recovery"])
+def test_laws_accept_what_a_correct_cluster_does(seed: int) -> None:
+    play(stories.story, seed)
+
+
 def test_seed_repeats_its_story() -> None:
     assert play(stories.story, 1).trace == play(stories.story, 1).trace
 

@@ -91,6 +91,8 @@ class Laws:
 
     def saved(self, process: Process, record: Record) -> None:
         machine, before = process.machine, process.machine.disk.record
+        if record.is_removed and record.former_id in self.removals:  # a removal outlasts the new id of a recovery
+            self.removals.add(record.id)
         require(not record.is_removed or record.id in self.removals, "removal", f"nobody has removed {machine}")
         if record.accepted and record.accepted != before.accepted and not record.cluster:
             require(record.accepted.ballot >= before.promised, "founding", f"{machine} breaks its promise")

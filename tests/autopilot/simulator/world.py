@@ -214,6 +214,8 @@ class World:
             return "the roster is out of date"
         if leader.roster.stopped:
             return "the roster has a stopped member"
+        if leader.roster.silences or leader.roster.trouble_times:
+            return "the roster still counts a voter's silence or trouble"
         size = max(machine.settings.size for machine in inside)
         if max(sizes.values()) > size:
             return "a member that is gone still raises the size"
