@@ -96,10 +96,13 @@ def upgrade(kube: Namespace) -> None:
     with kube.load():
         # Otherwise Helm would keep the variables and mounts that only the old manifests have.
         kube.run("kubectl delete --cascade=orphan statefulset/quorate deployment/auction")
-        kube.helm(WORKERS | ANY_MACHINE, "--take-ownership --force-conflicts")
+        kube.helm(WORKERS | ANY_MACHINE, "--take-ownership --force-conflicts --wait")
         kube.settle()
         assert "QUORATE_MEMBERS" not in kube.run("kubectl exec quorate-0 -- env")
         assert {pod["spec"]["containers"][0]["image"] for pod in kube.pods()} == {IMAGE}
+        kube.helm({}, "--force-conflicts --wait")  # kubectl still owns the selectors, together with Helm
+        kube.settle()
+        assert "app.kubernetes.io/instance" in kube.run("kubectl get service quorate -o jsonpath={.spec.selector}")
         kube.helm({"nodes.replicas": 5})
         kube.settle(5)
 
