@@ -42,6 +42,13 @@ def closing_over(function: Any) -> Any:
     return lambda order: function(order)
 
 
+def importing_lazily(source: str) -> Any:
+    """Return the function `make` of a new module. Before Python 3.15, its imports are ordinary ones."""
+    namespace = {"__name__": __name__}
+    exec(source if sys.version_info >= (3, 15) else source.replace("lazy ", ""), namespace)
+    return namespace["make"]
+
+
 OBSERVED = {
     "replace": (Order, lambda order: dataclasses.replace(order, count=0)),
     "twice": (Order, lambda order: dataclasses.replace(copy.copy(order), count=0)),
@@ -50,6 +57,8 @@ OBSERVED = {
     "module": (Order, lambda order: helpers.clone(order)),
     "deepcopy": (Order, lambda order: copy.deepcopy({"nested": [order]})["nested"][0]),
     "struct": (Line, lambda line: msgspec.structs.replace(line, count=0)),
+    "lazy function": (Order, importing_lazily("lazy from copy import copy\nmake = lambda order: copy(order)")),
+    "lazy module": (Order, importing_lazily("lazy import copy\nmake = lambda order: copy.copy(order)")),
 }
 HIDDEN = {
     "vars": (Order, lambda order: Order(**vars(order))),

@@ -347,6 +347,16 @@ def count_in_table(shop: Any) -> None:
     shop.table["a"] = shop.table.get("a", 0) + 1
 
 
+def count_beside_a_generator(shop: Any) -> None:
+    shop.table["a"] = shop.table.get("a", 0) + all(order for order in shop.orders)
+
+
+def count_beside_a_pattern(shop: Any) -> None:
+    match shop.table.get("a", 0), {"step": 1}:
+        case int(count), {"step": step}:
+            shop.table["a"] = count + step
+
+
 def count_in_number(shop: Any) -> None:
     type(shop).number += 1
 
@@ -375,7 +385,16 @@ def test_class_variable_may_be_a_cache_of_commands(change: Callable[[Any], None]
     ]
 
 
-@pytest.mark.parametrize("change", [count_in_table, count_in_number, lambda shop: shop.names.append("a")])
+@pytest.mark.parametrize(
+    "change",
+    [
+        count_in_table,
+        count_beside_a_generator,
+        count_beside_a_pattern,
+        count_in_number,
+        lambda shop: shop.names.append("a"),
+    ],
+)
 def test_snapshot_is_refused_if_commands_keep_data_in_a_class_variable(change: Callable[[Any], None]) -> None:
     cls = class_with_variables(change)
     cls().run()

@@ -6,6 +6,7 @@ that is passed around at run time.
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import functools
 import inspect
@@ -39,6 +40,7 @@ _COPIES_DICT: Final = frozenset({"copy", "dict", "update", "DICT_UPDATE", "DICT_
 _UNION: Final = frozenset({"|", "|=", "BINARY_OR", "INPLACE_OR"})  # Python 3.10 has the last two
 _LIBRARIES: Final = sys.stdlib_module_names | _COPYING_PACKAGES | {"quorate"}
 _CACHED_FUNCTION: Final = type(functools.cache(len))
+_LAZY_IMPORT: Final = getattr(types, "LazyImportType", None)  # new in Python 3.15
 _TABLE_ITEMS_MAX: Final = 256
 """A larger dict, list or tuple is taken for data, and not searched for functions."""
 
@@ -51,7 +53,7 @@ class Binding(NamedTuple):
 
     @property
     def value(self) -> Any:
-        return self.namespace.get(self.name)
+        return _resolved(self.namespace.get(self.name))
 
 
 class Body(NamedTuple):
@@ -166,12 +168,20 @@ def _meanings_of(names: set[str], function: types.FunctionType, imports: list[An
             continue
         seen.add(id(value))
         present = names & vars(value).keys()
-        pending += (meanings := [vars(value)[name] for name in present])
+        pending += (meanings := [_resolved(vars(value)[name]) for name in present])
         if issubclass(type(value), type):
             others += meanings
         else:
             bindings += [Binding(vars(value), name) for name in present]
     return bindings, others
+
+
+def _resolved(value: Any) -> Any:
+    """Return a value, or what it imports if it is a ``lazy import`` that has not been used yet."""
+    if type(value) is _LAZY_IMPORT:
+        with contextlib.suppress(Exception):  # a command that uses it fails too, and so copies nothing with it
+            return value.resolve()
+    return value
 
 
 def _functions_in(values: Iterable[Any]) -> Iterator[types.FunctionType]:

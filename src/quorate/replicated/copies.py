@@ -31,7 +31,7 @@ _lock = guarded(threading.RLock())  # the replicas of a process share the module
 def watching_copies(bindings: list[Binding], on_copy: OnCopy) -> Iterator[None]:
     """Report each copy that this thread makes through these names."""
     with _lock:
-        functions = [binding.namespace[binding.name] for binding in bindings]
+        functions = [binding.value for binding in bindings]
         try:
             for (namespace, name), function in zip(bindings, functions, strict=True):
                 namespace[name] = _wrap(function, on_copy, threading.get_ident())

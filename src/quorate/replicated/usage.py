@@ -24,6 +24,7 @@ _EVICTS: Final = frozenset({"clear", "pop"})
 _LITERALS: Final = frozenset({"LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT", "BUILD_MAP", "BUILD_LIST"})
 _REMOVES: Final = frozenset({"pop", "DELETE_SUBSCR"})
 _TESTS_FOR_NONE: Final = frozenset({"IS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT_NONE"})
+_MATCHES: Final = frozenset({"MATCH_CLASS", "MATCH_KEYS"})
 
 
 @final
@@ -124,6 +125,20 @@ def _treats_as_cache(body: Body, name: str) -> bool:
         for first, second in itertools.pairwise(body.steps)
         if first.opname in _LOADS and first.argval == name
     }
-    tests_for_none = any(word.replace("_FORWARD", "") in _TESTS_FOR_NONE for word in body.words)
-    checks_for_miss = "CONTAINS_OP" in uses or "KeyError" in body.words or ("get" in uses and tests_for_none)
+    checks_for_miss = "CONTAINS_OP" in uses or "KeyError" in body.words or ("get" in uses and _tests_for_none(body))
     return checks_for_miss or uses <= _EVICTS
+
+
+def _tests_for_none(body: Body) -> bool:
+    """Return whether the source has an ``is`` or an ``is not``. The compiler adds such tests of its own."""
+    steps = [step for step in body.steps if step.opname != "EXTENDED_ARG"]
+    for first, second, test in zip(steps, steps[1:], steps[2:], strict=False):
+        checks_a_match = first.opname in _MATCHES and second.opname == "COPY"
+        # From Python 3.14 on, `any(x for x in y)` and the like first check that the name means the built-in function.
+        checks_a_builtin = (first.opname, second.opname) == (
+            "COPY",
+            "LOAD_COMMON_CONSTANT",
+        ) and second.argrepr != "None"
+        if test.opname.replace("_FORWARD", "") in _TESTS_FOR_NONE and not (checks_a_match or checks_a_builtin):
+            return True
+    return False
