@@ -63,10 +63,23 @@ def rest_if_forked(process: int) -> None:
 
 @final
 class DaemonThread(threading.Thread):
-    """A daemon thread that does not end in a forked child, where gevent would print a KeyError."""
+    """A daemon thread that does not end in a forked child, where gevent would print a KeyError.
+
+    If Ctrl-C interrupts :meth:`start`, the thread may or may not run.
+    """
 
     def __init__(self, target: Callable[[], object], name: str) -> None:
         super().__init__(target=target, name=name, daemon=True)
+
+    def start(self) -> None:
+        handled = sys.exc_info()[1]
+        try:
+            super().start()
+        except RuntimeError as error:
+            if error.__context__ is None or error.__context__ is handled:
+                raise
+            # After an exception of a signal handler, `threading` may release a lock that it does not hold.
+            raise error.__context__ from None
 
     def run(self) -> None:
         process = os.getpid()

@@ -152,7 +152,7 @@ def is_interrupted(name, point):
         pass
     return point <= 0
 
-with make(sys.argv[1]):  # starts the threads of the client: CPython cannot start one through every interruption
+with make(sys.argv[1]):  # starts the threads of the client, which tests/client/test_interrupted_starts.py interrupts
     pass
 point = 1
 while is_interrupted(name := f"{sys.argv[1]}-{point}", point):

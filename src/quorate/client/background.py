@@ -335,17 +335,13 @@ class EventDispatcher:
         self._engine = engine
         # In order of registration. Changed only by atomic operations.
         self._listeners: dict[weakref.WeakMethod[Listener], None] = {}
-        self._idle = Slot(True)  # filled while there is no thread; the caller that takes it starts one
+        self._idle = Slot(True)  # filled while no thread works; a new thread takes it, as Ctrl-C could stop a caller
 
     def listen(self, listener: Listener) -> None:
         """Call this bound method for each event from now on. Adding it twice has no effect."""
         self._listeners[weakref.WeakMethod(listener)] = None
-        if self._idle.take():
-            try:
-                DaemonThread(self._deliver, "quorate-calls").start()
-            except BaseException:
-                self._idle.put(True)
-                raise
+        if self._idle:
+            DaemonThread(self._deliver, "quorate-calls").start()
 
     def forget(self, listener: Listener) -> None:
         """Remove a listener. One call of it may still be running."""
@@ -353,6 +349,8 @@ class EventDispatcher:
 
     def _deliver(self) -> None:
         process = os.getpid()
+        if not self._idle.take():
+            return
         while True:
             rest_if_forked(process)
             self._tidy()

@@ -11,11 +11,10 @@ import inspect
 import logging
 import os
 import queue
-import threading
 from collections.abc import Callable
 from typing import Any, final
 
-from quorate._inherited import rest_if_forked
+from quorate._inherited import DaemonThread, rest_if_forked
 from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.engine.queues import get_within
 from quorate.engine.shutdown import is_over
@@ -76,7 +75,7 @@ class CallbackThread:
             self._work(0.0)
             return
         try:
-            threading.Thread(target=self._work, args=[self._linger], name="quorate-callback", daemon=True).start()
+            DaemonThread(lambda: self._work(self._linger), "quorate-callback").start()
         except RuntimeError:  # no more threads, or the interpreter is ending
             self._work(0.0)
 

@@ -536,8 +536,9 @@ class NativeBackend(BaseBackend):
     def _listen(self, engine: Any) -> None:
         """Listen to the events of an engine, if there are callbacks."""
         if self._callbacks or self._watched:
-            self._dispatcher = dispatcher_of(engine)
-            self._dispatcher.listen(self._handle_event)
+            dispatcher = dispatcher_of(engine)
+            dispatcher.listen(self._handle_event)
+            self._dispatcher = dispatcher  # only now, so that the next caller tries again after Ctrl-C
 
     def _handle_event(self, event: tuple[Any, ...]) -> None:
         self._call_session_callbacks(event)
