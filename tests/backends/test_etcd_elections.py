@@ -109,9 +109,16 @@ def before_each(monkeypatch, is_wanted, intercept):
 
     def ask(self, method, request):
         def send():
-            return real(self, method, request)
+            if not self.why:
+                return real(self, method, request)
+            # The client has left this connection, as it may during an election. The request still reaches the member.
+            host, _, port = self.address.rpartition(":")
+            spare = MemberConnection(host, int(port), None, lambda: None)
+            reply = real(spare, method, request)
+            reply.then(lambda _: spare.close())
+            return reply
 
-        return intercept(send) if is_wanted(method, request) else send()
+        return intercept(send) if is_wanted(method, request) else real(self, method, request)
 
     monkeypatch.setattr(MemberConnection, "ask", ask)
 
