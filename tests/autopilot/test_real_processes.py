@@ -15,6 +15,7 @@ from cli.running import Command, invoke
 from earlier import release
 from node.clusters import transfer
 from polling import until
+from quorate.errors import Rejected
 from quorate.testing.processes import reserve_port
 
 pytestmark = pytest.mark.slow
@@ -135,14 +136,21 @@ def test_voter_that_cannot_connect_to_another_is_reported_and_yields_to_a_spare(
 def test_status_says_that_a_leader_of_the_last_release_ignores_the_settings(tmp_path, port, old_python):
     addresses = {name: f"127.0.0.{number}:{port}" for number, name in enumerate("abcd", 2)}
     with Servers(tmp_path, addresses) as servers, quorate.connect(servers.url, timeout=PATIENCE) as client:
+
+        def promotes_d_under_a_new_leader():
+            with contextlib.suppress(Rejected):  # after an election, `b` may have lost its vote to `d` already
+                client.transfer_leadership("b")
+            return "d" in voters_of(client)
+
         servers.start("a", python=old_python)
         for name in "bc":
             servers.start(name, "--zone", "x")
         client.put("key", b"kept")
+        until(lambda: voters_of(client) == ["a", "b", "c"], PATIENCE)
+        transfer(client, "a")
         servers.start("d", "--zone", "y")
         until(lambda: "`voter` are ignored while a leads" in servers.status().output, PATIENCE)
-        transfer(client, "b")
-        until(lambda: "d" in voters_of(client), PATIENCE)
+        until(promotes_d_under_a_new_leader, PATIENCE)
         transfer(client, "a")
         client.put("key", b"written")
         assert servers.commands["a"].end() == 0
