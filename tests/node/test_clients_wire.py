@@ -6,6 +6,7 @@ import os
 import socket
 import struct
 import threading
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -294,6 +295,19 @@ def test_client_that_reads_late_gets_every_answer(leader: NativeNode) -> None:
         for id in range(1, 1501):
             assert len(client.answer(id).result) > 20_000
         sender.join(SOON)
+
+
+@pytest.mark.slow
+def test_client_that_reads_slowly_stays_connected(leader: NativeNode) -> None:
+    leader.execute(commands.put("slow", os.urandom(20_000)))
+    with WireClient(leader, small_window=True) as client:
+        body = messages.key_query(b"slow", local=True)
+        client.send(b"".join(ask_frame(id, Kind.QUERY, body) for id in range(1, 501)))
+        slow_until = time.monotonic() + 7  # a client that reads nothing is closed after 5 s
+        for id in range(1, 501):
+            assert len(client.answer(id).result) > 20_000
+            if time.monotonic() < slow_until:
+                time.sleep(0.25)
 
 
 @pytest.mark.slow

@@ -421,6 +421,9 @@ cdef int clients_tick(Loop *loop, uint64_t now) except -1 nogil:
             refuse_client(loop, client, CLIENT_STUCK, TURNED_STUCK, b"the client does not read its answers")
         elif client.connection.proof_due and client.connection.proof_due <= now:
             refuse_client(loop, client, CLIENT_REVOKED, TURNED_SECRET, b"the secret was replaced; use the new one")
+        elif client.output_due:
+            # The poller reports room only once megabytes have been read. Writing now shows if a slow client reads at all.
+            queue_client(client)
     return 0
 
 
