@@ -529,7 +529,8 @@ cdef class NodeRun:
     def remains(self):
         """Return a stopped run's term, its last index, the pieces of a snapshot of its store, and the entries after that."""
         cdef SnapshotWriter *writer
-        cdef char[BACKUP_PIECE_BYTES] piece
+        cdef bytearray buffer = bytearray(BACKUP_PIECE_BYTES)  # too large for the stack of a thread under musl
+        cdef char *piece = buffer
         cdef size_t length
         if not self.closed:
             raise InvalidArgument("cannot read the store of a node that runs: stop it first")
