@@ -8,6 +8,7 @@ from pathlib import Path
 
 from quorate.__main__ import main
 from quorate.node.autopilot import bootstrap, node, succession
+from quorate.node.cluster import split_brain
 
 look_up = socket.getaddrinfo
 
@@ -27,4 +28,5 @@ socket.getaddrinfo = look_up_name
 node.PORT = int(os.environ["PORT"])
 if Path("patient").exists():  # what is promised within these times must not depend on the speed of the machine
     bootstrap.SEARCH_SECONDS = node.HOLD_SECONDS = succession.CLAIM_SECONDS = 60.0
+    split_brain.EMPTY_PAUSE_SECONDS = 0.0  # as if the pilot were slow, the guard looks for a second cluster first
 sys.exit(main())

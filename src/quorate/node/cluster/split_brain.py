@@ -270,7 +270,7 @@ class _Watch:
 
     def _look_for_other_cluster(self) -> None:
         own, placement, now = self._own_sighting(), self._placement, time.monotonic()
-        if not own.is_founded:
+        if not own.is_founded or self._running().holds_votes:  # it may be about to follow a recovery
             return
         missing = self._missing_members(own)
         unknown = {address: name for address, name in placement.listed.items() if not own.membership.find(name)}
