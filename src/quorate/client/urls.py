@@ -258,7 +258,7 @@ def parse_options(query: str, known: tuple[str, ...], where: str) -> dict[str, s
 def _address(text: str, where: str) -> str:
     if not text:
         raise ConfigError(f"{where}: empty address; expected {URL_EXAMPLE}")
-    if not text.startswith("unix:") and not re.search(r":\d*$", text.rpartition("]")[2]):
+    if not text.startswith("unix:") and ":" not in text.rpartition("]")[2]:
         text = f"{text}:{DEFAULT_PORT}"
     try:
         return str(parse_address(text))
