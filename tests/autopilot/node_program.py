@@ -29,4 +29,6 @@ node.PORT = int(os.environ["PORT"])
 if Path("patient").exists():  # what is promised within these times must not depend on the speed of the machine
     bootstrap.SEARCH_SECONDS = node.HOLD_SECONDS = succession.CLAIM_SECONDS = 60.0
     split_brain.EMPTY_PAUSE_SECONDS = 0.0  # as if the pilot were slow, the guard looks for a second cluster first
+if Path("watchful").exists():  # the guard also sees what lasts only a moment
+    split_brain.PAUSE_SECONDS = 0.005
 sys.exit(main())

@@ -23,6 +23,18 @@ def be_patient(processes):
     (processes.folder / "patient").touch()
 
 
+def be_watchful(processes):
+    """Let nodes that start from now on also report a second cluster that lasts only a moment."""
+    (processes.folder / "watchful").touch()
+
+
+def alarms_of(processes, name):
+    """Kill a node, and return its reports of a second cluster."""
+    node = processes.nodes[name]
+    node.process.kill()
+    return [line for line in [*node.seen, *node.lines()] if "two clusters" in line]
+
+
 def follow_advice(processes, name, words):
     processes.waits(name, words)
     [command] = re.findall("`quorate (recover .+?)`", processes.card(name)["waits_for"])
@@ -39,6 +51,7 @@ def lose_two_and_recover(processes):
 
 
 def test_members_that_return_after_a_recovery_ask_before_they_vote(processes):
+    be_watchful(processes)
     lose_two_and_recover(processes)
     be_patient(processes)
     last_entries = {name: replay(str(processes.folder / name / "log")).last for name in "ab"}
@@ -49,9 +62,21 @@ def test_members_that_return_after_a_recovery_ask_before_they_vote(processes):
         [kept] = (processes.folder / name).glob("left-*")
         assert replay(str(kept / "log")).last == last_entries[name]  # a new leader would have appended one
         assert kept.name in processes.nodes[name].line("of former clusters")
-        assert not [line for line in processes.nodes[name].seen if "two clusters" in line]
     shown = until(lambda: (result := processes.command("abc", "status")).exit_code == 0 and result)
     assert shown.output.count("of former clusters") == 3
+    assert [alarms_of(processes, name) for name in "abc"] == [[], [], []]
+
+
+def test_survivor_follows_a_recovery_without_an_alarm(processes):
+    be_watchful(processes)
+    processes.run("abc")
+    processes.run("d", "--no-voter")
+    old = processes.card("c")["cluster"]
+    processes.kill("ab")
+    follow_advice(processes, "c", "quorate recover")
+    until(lambda: all(processes.card(name)["predecessors"] == [old] for name in "cd"))
+    processes.wait_ready("cd")
+    assert [alarms_of(processes, name) for name in "cd"] == [[], []]
 
 
 def test_members_with_a_leader_follow_when_they_meet_the_recovered_cluster(processes):

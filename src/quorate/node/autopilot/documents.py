@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import types
 import typing
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
 from quorate.node.cluster.membership import RANDOM_IDS
@@ -26,6 +27,7 @@ __all__ = [
     "Record",
     "Roster",
     "Traits",
+    "find_predecessors",
     "from_json",
     "to_json",
 ]
@@ -224,6 +226,18 @@ def from_json(kind: type[T], value: Any) -> T:
     except TypeError as error:
         raise ValueError(str(error)) from None
     return document
+
+
+def find_predecessors(topics: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the predecessors on the card in a bulletin, or none if it has no valid card.
+
+    >>> find_predecessors({TOPIC: {"id": 1, "name": "a", "predecessors": ["0f"]}}), find_predecessors({})
+    (('0f',), ())
+    """
+    try:
+        return from_json(Card, topics[TOPIC]).predecessors
+    except (KeyError, ValueError):
+        return ()
 
 
 _field_types: Final = functools.cache(typing.get_type_hints)

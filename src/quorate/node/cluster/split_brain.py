@@ -21,7 +21,7 @@ import queue
 import threading
 import time
 import weakref
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, final
 
@@ -76,10 +76,20 @@ class Placement:
 
 @final
 class SplitBrainGuard:
-    """Looks for other clusters, over all runs of one node. Without ``guards_founding``, an empty node asks nobody."""
+    """Looks for other clusters, over all runs of one node. Without ``guards_founding``, an empty node asks nobody.
 
-    def __init__(self, *, guards_founding: bool = True) -> None:
+    A node that follows a recovery by itself passes ``find_predecessors``. That takes the topics of a bulletin, and
+    returns the ids of the clusters which that node's cluster has replaced.
+    """
+
+    def __init__(
+        self,
+        *,
+        guards_founding: bool = True,
+        find_predecessors: Callable[[Mapping[str, Any]], Collection[str]] | None = None,
+    ) -> None:
         self.guards_founding: Final = guards_founding
+        self.find_predecessors: Final = find_predecessors
         self.further_addresses: frozenset[str] = frozenset()
         self.accusers: dict[str, float] = {}
         """The addresses of nodes that report this one as a second cluster, each with the time of its last message."""
@@ -270,7 +280,7 @@ class _Watch:
 
     def _look_for_other_cluster(self) -> None:
         own, placement, now = self._own_sighting(), self._placement, time.monotonic()
-        if not own.is_founded or self._running().holds_votes:  # it may be about to follow a recovery
+        if not own.is_founded:
             return
         missing = self._missing_members(own)
         unknown = {address: name for address, name in placement.listed.items() if not own.membership.find(name)}
@@ -301,13 +311,27 @@ class _Watch:
             is_copy = sighting.welcome.node == placement.id and sighting.address in self._guard.further_addresses
             if not is_copy and not sighting.is_apart_from(own):
                 self._trusted_until[sighting.address] = now + TRUST_SECONDS
-            elif is_in_our_place(sighting):
+            elif is_in_our_place(sighting) and not self._is_recovery(own, sighting):
                 others.append(sighting)
                 self._accuse(sighting, own)
             elif sighting.address in accusers:  # not in return, or the two would keep each other's report alive
                 others.append(sighting)
         self._callers = {other.address: callers[other.address] for other in others if other.address in callers}
         self._report_others(list({(other.welcome.cluster, other.welcome.node): other for other in others}.values()))
+
+    def _is_recovery(self, own: Sighting, other: Sighting) -> bool:
+        """Return whether one cluster has replaced the other, which has no leader and therefore grants no lock."""
+        find_predecessors, run = self._guard.find_predecessors, self._running()
+        if find_predecessors is None:
+            return False
+        if other.welcome.cluster.hex() in find_predecessors(self._bulletin.topics):
+            return not other.welcome.leader
+        try:
+            _, topics = read_bulletin(parse_address(other.address), run.secret, ASK_SECONDS)
+        except (QuorateError, OSError):
+            return False
+        _, _, leader = run.leadership()
+        return own.welcome.cluster.hex() in find_predecessors(topics) and not leader
 
     def _accuse(self, other: Sighting, own: Sighting) -> None:
         message = json.dumps({RIVAL: own.address}).encode()

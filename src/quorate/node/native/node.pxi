@@ -521,11 +521,6 @@ cdef class NodeRun:
         atomic_store64(&self.loop.foundings.votes_held_until, clock_microseconds() + <uint64_t>(seconds * 1e6) if seconds else 0)
         poller_wake(self.loop.poll)
 
-    @property
-    def holds_votes(self):
-        """Whether the wait of `hold_votes` still lasts."""
-        return clock_microseconds() < atomic_load64(&self.loop.foundings.votes_held_until)
-
     def withdraw(self):
         """Take no further part in Raft."""
         atomic_store8(&self.loop.foundings.is_withdrawing, True)
