@@ -1,17 +1,18 @@
-"""``quorate recover --url`` after the loss of a majority, and clusters that begin with one restored node."""
+"""``quorate recover`` after the loss of a majority, and clusters that begin with one restored node."""
 
 import errno
 import itertools
 import json
 import os
 import shutil
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import quorate
 from cli.running import invoke
 from polling import until
-from quorate.node.autopilot import files
+from quorate.node.autopilot import files, node, runner, succession
 from quorate.storage.offline import check_directory
 
 
@@ -62,6 +63,40 @@ def test_survivor_with_an_older_log_is_refused_and_later_keeps_its_files_aside(f
     check = check_directory(kept)
     assert check.whole
     assert check.identity.cluster.hex() == fleet.card("b")["predecessors"][0]
+
+
+def test_members_wait_until_a_recovered_directory_has_replaced_their_cluster(fleet, monkeypatch, caplog):
+    fleet.run("abc")
+    fleet.put("a", b"kept")
+    old = fleet.card("a")["cluster"]
+    fleet.kill("abc")
+    assert invoke("recover", "a", "--force-new-cluster", "--yes", cwd=fleet.folder).exit_code == 0
+    for module, name in (succession, "CLAIM_SECONDS"), (node, "HOLD_SECONDS"), (runner, "HOLD_SECONDS"):
+        monkeypatch.setattr(module, name, 600.0)
+    fleet.start("a")
+    fleet.waits("a", "whether its former cluster still has a leader")
+    assert invoke("get", "key", "--url", fleet.url("a"), "--timeout=0.5", cwd=fleet.folder).exit_code != 0
+    fleet.start("bc")
+    for name in "bc":
+        fleet.waits(name, "the recovered node a")
+    monkeypatch.setattr(succession, "CLAIM_SECONDS", 0.0)
+    until(lambda: all(fleet.card(name)["predecessors"] == [old] for name in "abc"))
+    fleet.wait_ready("abc")
+    assert fleet.get("c") == b"kept"
+    assert "two clusters" not in caplog.text
+
+
+def test_waiting_call_on_an_embedded_node_names_the_recovery_and_can_be_repeated(fleet):
+    lose_majority(fleet)
+    with fleet.nodes["a"].client() as client, ThreadPoolExecutor() as pool:
+        waiting = pool.submit(client.lock("job").acquire, timeout=600)
+        until(lambda: any(fleet.nodes["a"].status()["queues"].values()))
+        assert recover(fleet, "a", "--yes").exit_code == 0
+        with pytest.raises(quorate.NodeFailed, match="the node is restarting to change its cluster"):
+            waiting.result()
+        fleet.wait_ready("a")
+        with client.lock("job", timeout=60) as lock:
+            assert lock.token > 10**9
 
 
 def test_survivor_without_any_entry_can_be_recovered(fleet):

@@ -73,7 +73,11 @@ def test_survivor_follows_a_recovery_without_an_alarm(processes):
     processes.run("d", "--no-voter")
     old = processes.card("c")["cluster"]
     processes.kill("ab")
+    processes.cut("d", "c")
     follow_advice(processes, "c", "quorate recover")
+    shown = invoke("status", "--url", processes.url("cd"), "--timeout=2", cwd=processes.folder)
+    assert "two clusters" not in shown.output
+    processes.cut("d", "")
     until(lambda: all(processes.card(name)["predecessors"] == [old] for name in "cd"))
     processes.wait_ready("cd")
     assert [alarms_of(processes, name) for name in "cd"] == [[], []]
@@ -98,6 +102,18 @@ def test_members_follow_a_directory_that_was_recovered_while_it_was_stopped(proc
     processes.run("c", "--cluster", old)
     processes.start("ab")
     until(lambda: all(processes.card(name)["predecessors"] == [old] for name in "abc"))
+
+
+def test_survivor_follows_a_recovered_directory_without_an_alarm(processes):
+    be_watchful(processes)
+    processes.run("abc")
+    old = processes.card("c")["cluster"]
+    processes.kill("ac")
+    processes.waits("b", "quorate recover")
+    assert invoke("recover", "c", "--force-new-cluster", "--yes", cwd=processes.folder).exit_code == 0
+    processes.run("c")
+    until(lambda: processes.card("b")["predecessors"] == [old])
+    assert [alarms_of(processes, name) for name in "bc"] == [[], []]
 
 
 def test_members_with_a_leader_do_not_follow_a_directory_that_was_recovered_by_mistake(processes):

@@ -2,8 +2,15 @@
 
 import pytest
 
-from quorate.node.autopilot.documents import Ballot, Card, Founder, Proposal
-from quorate.node.autopilot.recovery import advise, find_objection, living_clusters, missing_majority, recover_command
+from quorate.node.autopilot.documents import TOPIC, Ballot, Card, Founder, Proposal, to_json
+from quorate.node.autopilot.recovery import (
+    advise,
+    find_objection,
+    is_replaced_in_bulletins,
+    living_clusters,
+    missing_majority,
+    recover_command,
+)
 from quorate.node.cluster.membership import Membership, MemberStatus
 
 
@@ -148,3 +155,18 @@ def test_clusters_that_an_empty_node_could_join(cards, clusters):
 def test_cluster_is_represented_by_the_card_that_knows_the_most_predecessors(order):
     cards = [card("a", "Z", predecessors=("X", "Y")), card("b", "Z")]
     assert living_clusters(cards[::order]) == cards[:1]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_replaced"),
+    [
+        pytest.param(card("m"), card("a", "X", predecessors=("L", "M")), True, id="recovered"),
+        pytest.param(card("m"), card("a", "X", claims=("M",)), True, id="recovered directory"),
+        pytest.param(card("m", leader=1), card("a", "X", predecessors=("M",)), False, id="old leader"),
+        pytest.param(card("m"), card("a", "X", predecessors=("L",)), False, id="recovered from another"),
+        pytest.param(None, card("a", "X", predecessors=("M",)), False, id="invalid card"),
+    ],
+)
+def test_cluster_is_replaced_only_without_a_leader(old, new, is_replaced):
+    assert is_replaced_in_bulletins({TOPIC: to_json(old)}, {TOPIC: to_json(new)}) is is_replaced
+    assert not is_replaced_in_bulletins({}, {TOPIC: to_json(new)})

@@ -144,7 +144,9 @@ GATE: dict[str, tuple[Story, int]] = {
     "lasting lag": (alone(losses.keep_lagging, 3), 3),
     "one-way link": (alone(losses.keep_link_blocked, 4), 4),
     "crash loop": (alone(losses.keep_crashing, 4), 2),
-    **{event.__name__: (alone(event, 3), 8 if event is split_brains.copy_voter else 4) for event in split_brains.ALL},
+    **{event.__name__: (alone(event, 3), 4) for event in split_brains.ALL},
+    "copy_voter": (alone(split_brains.copy_voter, 3), 8),
+    "return_after_recovery": (alone(split_brains.return_after_recovery, 3), 18),
 }
 
 

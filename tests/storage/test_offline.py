@@ -408,7 +408,7 @@ def test_recover_command(tmp_path: Path) -> None:
     before = clock_index()
     done = run("recover", path, "--force-new-cluster", "--yes")
     assert done.exit_code == 0, done.output
-    assert "Writes that only the lost members had received are lost." in done.output
+    assert "Writes that only other members had received are lost" in done.output
     assert "The last 2 entries were not known to be committed. They are kept" in done.output
     store, configuration = read_store(path)
     assert before <= store.applied_index <= clock_index()

@@ -20,6 +20,7 @@ class Replica: ...
 class NodeRun:
     reader: Reader
     secret: Secret | None
+    stopped_as: str
     def __new__(
         cls,
         *,

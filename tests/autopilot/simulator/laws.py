@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from autopilot.simulator.clock import Clock
-from autopilot.simulator.machines import Disk, Network
+from autopilot.simulator.machines import Disk, Machine, Network
 from quorate import raft
 from quorate.node.autopilot.documents import Card, Record
 from quorate.node.autopilot.situation import Decision
@@ -172,13 +172,13 @@ class Laws:
         elif entry != history.entries[entry.index - 1]:
             raise Violation(f"writes: {replica.machine} applies another entry at {entry.index}")
 
-    def recovered(self, process: Process, disk: Disk) -> None:
-        old = process.machine.disk.record.cluster
-        require(old in self.lost_clusters, "recovery", f"{process.machine} recovers a cluster that needs no recovery")
+    def recovered(self, survivor: Machine, disk: Disk) -> None:
+        old = survivor.disk.record.cluster
+        require(old in self.lost_clusters, "recovery", f"{survivor} recovers a cluster that needs no recovery")
         self.lost_clusters.remove(old)
         self.removed.discard(disk.record.id)  # the person has chosen it again
         disks = [machine.disk for machine in self.network.machines.values() if machine.disk.record.cluster == old]
-        kept = {entry.data for survivor in disks for entry in survivor.entries}
+        kept = {entry.data for one in disks for entry in one.entries}
         inherited = [command for command in self.histories[old].commands if command in kept]
         self.histories[disk.record.cluster] = History(inherited=inherited)
         self.counts["recoveries"] += 1

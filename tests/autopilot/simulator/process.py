@@ -14,7 +14,7 @@ from quorate import raft
 from quorate.node.autopilot import bootstrap
 from quorate.node.autopilot.documents import Card, Founder, Message, Record
 from quorate.node.autopilot.host import View
-from quorate.node.autopilot.pilot import Phase, Pilot
+from quorate.node.autopilot.pilot import HOLD_SECONDS, Phase, Pilot
 from quorate.node.autopilot.situation import Decision
 from quorate.node.cluster.membership import Membership
 
@@ -183,21 +183,19 @@ class Process:
         self.replica.start()
 
     def restart(self, record: Record) -> None:
-        machine, old = self.machine, self.machine.disk
-        disk = Disk(record._replace(abandons="", recovers=False, has_log=True), bootstrap.first_voters(record))
+        machine, plain = self.machine, record._replace(abandons="", recovers=False, has_log=True)
         if record.recovers:
-            cluster, predecessors = self.world.random.randbytes(16).hex(), (*record.predecessors, record.cluster)
-            disk.record = disk.record._replace(cluster=cluster, predecessors=predecessors, accepted=None)
-            disk.founders = (Founder(record.id, record.name, machine.address),)
-            commands = [entry.data for entry in old.entries if entry.kind == raft.COMMAND]
-            disk.entries = [raft.Entry(index, 1, raft.COMMAND, data) for index, data in enumerate(commands, 1)]
-            disk.hard_state = raft.HardState(term=1)
-            self.world.laws.recovered(self, disk)
+            disk = recovered_disk(self.world, machine, plain)
         else:
+            disk = Disk(plain, bootstrap.first_voters(record))
             self.world.laws.abandoned(self, record)
         self.world.kill(machine, "restarts itself")
         machine.disk = disk
         self.clock.after(0.1, self.world.start, machine)
+
+    def hold_votes(self) -> None:
+        assert self.replica
+        self.replica.hold_votes(HOLD_SECONDS)
 
     def allow_votes(self) -> None:
         assert self.replica
@@ -261,3 +259,15 @@ class Process:
 
     def log(self, level: int, text: str) -> None:
         self.world.note(f"{self.machine} {text}")
+
+
+def recovered_disk(world: World, machine: Machine, record: Record) -> Disk:
+    """Return what `quorate recover` makes of a machine's disk."""
+    cluster, predecessors = world.random.randbytes(16).hex(), (*record.predecessors, record.cluster)
+    record = record._replace(cluster=cluster, predecessors=predecessors, accepted=None)
+    disk = Disk(record, (Founder(record.id, record.name, machine.address),))
+    commands = [entry.data for entry in machine.disk.entries if entry.kind == raft.COMMAND]
+    disk.entries = [raft.Entry(index, 1, raft.COMMAND, data) for index, data in enumerate(commands, 1)]
+    disk.hard_state = raft.HardState(term=1)
+    world.laws.recovered(machine, disk)
+    return disk

@@ -39,7 +39,7 @@ class Replica:
         self.machine, self.disk = machine, machine.disk
         self.id, self.cluster = machine.id, self.disk.record.cluster
         self.is_running = not self.disk.record.withdrawal
-        self._holds_votes = False
+        self._holds_votes, self._holds = False, 0
         self.core = raft.Raft(
             self.id,
             voters=[founder.id for founder in self.disk.founders],
@@ -74,7 +74,7 @@ class Replica:
     def start(self, hold_seconds: float = 0.0) -> None:
         self._holds_votes = True
         if hold_seconds:
-            self.clock.after(hold_seconds, self.allow_votes)
+            self.hold_votes(hold_seconds)
         else:
             self.allow_votes()
         if self.machine.is_disk_full:
@@ -84,6 +84,15 @@ class Replica:
     def report_disk(self) -> None:
         self.clock.stir()
         self.step(raft.DiskStalled(False, full=self.machine.is_disk_full, now=self._now_us()))
+
+    def hold_votes(self, seconds: float) -> None:
+        self._holds_votes = True
+        self._holds += 1
+        self.clock.after(seconds, self._end_hold, self._holds)
+
+    def _end_hold(self, number: int) -> None:
+        if number == self._holds:
+            self.allow_votes()
 
     def allow_votes(self) -> None:
         if self._holds_votes and self.is_running:

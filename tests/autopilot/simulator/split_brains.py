@@ -10,6 +10,7 @@ from autopilot.simulator import faults, routines
 from autopilot.simulator.clock import Script
 from autopilot.simulator.laws import require
 from autopilot.simulator.machines import Machine
+from autopilot.simulator.process import recovered_disk
 from autopilot.simulator.world import World
 from quorate.node.autopilot.documents import Message
 
@@ -46,6 +47,16 @@ def _recover_as_advised(world: World, machine: Machine, advice: str) -> Script:
     yield from routines.await_ready(world, [machine], 15.0)
 
 
+def _recover_directory(world: World, machine: Machine) -> Script:
+    """Recover a stopped node and start it, but do not wait until it is ready."""
+    world.kill(machine)
+    world.laws.lost_clusters.add(machine.disk.record.cluster)
+    disk = machine.disk = recovered_disk(world, machine, machine.disk.record)
+    disk.record = disk.record._replace(claims=disk.record.predecessors, predecessors=())
+    world.start(machine)
+    yield world.random.uniform(0.0, 3.0)
+
+
 def return_after_recovery(world: World) -> Script:
     """All but one node are taken for lost, and that one is recovered. Then the others start together."""
     (survivor, *lost), others = _voters_and_others(world)
@@ -54,7 +65,10 @@ def return_after_recovery(world: World) -> Script:
     old = survivor.disk.record.cluster
     for machine in lost + others:
         world.discard(machine)
-    yield from _recover_as_advised(world, survivor, "quorate recover")
+    if world.random.random() < 0.5:
+        yield from _recover_directory(world, survivor)
+    else:
+        yield from _recover_as_advised(world, survivor, "quorate recover")
     entries = len(world.laws.histories[old].entries)
     for machine in lost + others:
         world.bring_back(machine)

@@ -57,8 +57,8 @@ def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
 
     if not (yes or as_json):
         click.confirm(
-            "Acknowledged writes that only the lost members had will be lost. Stop the remaining members of the "
-            "old cluster first. Continue?",
+            "Acknowledged writes that only other members had will be lost. Stop the remaining members of the old "
+            "cluster first, and choose the directory with the most log entries. Continue?",
             abort=True,
         )
     base = clock_index()
@@ -93,5 +93,5 @@ def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
         out.print(
             f"The last {uncommitted} entries were not known to be committed. They are kept, and are committed now."
         )
-    out.print("Writes that only the lost members had received are lost.")
-    out.print(f"The old directory was renamed to {cluster.kept}. Start the node, then add new members.")
+    out.print("Writes that only other members had received are lost, also if those members still run.")
+    out.print(f"The old directory was renamed to {cluster.kept}. Start this node, and others only when it answers.")

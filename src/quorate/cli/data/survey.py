@@ -15,6 +15,7 @@ from quorate.engine.addresses import Address, parse_address
 from quorate.engine.messages import Kind, decode_status
 from quorate.engine.secret import secret_of
 from quorate.errors import QuorateError
+from quorate.node.autopilot.recovery import is_replaced_in_bulletins
 from quorate.node.cluster.bulletin import read_bulletin
 from quorate.node.cluster.joining import TurnedAway, ask_one
 from quorate.node.cluster.membership import OWN_VIEW, Membership, MemberStatus
@@ -49,6 +50,7 @@ def query_members(url: str | None, timeout: float) -> list[dict[str, Any]]:
     for cluster in clusters:
         _describe_members(cluster, statuses)
     founded = [[node for node in cluster if node.address in statuses] for cluster in clusters if cluster[0].is_founded]
+    founded = [cluster for cluster in founded if not _is_replaced(cluster, statuses)]
     for other in founded[1:]:
         report = describe_clusters(founded[0], other)
         for ours, theirs in ((founded[0], other), (other, founded[0])):
@@ -57,6 +59,13 @@ def query_members(url: str | None, timeout: float) -> list[dict[str, Any]]:
     if clusters or any(WAITING in status for status in statuses.values()):
         _reword_errors(list(statuses.values()), is_founded=bool(founded))
     return list(statuses.values())
+
+
+def _is_replaced(cluster: list[Sighting], statuses: dict[str, dict[str, Any]]) -> bool:
+    """Return whether a recovery has replaced a cluster that has no leader. Its nodes grant no lock, and will follow."""
+    return all(
+        any(is_replaced_in_bulletins(statuses[node.address], other) for other in statuses.values()) for node in cluster
+    )
 
 
 def _reword_errors(statuses: list[dict[str, Any]], *, is_founded: bool) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import types
 import typing
-from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, TypeVar
 
 from quorate.node.cluster.membership import RANDOM_IDS
@@ -27,7 +26,6 @@ __all__ = [
     "Record",
     "Roster",
     "Traits",
-    "find_predecessors",
     "from_json",
     "to_json",
 ]
@@ -156,6 +154,8 @@ class Card(NamedTuple):
     """Of the leader: the voters that may report ready. Release 0.9.0 says nothing about that."""
     troubles: tuple[tuple[int, str], ...] = ()
     """Of the leader: the voters that answer but are not healthy, each with the reason for people."""
+    claims: tuple[str, ...] = ()
+    """As in `Record`."""
 
 
 class Message(NamedTuple):
@@ -226,18 +226,6 @@ def from_json(kind: type[T], value: Any) -> T:
     except TypeError as error:
         raise ValueError(str(error)) from None
     return document
-
-
-def find_predecessors(topics: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the predecessors on the card in a bulletin, or none if it has no valid card.
-
-    >>> find_predecessors({TOPIC: {"id": 1, "name": "a", "predecessors": ["0f"]}}), find_predecessors({})
-    (('0f',), ())
-    """
-    try:
-        return from_json(Card, topics[TOPIC]).predecessors
-    except (KeyError, ValueError):
-        return ()
 
 
 _field_types: Final = functools.cache(typing.get_type_hints)

@@ -57,6 +57,9 @@ class Host(Protocol):
     def restart(self, record: Record) -> None:
         """Store the record, stop, do what its fields ``abandons`` and ``recovers`` say, and start a new pilot."""
 
+    def hold_votes(self) -> None:
+        """Let the wait that `allow_votes` ends begin anew."""
+
     def allow_votes(self) -> None:
         """End the wait in which a node that starts with data neither votes nor campaigns.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import final
 
-from quorate.node.autopilot import bootstrap, duplicates
+from quorate.node.autopilot import bootstrap, duplicates, recovery
 from quorate.node.autopilot.discovery import LOOK_SECONDS, Discovery, all_addresses
 from quorate.node.autopilot.documents import Card, Record
 from quorate.node.autopilot.host import Host, View
@@ -106,4 +106,4 @@ def _are_rivals(one: Card, other: Card) -> bool:
         return True  # two copies of one directory both lead
     if one.cluster == other.cluster or not (one.has_data and other.has_data):
         return False
-    return not any(old.cluster in new.predecessors and not old.leader for old, new in ((one, other), (other, one)))
+    return not (recovery.is_replaced(one, other) or recovery.is_replaced(other, one))

@@ -25,9 +25,10 @@ from quorate.engine.secret import read_secret
 from quorate.errors import ConfigError, NodeFailed, NoQuorum, QuorateError
 from quorate.node.autopilot import files
 from quorate.node.autopilot.bootstrap import first_voters
-from quorate.node.autopilot.documents import RANDOM_IDS, TOPIC, Card, Record, find_predecessors
+from quorate.node.autopilot.documents import RANDOM_IDS, TOPIC, Card, Record
 from quorate.node.autopilot.network import has_only_ipv6, read_card, resolve
 from quorate.node.autopilot.pilot import HOLD_SECONDS, Phase, new_record
+from quorate.node.autopilot.recovery import is_replaced_in_bulletins
 from quorate.node.autopilot.runner import Runner
 from quorate.node.autopilot.settings import PORT, parse_settings
 from quorate.node.cluster.membership import encode_endpoint
@@ -88,7 +89,7 @@ class PeerNode(NativeNode):
         self._may_choose_ipv6 = not (listen or listed_address or has_ipv6)  # once the names in `peers` have resolved
         listen = listen or listed_address or (f"[::]:{PORT}" if has_ipv6 else f"0.0.0.0:{PORT}")
         own = {RANDOM_IDS.start: (name, listen if isinstance(listen, str) else address_of(listen))}
-        self._guard: Final = SplitBrainGuard(guards_founding=False, find_predecessors=find_predecessors)
+        self._guard: Final = SplitBrainGuard(guards_founding=False, is_replaced=is_replaced_in_bulletins)
         options |= {"listen": listen, "data_dir": data_dir, "config": config, "split_brain_guard": self._guard}
         super().__init__(name, RANDOM_IDS.start, own, **options)
         self._record = Record(self.id, name)
@@ -235,6 +236,7 @@ class PeerNode(NativeNode):
                 pilot.refuse_recovery(pilot.card.recovery, str(error))
                 raise
             self._is_restarting = True
+            self._run.stopped_as = "restarting to change its cluster" if record.cluster else "restarting"
             try:
                 self.stop(hand_over=0)
                 self.start_without_logging()

@@ -121,7 +121,7 @@ class Pilot:
     def step(self, view: View, now: float) -> float:
         """Do what is due, and return the seconds until the next step if no news comes before."""
         if view.leader and _is_member(view) and not self.record.withdrawal:
-            self._leaderless_since = None
+            self._leaderless_since, self._holds_votes = None, False
         elif self._leaderless_since is None:
             self._leaderless_since = now
         self._standings = self._standings | {view.standing} if self.phase is Phase.JOINING else set()
@@ -194,6 +194,10 @@ class Pilot:
         discovery.ask_leader(leader_addresses, len(view.membership.members), now)
         if self.record.withdrawal:
             return self._succession.describe_wait(self.card)
+        claimant = self._succession.find_claimant(self.record.cluster)
+        if claimant is not None and self._holds_votes and not leaders:  # a new leader would make it give up
+            self._host.hold_votes()
+            return f"the recovered node {claimant.name}, which is about to replace this node's cluster"
         has_asked = has_asked_all(discovery, view)
         if has_asked and self._holds_votes:  # and `_follow_successor` has seen every answer
             self._holds_votes = False
@@ -365,6 +369,7 @@ class Pilot:
             accepted=None if view.membership.index else record.accepted,
             cluster=record.cluster,
             predecessors=record.predecessors,
+            claims=record.claims,
             has_data=view.last_entry[1] > 0,
             leader=view.leader if self._leaderless_since is None else 0,
             leader_address=leader.address if leader else "",
@@ -385,7 +390,7 @@ class Pilot:
                 card.address, card.run, self.card.serial, peers_hash=card.peers_hash, has_data=card.has_data
             )
             self.discovery.note_news(now)
-            is_refused = bool(record.withdrawal) or waits_for in REFUSALS.values()
+            is_refused = bool(record.withdrawal or record.claims) or waits_for in REFUSALS.values()
             self._host.show(self.card, serves_clients=_is_member(view) and not is_refused)
 
     def _warn(self, waits_for: str, now: float) -> None:

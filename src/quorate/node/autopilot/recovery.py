@@ -4,10 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quorate.node.autopilot.documents import Card
+from quorate.node.autopilot.documents import TOPIC, Card, from_json
+from quorate.node.cluster.bulletin import Topics
 from quorate.node.cluster.membership import Membership
 
-__all__ = ["advise", "find_objection", "living_clusters", "missing_majority", "recover_command"]
+__all__ = [
+    "advise",
+    "find_objection",
+    "is_replaced",
+    "is_replaced_in_bulletins",
+    "living_clusters",
+    "missing_majority",
+    "recover_command",
+]
 
 
 def missing_majority(own: Card, cards: Sequence[Card], membership: Membership) -> list[str]:
@@ -79,3 +88,16 @@ def living_clusters(cards: Sequence[Card]) -> list[Card]:
     founded = [card for card in cards if card.cluster and card.cluster not in replaced and (card.size or card.has_data)]
     best = [card for card in founded if card.has_data] or founded
     return list({card.cluster: card for card in sorted(best, key=lambda card: len(card.predecessors))}.values())
+
+
+def is_replaced(old: Card, new: Card) -> bool:
+    """Return whether a node without a leader is about to follow the recovered cluster of another."""
+    return not old.leader and old.cluster in new.predecessors + new.claims
+
+
+def is_replaced_in_bulletins(old: Topics, new: Topics) -> bool:
+    """Like `is_replaced`. A node without a valid card follows no recovery."""
+    try:
+        return is_replaced(from_json(Card, old[TOPIC]), from_json(Card, new[TOPIC]))
+    except (KeyError, ValueError):
+        return False

@@ -24,7 +24,7 @@ from quorate.errors import ConfigError, LimitExceeded, QuorateError, Rejected
 from quorate.node.autopilot import network
 from quorate.node.autopilot.documents import ROSTER_KEY, TOPIC, Card, Message, Record, Roster, from_json, to_json
 from quorate.node.autopilot.host import View
-from quorate.node.autopilot.pilot import LEAVE_SECONDS, Phase, Pilot
+from quorate.node.autopilot.pilot import HOLD_SECONDS, LEAVE_SECONDS, Phase, Pilot
 from quorate.node.autopilot.settings import WILDCARDS, Settings
 from quorate.node.autopilot.situation import Decision
 from quorate.node.cluster.bulletin import Bulletin
@@ -335,6 +335,10 @@ class Runner:
         waits_for = card.waits_for or ("" if self.pilot.phase is Phase.READY else STARTING)
         self._bulletin.post(TOPIC, to_json(card._replace(waits_for=waits_for)))
         self._bulletin.refuse_clients("" if serves_clients else f"{card.name} waits for {waits_for or STARTING}")
+
+    def hold_votes(self) -> None:
+        """See `Host`."""
+        self._run.hold_votes(HOLD_SECONDS)
 
     def allow_votes(self) -> None:
         """See `Host`."""

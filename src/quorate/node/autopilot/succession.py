@@ -76,6 +76,10 @@ class Succession:
             return record._replace(claims=(), predecessors=claims)
         return record
 
+    def find_claimant(self, cluster: str) -> Card | None:
+        """Return the card of a node that will replace this cluster, unless it finds a leader there."""
+        return next((card for _, card in self._discovery.cards() if cluster in card.claims), None)
+
     def find_successors(self, cluster: str) -> list[Card]:
         """Return one card of each cluster that has replaced this one."""
         cards = (answer.card for answer in self._discovery.answers.values())

@@ -6,6 +6,7 @@ The native loop serves it (`bulletin.pxi`), also without a leader, and also whil
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, final
 
 from quorate.engine.addresses import Address
@@ -18,7 +19,9 @@ if TYPE_CHECKING:
     from quorate.engine._engine import Secret
     from quorate.node._node import NodeRun
 
-__all__ = ["Bulletin", "read_bulletin"]
+__all__ = ["Bulletin", "Topics", "read_bulletin"]
+
+Topics = Mapping[str, Any]
 
 QUESTION: Final = bytes([32])
 """The body of REQUEST_MEMBERS that asks for the bulletin. A message may follow."""

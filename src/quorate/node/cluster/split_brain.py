@@ -30,7 +30,7 @@ from quorate.engine.addresses import parse_address
 from quorate.engine.queues import get_within
 from quorate.errors import ConfigError, NodeFailed, QuorateError
 from quorate.limits import MEMBERS_MAX
-from quorate.node.cluster.bulletin import Bulletin, read_bulletin
+from quorate.node.cluster.bulletin import Bulletin, Topics, read_bulletin
 from quorate.node.cluster.joining import Welcome
 from quorate.node.cluster.membership import NO_MAJORITY, OWN_VIEW, REQUEST_MEMBERS, Membership, member_id
 from quorate.node.cluster.split_brain_evidence import Sighting, describe_clusters, sight
@@ -78,18 +78,15 @@ class Placement:
 class SplitBrainGuard:
     """Looks for other clusters, over all runs of one node. Without ``guards_founding``, an empty node asks nobody.
 
-    A node that follows a recovery by itself passes ``find_predecessors``. That takes the topics of a bulletin, and
-    returns the ids of the clusters which that node's cluster has replaced.
+    A node that follows a recovery by itself passes ``is_replaced``. That takes the topics of two bulletins, and returns
+    whether the first node's cluster has lost its leader, and has been replaced by that of the second.
     """
 
     def __init__(
-        self,
-        *,
-        guards_founding: bool = True,
-        find_predecessors: Callable[[Mapping[str, Any]], Collection[str]] | None = None,
+        self, *, guards_founding: bool = True, is_replaced: Callable[[Topics, Topics], bool] | None = None
     ) -> None:
         self.guards_founding: Final = guards_founding
-        self.find_predecessors: Final = find_predecessors
+        self.is_replaced: Final = is_replaced
         self.further_addresses: frozenset[str] = frozenset()
         self.accusers: dict[str, float] = {}
         """The addresses of nodes that report this one as a second cluster, each with the time of its last message."""
@@ -311,7 +308,7 @@ class _Watch:
             is_copy = sighting.welcome.node == placement.id and sighting.address in self._guard.further_addresses
             if not is_copy and not sighting.is_apart_from(own):
                 self._trusted_until[sighting.address] = now + TRUST_SECONDS
-            elif is_in_our_place(sighting) and not self._is_recovery(own, sighting):
+            elif is_in_our_place(sighting) and not self._is_recovery(sighting):
                 others.append(sighting)
                 self._accuse(sighting, own)
             elif sighting.address in accusers:  # not in return, or the two would keep each other's report alive
@@ -319,19 +316,17 @@ class _Watch:
         self._callers = {other.address: callers[other.address] for other in others if other.address in callers}
         self._report_others(list({(other.welcome.cluster, other.welcome.node): other for other in others}.values()))
 
-    def _is_recovery(self, own: Sighting, other: Sighting) -> bool:
-        """Return whether one cluster has replaced the other, which has no leader and therefore grants no lock."""
-        find_predecessors, run = self._guard.find_predecessors, self._running()
-        if find_predecessors is None:
+    def _is_recovery(self, other: Sighting) -> bool:
+        """Return whether one of the two nodes is about to follow the other. Until then, it grants no lock."""
+        if (is_replaced := self._guard.is_replaced) is None:
             return False
-        if other.welcome.cluster.hex() in find_predecessors(self._bulletin.topics):
-            return not other.welcome.leader
         try:
-            _, topics = read_bulletin(parse_address(other.address), run.secret, ASK_SECONDS)
-        except (QuorateError, OSError):
-            return False
-        _, _, leader = run.leadership()
-        return own.welcome.cluster.hex() in find_predecessors(topics) and not leader
+            welcome, theirs = read_bulletin(parse_address(other.address), self._running().secret, ASK_SECONDS)
+        except (ConfigError, OSError):
+            return True  # it may be restarting to follow; otherwise the next round reports it
+        ours = self._bulletin.topics
+        self._running()  # after a restart, the bulletin is that of the next run
+        return welcome.cluster != other.welcome.cluster or is_replaced(ours, theirs) or is_replaced(theirs, ours)
 
     def _accuse(self, other: Sighting, own: Sighting) -> None:
         message = json.dumps({RIVAL: own.address}).encode()

@@ -148,6 +148,7 @@ cdef class NodeRun:
     cdef object __weakref__
     cdef readonly object reader
     cdef readonly object secret  # Secret or None
+    cdef public str stopped_as  # for the errors of requests after the stop: "the node is ..."
 
     def __cinit__(self, *, uint64_t id, storage, voters, dict endpoints, tuple listeners, config, uint64_t seed,
                   tuple notify, uint64_t payload_max, dict texts, uint32_t max_clients=4096,
@@ -158,6 +159,7 @@ cdef class NodeRun:
         loop.thread.pid = getpid()
         self.closed = False
         self.forked = False
+        self.stopped_as = "stopped"
         self.storage = storage
         self.seen_names = (0, {})
         self.log = storage.log
@@ -430,7 +432,7 @@ cdef class NodeRun:
         if outcome == OUTCOME_NO_LEADER and not self.forked and (standing := shared_standing(self.loop)) >= STANDING_JOINING:
             return NoQuorum(STANDING_WORDS[standing])
         if outcome == OUTCOME_STOPPED_BEFORE or outcome == OUTCOME_STOPPED_AFTER:
-            return stopped_error(outcome, "node", "stopped", self.failed)
+            return stopped_error(outcome, "node", self.stopped_as, self.failed)
         return outcome_error(outcome, self.names().get(leader))
 
     cdef PendingReply request(self, uint8_t kind, buffer *command, double timeout):
