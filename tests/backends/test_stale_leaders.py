@@ -164,5 +164,6 @@ def test_leader_that_its_followers_have_left_renews_no_session(name):
         )
         assert lock.acquire()
         relays[leader].refuse_callers()
-        with quorate.connect(f"zookeeper://{others}", timeout=PATIENCE) as rival, rival.lock("x", timeout=PATIENCE):
+        seconds = 5 * PATIENCE  # the followers may try to return to that leader until it steps down
+        with quorate.connect(f"zookeeper://{others}", timeout=seconds) as rival, rival.lock("x", timeout=seconds):
             assert not lock.held
