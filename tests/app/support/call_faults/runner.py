@@ -230,7 +230,8 @@ class Story:
     async def _call(self, invocation):
         id, kind, referee = invocation.id, invocation.kind, self.referee
         options = {"idempotency_key": f"request {id}"} if kind == "keyed" else {}
-        ledger = self._ledger.at(invocation.key, timeout=self.timeout(), **options)
+        timeout = self.timeout()
+        ledger = self._ledger.at(invocation.key, timeout=timeout, **options)
         durable, ended = referee.durable_length(invocation.key), self.excuses.list_ended(self._is_at_rest())
         self.excuses.begin(invocation)
         try:
@@ -252,6 +253,8 @@ class Story:
             if kind != "keyed":  # made twice, so that one error says nothing about the store
                 referee.errors[id] = error
                 referee.faults_before[id] = self.excuses.faults_for(invocation)
+                if isinstance(error, quorate.Overloaded) and timeout < PATIENCE:  # the worker foresaw a timeout
+                    referee.faults_before[id].add("timeout")
 
     async def _audit(self, key):
         deadline = time.monotonic() + PATIENCE
