@@ -136,8 +136,9 @@ def test_submitted_write_stays_ahead_of_later_calls(run, monkeypatch):
         client.watch("k")
         written = client.submit(op.put("k", b"1"))
         await client.counter("after").increment()
-        assert written.done()
+        revision = await written  # its answer may be handled a moment after the later one
         start.end()
+        assert revision < max(item.mod_revision for item in await client.range())
 
     run(body)
 
