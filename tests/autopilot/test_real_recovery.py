@@ -20,6 +20,17 @@ def recover(fleet, names, *options):
     return invoke("recover", "--url", fleet.url(names), "--force-new-cluster", *options, cwd=fleet.folder)
 
 
+def recover_directory(fleet, times=1):
+    """Run and stop a cluster, and recover the directory of a. Return the id of the old cluster."""
+    fleet.run("abc")
+    fleet.put("a", b"kept")
+    old = fleet.card("a")["cluster"]
+    fleet.kill("abc")
+    for _ in range(times):
+        assert invoke("recover", "a", "--force-new-cluster", "--yes", cwd=fleet.folder).exit_code == 0
+    return old
+
+
 def lose_majority(fleet):
     fleet.run("abc")
     revision = fleet.put("a", b"kept")
@@ -66,11 +77,7 @@ def test_survivor_with_an_older_log_is_refused_and_later_keeps_its_files_aside(f
 
 
 def test_members_wait_until_a_recovered_directory_has_replaced_their_cluster(fleet, monkeypatch, caplog):
-    fleet.run("abc")
-    fleet.put("a", b"kept")
-    old = fleet.card("a")["cluster"]
-    fleet.kill("abc")
-    assert invoke("recover", "a", "--force-new-cluster", "--yes", cwd=fleet.folder).exit_code == 0
+    old = recover_directory(fleet)
     for module, name in (succession, "CLAIM_SECONDS"), (node, "HOLD_SECONDS"), (runner, "HOLD_SECONDS"):
         monkeypatch.setattr(module, name, 600.0)
     fleet.start("a")
@@ -84,6 +91,33 @@ def test_members_wait_until_a_recovered_directory_has_replaced_their_cluster(fle
     fleet.wait_ready("abc")
     assert fleet.get("c") == b"kept"
     assert "two clusters" not in caplog.text
+
+
+def test_members_follow_a_directory_that_was_recovered_twice(fleet):
+    old = recover_directory(fleet, times=2)
+    fleet.run("a", cluster=old)
+    fleet.start("bc")
+    until(lambda: all(fleet.card(name)["predecessors"] == [old] for name in "abc"))
+    assert fleet.get("c") == b"kept"
+
+
+def test_empty_nodes_wait_for_a_recovered_directory_and_learn_which_cluster_it_replaces(fleet, monkeypatch):
+    old = recover_directory(fleet)
+    monkeypatch.setattr(succession, "CLAIM_SECONDS", 600.0)
+    fleet.start("ade")
+    for name in "de":
+        fleet.waits(name, "the recovered node a")
+    monkeypatch.setattr(succession, "CLAIM_SECONDS", 0.0)
+    fleet.settle("ade")
+    fleet.kill("a")
+    fleet.start("bc")
+    until(lambda: all(fleet.card(name)["predecessors"] == [old] for name in "bcde"))
+
+
+def test_recovered_directory_shows_its_claim_before_its_first_step(fleet, monkeypatch):
+    old = recover_directory(fleet)
+    monkeypatch.setattr(runner.Runner, "start", lambda self: None)
+    assert fleet.start("a")._native.bulletin.topics["peers"]["claims"] == [old]
 
 
 def test_waiting_call_on_an_embedded_node_names_the_recovery_and_can_be_repeated(fleet):

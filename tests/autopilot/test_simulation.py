@@ -146,7 +146,7 @@ GATE: dict[str, tuple[Story, int]] = {
     "crash loop": (alone(losses.keep_crashing, 4), 2),
     **{event.__name__: (alone(event, 3), 4) for event in split_brains.ALL},
     "copy_voter": (alone(split_brains.copy_voter, 3), 8),
-    "return_after_recovery": (alone(split_brains.return_after_recovery, 3), 18),
+    "return_after_recovery": (alone(split_brains.return_after_recovery, 3), 30),
 }
 
 

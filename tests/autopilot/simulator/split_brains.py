@@ -13,6 +13,7 @@ from autopilot.simulator.machines import Machine
 from autopilot.simulator.process import recovered_disk
 from autopilot.simulator.world import World
 from quorate.node.autopilot.documents import Message
+from quorate.node.autopilot.files import recovered_while_stopped
 
 
 def _voters_and_others(world: World) -> tuple[list[Machine], list[Machine]]:
@@ -50,9 +51,11 @@ def _recover_as_advised(world: World, machine: Machine, advice: str) -> Script:
 def _recover_directory(world: World, machine: Machine) -> Script:
     """Recover a stopped node and start it, but do not wait until it is ready."""
     world.kill(machine)
-    world.laws.lost_clusters.add(machine.disk.record.cluster)
-    disk = machine.disk = recovered_disk(world, machine, machine.disk.record)
-    disk.record = disk.record._replace(claims=disk.record.predecessors, predecessors=())
+    for _ in range(world.random.choice((1, 2))):  # a person may repeat the command
+        old = machine.disk.record
+        world.laws.lost_clusters.add(old.cluster)
+        machine.disk = recovered_disk(world, machine, old)
+        machine.disk.record = recovered_while_stopped(old, machine.disk.record.cluster)
     world.start(machine)
     yield world.random.uniform(0.0, 3.0)
 
@@ -66,6 +69,9 @@ def return_after_recovery(world: World) -> Script:
     for machine in lost + others:
         world.discard(machine)
     if world.random.random() < 0.5:
+        if world.random.random() < 0.5:  # an empty replacement is waiting, and may have joined the old cluster
+            world.start(world.add_voter())
+            yield world.random.choice((0.0, 5.0))
         yield from _recover_directory(world, survivor)
     else:
         yield from _recover_as_advised(world, survivor, "quorate recover")
@@ -83,6 +89,10 @@ def return_after_recovery(world: World) -> Script:
     yield from world.expect("recovered cluster", 10, complaint)
     has_led = len(world.laws.histories[old].entries) > entries
     require(is_cut or not has_led, "recovered cluster", "its members have voted before they asked")
+    for machine in world.machines:
+        record = machine.disk.record
+        is_informed = record.cluster != survivor.disk.record.cluster or old in record.predecessors
+        require(is_informed, "recovered cluster", f"{machine} does not know which cluster its own has replaced")
 
 
 def empty_the_listed_nodes(world: World) -> Script:

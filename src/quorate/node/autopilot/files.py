@@ -21,7 +21,16 @@ from quorate.storage._storage import checksum, replay, sync_directory, write_fil
 from quorate.storage.directory import DataDirectory, Identity
 from quorate.storage.offline import abandon_recovery, clock_index, is_recovering, recover
 
-__all__ = ["finish_recovery", "kept_folders", "load_record", "note_recovery", "prepare", "recovered", "save_record"]
+__all__ = [
+    "finish_recovery",
+    "kept_folders",
+    "load_record",
+    "note_recovery",
+    "prepare",
+    "recovered",
+    "recovered_while_stopped",
+    "save_record",
+]
 
 PREDECESSORS_MAX: Final = 64
 
@@ -78,10 +87,16 @@ def recovered(record: Record, cluster: str) -> Record:
     return Record(record.id, record.name, cluster=cluster, predecessors=predecessors, has_log=True)
 
 
+def recovered_while_stopped(record: Record, cluster: str) -> Record:
+    """Like `recovered`, for a node that has yet to check that its old cluster has no leader."""
+    # With claims, the directory was recovered before. That cluster has not begun, so the one to replace is the same.
+    claims = record.claims or recovered(record, cluster).predecessors
+    return Record(record.id, record.name, cluster=cluster, claims=claims, has_log=True)
+
+
 def note_recovery(directory: Path, old: Record) -> None:
     """Give a directory that a person has recovered the record that follows its old one."""
-    record = Record(old.id, old.name, cluster=_cluster_of(directory), has_log=True)
-    save_record(directory, record._replace(claims=(*old.predecessors, old.cluster)[-PREDECESSORS_MAX:]))
+    save_record(directory, recovered_while_stopped(old, _cluster_of(directory)))
 
 
 def prepare(directory: DataDirectory, name: str, generator: Random) -> Record:

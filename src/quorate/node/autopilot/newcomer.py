@@ -105,6 +105,8 @@ class Newcomer:
         if len(clusters) > 1:
             found = " and ".join(sorted(f"{card.cluster} at {card.name}" for card in clusters))
             return Step(record, f"a person to choose between the clusters {found}; set `cluster`, or correct `peers`")
+        if clusters[0].claims:  # a node learns its predecessors only when it joins
+            return Step(record, f"the recovered node {clusters[0].name}, which is about to replace its former cluster")
         waits_for = "the answers of its peers"
         # In a crowd of newcomers, a sample must do to notice a second cluster.
         has_sample = clusters[0].has_data and len(cards) >= 2 * CROWD

@@ -243,6 +243,8 @@ class Pilot:
             leads = any(card.cluster == old and card.leader == card.id for _, card in self.discovery.cards())
             if not leads and self.discovery.has_asked(self.discovery.peers):
                 successors = clusters_of_peers(self._settings, self.discovery)
+        if any(card.claims for card in successors):  # a node learns its predecessors only when it joins
+            return
         if len(successors) == 1 and successors[0].cluster != old and successors[0].has_data:
             record = joined(new_record(self.record.name, self._generator), successors[0])
             record = record._replace(abandons=old, former_id=self.record.former_id or self.record.id)

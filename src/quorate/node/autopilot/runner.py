@@ -109,7 +109,10 @@ class Runner:
         self._bulletin.post(KEPT_FOLDERS, {"count": 0, "bytes": 0})
         last_term, last_index, *_ = run.progress()
         card = self.pilot.card._replace(
-            cluster=record.cluster, predecessors=record.predecessors, withdrawal=record.withdrawal
+            cluster=record.cluster,
+            predecessors=record.predecessors,
+            claims=record.claims,
+            withdrawal=record.withdrawal,
         )
         self.show(card._replace(has_data=last_index > 0, last_entry=(last_term, last_index)), serves_clients=False)
 
