@@ -54,6 +54,7 @@ __all__ = [
     "sync_file",
     "temporary_parent",
     "thread_clock",
+    "unlock_directory",
     "wait_readable",
     "wait_stopped",
 ]
@@ -161,6 +162,14 @@ def lock_directory(descriptor: int) -> None:
         request(_F_OFD_SETLK, fcntl.F_UNLCK)
         time.sleep(os.urandom(1)[0] / 50_000)  # up to 5 ms
     raise BlockingIOError
+
+
+def unlock_directory(descriptor: int) -> None:
+    """Undo `lock_directory`, even if another process has a copy of the descriptor."""
+    if USES_LINUX:
+        fcntl.fcntl(descriptor, _F_OFD_SETLK, _RECORD_LOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0))
+    else:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
 
 
 def raise_descriptor_limit(wanted: int) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, final, overload
 
+from quorate._fork_delay import lazy_import
 from quorate.api import op
 from quorate.api.core import Committed, Core, Found, TransactionParts
 from quorate.api.session import AsyncSession
@@ -22,7 +23,6 @@ from quorate.client.callbacks import CallbackThread
 from quorate.client.capabilities import Capabilities
 from quorate.client.keys import Fence, Key, Value
 from quorate.client.runner import AsyncRunner
-from quorate.engine.fork_delay import lazy_import
 from quorate.recipes.candidates import close_candidates
 from quorate.recipes.context import TaskRunner
 from quorate.recipes.opening import Opening, opening

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, final, overload
 
+from quorate._fork_delay import lazy_import
 from quorate.api import op
 from quorate.api._sync.session import Session
 from quorate.api._sync.watch import Watch
@@ -18,7 +19,6 @@ from quorate.client.callbacks import CallbackThread
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Future
 from quorate.client.keys import Fence, Key, Value
-from quorate.engine.fork_delay import lazy_import
 from quorate.recipes.candidates import close_candidates
 from quorate.recipes.context import ThreadRunner
 from quorate.recipes.options import permit_options

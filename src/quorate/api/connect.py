@@ -7,6 +7,7 @@ import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, final
 
+from quorate._fork_delay import lazy_import
 from quorate._paths import pin_address
 from quorate.api.aio_client import Client as AsyncClient
 from quorate.api.client import Client
@@ -16,7 +17,6 @@ from quorate.client.flow import seconds
 from quorate.client.keys import key_of
 from quorate.client.reporting.exits import hides_locals
 from quorate.client.urls import parse_cluster, parse_url
-from quorate.engine.fork_delay import lazy_import
 from quorate.engine.secret import pin_secret, secret_of
 from quorate.errors import ConfigError
 from quorate.recipes.context import TaskRunner

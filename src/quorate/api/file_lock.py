@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Final, final
 
+from quorate._fork_delay import delay_forks
 from quorate.errors import ConfigError
 from quorate.storage.descriptors import above_standard
 
@@ -30,8 +31,9 @@ class FileLock:
 
     def take(self, how: int) -> bool:
         """Call flock with these flags. Return False if they include LOCK_NB, and the lock is not free."""
-        descriptor = above_standard(os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
-        self._descriptors.add(descriptor)
+        with delay_forks():
+            descriptor = above_standard(os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
+            self._descriptors.add(descriptor)
         try:
             fcntl.flock(descriptor, how)
         except OSError as error:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Final, Literal, final
 
+from quorate._fork_delay import lazy_import
 from quorate._switches import check_switch
 from quorate._system import expand_home
 from quorate.api.client import Client
@@ -22,7 +23,6 @@ from quorate.client.embedded import EmbeddedBackend
 from quorate.client.flow import Flow, Pause, run
 from quorate.client.remote import RemoteBackend
 from quorate.config import RaftConfig
-from quorate.engine.fork_delay import lazy_import
 from quorate.engine.secret import pin_secret, secret_of
 from quorate.errors import ConfigError, NoQuorum
 from quorate.node.autopilot.settings import warn_of_unused

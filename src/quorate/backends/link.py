@@ -8,9 +8,9 @@ import weakref
 from collections.abc import Callable
 from typing import Any, cast, final
 
+from quorate._fork_delay import lazy_import
 from quorate.backends.service import Service
 from quorate.client.background import BackgroundLoop
-from quorate.engine.fork_delay import lazy_import
 from quorate.errors import QuorateError, Rejected
 
 __all__ = ["Link", "weakly"]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+from quorate._fork_delay import delay_forks
 from quorate._system import expand_home
 from quorate.backends.urls import ServiceUrl
-from quorate.engine.fork_delay import delay_forks
 from quorate.errors import ConfigError
 
 __all__ = ["context_of"]

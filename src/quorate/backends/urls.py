@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote, urlencode
 
+from quorate._fork_delay import lazy_import
 from quorate.client.urls import (
     VARIABLE,
     bare,
@@ -24,7 +25,6 @@ from quorate.client.urls import (
     parse_timeout,
     redact,
 )
-from quorate.engine.fork_delay import lazy_import
 from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX
 

@@ -6,12 +6,12 @@ import contextlib
 import time
 from typing import Any, Final, final
 
+from quorate._fork_delay import lazy_import
 from quorate.client.backend import ClientSession, Events, Rows
 from quorate.client.flow import Flow, Pause
 from quorate.client.native import RETRY_SECONDS, NativeBackend
 from quorate.client.rollback import HistoryMark, log_rollback
 from quorate.engine._engine import PendingReply
-from quorate.engine.fork_delay import lazy_import
 from quorate.engine.messages import Kind
 from quorate.errors import Indeterminate, NoQuorum, NotLeader, Overloaded, Rejected, RequestTimeout
 from quorate.node.cluster.split_brain_evidence import foundings_differ

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
+from quorate._fork_delay import lazy_import
 from quorate.client import full_leases
 from quorate.client._requests import VALUE_BYTES, BaseBackend
 from quorate.client.backend import ClientSession, Events, Member, Rows, State
@@ -25,7 +26,6 @@ from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Answer, Flow, Pause, run, wait_for
 from quorate.client.outcomes import RETRY_MARGIN_SECONDS, check_repeatable, checked, error_of, invalid_answer
 from quorate.engine import messages
-from quorate.engine.fork_delay import lazy_import
 from quorate.engine.messages import Kind
 from quorate.engine.slot import Slot, Turn
 from quorate.errors import (

@@ -11,15 +11,19 @@ import ipaddress
 import os
 import socket
 import stat
+import weakref
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
+from quorate._fork_delay import delay_forks
 from quorate.errors import ConfigError
 from quorate.storage.descriptors import socket_above_standard
 
-__all__ = ["Address", "listen_on", "parse_address", "unprotected"]
+__all__ = ["Address", "close_listeners", "listen_on", "parse_address", "unprotected"]
 
 BACKLOG = 128
+
+_listeners: Final[weakref.WeakSet[socket.socket]] = weakref.WeakSet()
 
 
 @dataclass(frozen=True)
@@ -119,7 +123,9 @@ def listen_on(address: Address, *, insecure: bool = False) -> socket.socket:
         family, where = socket.AF_UNIX, address.path
     else:
         family, _, _, _, where = _resolve(address)[0]
-    listener = socket_above_standard(socket.socket(family, socket.SOCK_STREAM))
+    with delay_forks():
+        listener = socket_above_standard(socket.socket(family, socket.SOCK_STREAM))
+        _listeners.add(listener)
     try:
         if address.path is None:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -143,6 +149,13 @@ def listen_on(address: Address, *, insecure: bool = False) -> socket.socket:
             ) from None
         raise ConfigError(f"cannot listen on {address}: {error.strerror or error}") from None
     return listener
+
+
+def close_listeners() -> None:
+    """In a forked child: close the sockets of `listen_on`, whose addresses would stay in use after the parent's end."""
+    for listener in list(_listeners):
+        with contextlib.suppress(OSError):
+            listener.close()
 
 
 def _is_bound_here(where: Any) -> bool:

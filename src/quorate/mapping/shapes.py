@@ -18,7 +18,7 @@ from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Any, Final, Protocol, Union
 
-from quorate.engine.fork_delay import lazy_import
+from quorate._fork_delay import lazy_import
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.mapping import models
 from quorate.mapping.notation import advice, construct, rewritten

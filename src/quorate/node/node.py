@@ -23,7 +23,7 @@ from quorate._paths import pin_address, real_directory
 from quorate._switches import check_switch
 from quorate.config import RaftConfig
 from quorate.engine._engine import ClientSession, PendingReply, RequestQueue, check_interpreter
-from quorate.engine.addresses import Address, listen_on, parse_address, unprotected
+from quorate.engine.addresses import Address, close_listeners, listen_on, parse_address, unprotected
 from quorate.engine.secret import pin_secret, read_secret, warn_of_readers
 from quorate.engine.shutdown import at_end
 from quorate.engine.slot import Turn
@@ -679,4 +679,5 @@ def _stop_all() -> None:
 
 _orderly: Final[weakref.WeakSet[Stoppable]] = weakref.WeakSet()
 at_end(_stop_all)
+after_fork(close_listeners)  # a node that starts has them until its run exists
 after_fork(_node.abandon_all)

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, final
 
+from quorate._fork_delay import lazy_import
 from quorate.client.callbacks import await_fully, refuse_unfinished
-from quorate.engine.fork_delay import lazy_import
 from quorate.errors import InvalidArgument
 from quorate.mapping.spawner import Spawner
 

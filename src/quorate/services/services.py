@@ -6,11 +6,11 @@ from collections.abc import Iterable, Mapping
 from types import ModuleType
 from typing import Any, Final, Literal, final
 
+from quorate._fork_delay import lazy_import
 from quorate._old_names import keep_thread_classes
 from quorate._switches import check_switch
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
-from quorate.engine.fork_delay import lazy_import
 from quorate.errors import InvalidArgument, Unreachable
 from quorate.mapping.follower import Changes, PrefixFollower, read_prefix
 from quorate.mapping.live import AsyncUpdates, Live

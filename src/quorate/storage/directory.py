@@ -16,9 +16,10 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final
 
+from quorate._fork_delay import delay_forks
 from quorate._forks import after_fork
 from quorate._paths import real_directory
-from quorate._system import lock_directory
+from quorate._system import lock_directory, unlock_directory
 from quorate.errors import ConfigError, InvalidArgument, StorageError
 from quorate.limits import NODE_NAME_MAX
 from quorate.storage import layout
@@ -222,14 +223,16 @@ class DataDirectory:
         if not create and not path.exists() and not (self.path / layout.IDENTITY).exists():
             raise StorageError("not a data directory: LOCK is missing", file=str(path))
         _open_locks.add(self)
-        self._root = above_standard(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        with delay_forks():
+            self._root = above_standard(os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
         try:
             lock_directory(self._root)
         except BlockingIOError:
             raise self._in_use() from None
         except OSError:
             pass  # some network file systems lock only files that are open for writing
-        self._lock = above_standard(os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_CREAT, 0o644))
+        with delay_forks():
+            self._lock = above_standard(os.open(path, os.O_RDWR | os.O_CLOEXEC | os.O_CREAT, 0o644))
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -298,17 +301,20 @@ class DataDirectory:
 
     def close(self) -> None:
         """Release the lock. A second call does nothing."""
-        descriptors = self._lock, self._root
+        self._close(unlocks=os.getpid() == self.pid)
+
+    def _close(self, *, unlocks: bool) -> None:
+        # Parent and child share the open file, which has the lock. Closing it leaves the lock to the other one. So the
+        # parent unlocks it first, in case a new child has not closed its copy yet.
+        lock, root = self._lock, self._root
         self._lock = self._root = -1
-        for descriptor in descriptors:
+        for descriptor, unlock in (lock, _unlock_file), (root, unlock_directory):
             if descriptor >= 0:
+                if unlocks:
+                    with contextlib.suppress(OSError):
+                        unlock(descriptor)
                 with contextlib.suppress(OSError):
                     os.close(descriptor)
-
-    def _close_in_child(self) -> None:
-        # Parent and child share the open file, which has the lock. Closing it in the child leaves the lock to the
-        # parent.
-        self.close()
 
     @property
     def closed(self) -> bool:
@@ -327,9 +333,13 @@ class DataDirectory:
         return f"DataDirectory({str(self.path)!r}, {self.identity!r}{', closed' if self.closed else ''})"
 
 
+def _unlock_file(descriptor: int) -> None:
+    fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
 def _after_fork() -> None:
     for directory in list(_open_locks):
-        directory._close_in_child()
+        directory._close(unlocks=False)
 
 
 after_fork(_after_fork)

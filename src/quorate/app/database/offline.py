@@ -6,11 +6,11 @@ import contextlib
 import time
 from typing import Final
 
+from quorate._fork_delay import lazy_import
 from quorate.app.database.rows import app_column_value
 from quorate.app.database.standby import AWAIT_STANDBY
 from quorate.app.database.tables import INDEX_CONDITION
 from quorate.app.health.status import WorkCount
-from quorate.engine.fork_delay import lazy_import
 from quorate.errors import Unreachable
 from quorate.postgres.sql import HAS_STANDBY
 

@@ -14,13 +14,13 @@ import asyncio
 import datetime
 from typing import Final
 
+from quorate._fork_delay import delay_forks, lazy_import
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.placement.table import CERTIFICATES, Table
 from quorate.app.placement.watcher import TableWatcher
 from quorate.app.transport.encryption import Encryption
 from quorate.client.native import NativeBackend
-from quorate.engine.fork_delay import delay_forks, lazy_import
 from quorate.errors import ConfigError
 
 __all__ = ["load_encryption", "replace_certificate", "uses_secret"]

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 import msgspec
 
+from quorate._fork_delay import lazy_import
 from quorate.aio import Client
 from quorate.api import op
 from quorate.app.core.entropy import random_id
@@ -26,7 +27,6 @@ from quorate.app.state.store import BulkStore, StateStore
 from quorate.app.stores.cluster import ClusterStore
 from quorate.app.stores.failover import FailoverGuard, current_revision
 from quorate.app.stores.reserve import commit_with_reserve
-from quorate.engine.fork_delay import lazy_import
 from quorate.errors import AccessDenied, ConfigError, Unsupported
 
 if TYPE_CHECKING:

@@ -26,13 +26,13 @@ from typing import Any, Final, cast, final
 
 import msgspec
 
+from quorate._fork_delay import delay_forks
 from quorate._system import TCP_KEEPIDLE
 from quorate.app.core.records.processes import LifeSign, WorkerProcess, process_id
 from quorate.app.core.records.wire import Challenge, decode_greeting
 from quorate.app.transport.encryption import Encryption
 from quorate.app.transport.listener import set_keepalive
 from quorate.app.transport.machines import describe_machine, has_taken_over_node, is_same_network
-from quorate.engine.fork_delay import delay_forks
 
 __all__ = ["LifeSigns"]
 

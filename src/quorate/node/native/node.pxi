@@ -21,6 +21,7 @@ cdef tuple ROLES = ("follower", "pre_candidate", "candidate", "leader")
 cdef tuple COUNTER_NAMES = tuple([counter_names[counter].decode() for counter in range(COUNTERS)])
 
 _running = weakref.WeakSet()  # runs whose thread is alive
+_listening = weakref.WeakSet()  # those, and the runs that have yet to start
 
 
 def poller_kind():
@@ -221,6 +222,7 @@ cdef class NodeRun:
         check_not_outvoted(loop, storage)
         load_ages(loop, storage)
         publish_stats(loop)
+        _listening.add(self)
         # Last, because the caller closes these if anything above fails.
         loop.disk.fd, loop.disk.write_fd = notify
         for i, listener in enumerate(listeners):
@@ -358,6 +360,7 @@ cdef class NodeRun:
                     self.first_storage.close()
                 self.closed = True
                 _running.discard(self)
+                _listening.discard(self)
             finally:
                 self.closer = None
 
@@ -679,8 +682,9 @@ def stop_all():
 
 def abandon_all():
     """In a forked child: no node belongs to it."""
-    for run in list(_running):
+    for run in list(_listening):
         run.abandon()
+    _listening.clear()
     _running.clear()
 
 

@@ -1,8 +1,9 @@
-"""Keeps a fork from happening in the middle of a lazy import or a step of a TLS handshake.
+"""Keeps a fork from happening in the middle of a lazy import, a step of a TLS handshake, or the opening of a lock.
 
 Python holds a lock for each module that is being imported, and OpenSSL holds global locks without the GIL. A child that
 another thread forks meanwhile inherits such a lock but not its holder, and hangs when it needs the lock. Programs
-cannot know when our threads do these things, so a fork waits for them.
+cannot know when our threads do these things, so a fork waits for them. It also waits between the opening of a lock file
+or a listener and the line that records it, because a child can close only the descriptors that it knows.
 
 There is no lock, and every wait is bounded. The fork hooks of other libraries run after ours, and may wait for a thread
 that is about to begin a block. That thread then goes ahead, because a rare hang of the child is the smaller harm.
