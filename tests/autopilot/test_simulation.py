@@ -194,7 +194,11 @@ def test_laws_hold_if_no_time_is_skipped() -> None:
     assert play(alone(faults.move_all, 5), 1, skips=False).clock.raft_lag == 0
 
 
-@pytest.mark.parametrize("seed", [254, 300], ids=["trouble in the roster", "removal before a recovery"])
+@pytest.mark.parametrize(
+    "seed",
+    [254, 300, 895, 1260],
+    ids=["trouble in the roster", "removal before a recovery", "traits of a former member", "disk that was full"],
+)
 def test_laws_accept_what_a_correct_cluster_does(seed: int) -> None:
     play(stories.story, seed)
 

@@ -212,6 +212,10 @@ class World:
         sizes = dict(leader.roster.sizes)
         if sizes.keys() != members.keys() or any(sizes[machine.id] != machine.settings.size for machine in inside):
             return "the roster is out of date"
+        if any(traits.id not in members for traits in leader.roster.traits):
+            return "the roster still describes a former member"
+        if leader.machine.process and leader.machine.process.pilot.card.troubles:
+            return "the leader still finds a voter unhealthy"
         if leader.roster.stopped:
             return "the roster has a stopped member"
         if leader.roster.silences or leader.roster.trouble_times:
