@@ -39,6 +39,12 @@ def test_flag_comes_before_variable_and_file(tmp_path, monkeypatch):
     assert served(monkeypatch, *file, "--voter") == ("file", True)
 
 
+@pytest.mark.parametrize(("text", "is_insecure"), [("false", False), ("0", False), ("", False), ("true", True)])
+def test_variable_of_a_flag_can_say_no(monkeypatch, text, is_insecure):
+    monkeypatch.setenv("QUORATE_INSECURE", text)
+    assert serve.make_context("serve", []).params["insecure"] is is_insecure
+
+
 def test_both_kinds_of_embedded_node_take_the_settings():
     for node in (quorate.Node(zone="A", voter=False, **PEERS), quorate.aio.Node(zone="a", voter=False, **PEERS)._node):
         settings = node._native.settings

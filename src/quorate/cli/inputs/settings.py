@@ -50,7 +50,8 @@ class Setting(click.Option):
     """An option whose environment variable may be quoted, as in Docker's env files."""
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
-        value = super().resolve_envvar_value(ctx)
+        # Not through click.Option, which in 8.2.1 takes any value of a flag for true, even "false".
+        value = click.Parameter.resolve_envvar_value(self, ctx)
         return None if value is None else value.strip().strip("\"'")
 
     def value_from_envvar(self, ctx: click.Context) -> Any:
