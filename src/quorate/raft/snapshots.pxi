@@ -72,6 +72,8 @@ cdef int on_install_snapshot_response(Core *core, NativeUpdate *update, const Na
         return 0
     if peer.snapshot_offset == message.offset and message.offset == peer.snapshot_size:
         return 0  # the peer has all bytes and is installing them
+    if peer.snapshot_waiting and peer.snapshot_offset == message.offset:
+        return 0  # a second answer to the previous chunk; acting on it would double all later chunks
     peer.snapshot_offset = message.offset
     peer.snapshot_waiting = False
     if message.offset < peer.snapshot_size:

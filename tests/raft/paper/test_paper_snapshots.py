@@ -211,6 +211,19 @@ def test_repeated_or_reordered_chunks_do_no_harm() -> None:
     assert cluster[3].commands == cluster[1].commands
 
 
+def test_one_repeated_chunk_does_not_repeat_the_later_ones() -> None:
+    """Ours: the leader repeats a chunk whose answer is late. Only one of the two answers may bring the next chunk."""
+    cluster = lagging_follower(snapshot_chunk_bytes=8)
+    chunk = first_chunk(cluster)
+    lines: list[str] = []
+    cluster.trace = lines.append
+    cluster.hand_over(chunk)
+    cluster.hand_over(chunk)
+    cluster.deliver()
+    assert cluster[3].commands == cluster[1].commands
+    assert sum("sends InstallSnapshot 1" in line for line in lines) == chunk.size // 8 - 1
+
+
 def test_a_damaged_snapshot_is_fetched_again() -> None:
     """Ours: the receiver verifies the digest, and a failure starts the transfer again."""
     cluster = lagging_follower(snapshot_chunk_bytes=16)
