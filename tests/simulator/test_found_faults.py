@@ -389,6 +389,11 @@ STORIES = {
         [Event(0.19, "execute", run="A/r1"), Event(3, "enqueue", run="T/q4"), Event(3.14, "enqueue", run="U/q3")],
         seed=1155, skew=0.05, queues={"concurrency": 1},
     ),
+    "the judge does not know that a run may move before it is stored as stuck": Story(
+        workflow(Node("step", attempts=1, on_exhausted="stuck", plan=("fail",), seconds=1)),
+        [START, Event(1, "take_store_down", seconds=2.0), Event(2, "stop", down=1.5)],
+        store="database", commit_latency=0.15,
+    ),
 }  # fmt: skip
 
 

@@ -2,6 +2,7 @@
 
 import collections
 import itertools
+import math
 
 from simulator.laws import keeping
 from simulator.laws.judge import Violation
@@ -33,6 +34,8 @@ def _check_policy(judge, first, second):
     options = judge.program.steps[first.step]
     is_compensation = options.get("how") == "step"
     is_last = first.number >= options.get("attempts", 10) and not is_compensation
+    if is_last and options.get("on_exhausted") == "stuck" and _has_moved_with_failure(judge, first, second):
+        return
     if is_last or second.number <= first.number:
         text = f"the {second} has the number {second.number}, and follows the failure of number {first.number}"
         yield Violation("policy", "counted attempts do not exceed the policy", text)
@@ -41,3 +44,13 @@ def _check_policy(judge, first, second):
     if second.began - first.ended < shortest - judge.stage.clocks.spread(first.began, second.began):
         text = f"the {second} has begun {second.began - first.ended:.3f} s after a failure"
         yield Violation("policy", "no attempt begins before its pause has passed", text)
+
+
+def _has_moved_with_failure(judge, first, second):
+    """Return whether the failure of ``first`` was stored, and its run got a new owner before ``second``.
+
+    "A stuck run is tried again when its slot gets a new owner" (docs/reference/workflows.md). So a run that is already
+    moving stores only the failure of its last attempt, and not that it is stuck.
+    """
+    stored_at = judge.store_history.token_stored_at.get(first.token, math.inf)
+    return len({write.process for write in first.history.writes if stored_at <= write.at <= second.began}) > 1
