@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -57,3 +58,42 @@ def test_source_avoids_what_a_fork_breaks(pattern):
     files = [path for path in SOURCE.rglob("*") if path.suffix in (".py", ".pyx", ".pxi")]
     users = [path.relative_to(SOURCE) for path in files if re.search(pattern, path.read_text(encoding="utf-8"))]
     assert [path for path in users if path.parts[0] != "testing"] == [], UNSAFE[pattern]
+
+
+FORK_WHILE_LISTENING = """
+import asyncio, os, sys, threading
+from quorate.app.transport.server import Server
+
+is_bound, is_forking = threading.Event(), threading.Event()
+
+def ask_for_fork(frame, event, function):
+    if event == "c_return" and function.__name__ == "listen":
+        is_bound.set()
+        is_forking.wait()
+
+async def listen():
+    sys.setprofile(ask_for_fork)
+    server = Server("shop", b"secret", lambda connection: None)
+    print(await server.start("127.0.0.1:0"), flush=True)
+
+sys.setswitchinterval(60)  # a fork that does not wait comes before the thread's next line
+os.register_at_fork(before=is_forking.set)  # the newest hook runs first
+(thread := threading.Thread(target=asyncio.run, args=[listen()])).start()
+is_bound.wait()
+if os.fork() == 0:
+    os.write(2, b"+")
+    sys.stdin.read()
+else:
+    thread.join()
+os._exit(0)
+"""
+
+
+def test_child_that_is_forked_while_a_worker_opens_its_port_does_not_keep_it():
+    """With that port open, the dead worker would seem frozen, and could not start again at its address."""
+    command, pipe = [sys.executable, "-W", "ignore", "-c", FORK_WHILE_LISTENING], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as parent:
+        assert (parent.wait(PATIENCE), parent.stderr.read(1)) == (0, "+")
+        host, port = parent.stdout.readline().split(":")
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection((host, int(port))).close()

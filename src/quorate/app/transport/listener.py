@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final, final
 
+from quorate._fork_delay import delay_forks
 from quorate._system import TCP_KEEPIDLE
 from quorate.app.core.forks import close_in_forks
 
@@ -91,7 +92,8 @@ class Listener:
         for family, _, _, _, address in dict.fromkeys(addresses):
             bound = (address[0], port, *address[2:])  # the same port at all addresses, also if the system chooses it
             try:
-                listening = socket.create_server(bound, family=family, backlog=BACKLOG)
+                with delay_forks():
+                    close_in_forks(listening := socket.create_server(bound, family=family, backlog=BACKLOG))
             except OSError as error:
                 if error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):  # such as IPv6 that is turned off
                     self.close()
@@ -100,7 +102,6 @@ class Listener:
             else:
                 listening.setblocking(False)
                 self._sockets.append(listening)
-                close_in_forks(listening)
                 port = listening.getsockname()[1]
         if not self._sockets:
             raise failure
