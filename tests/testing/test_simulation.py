@@ -264,3 +264,17 @@ def test_every_known_bug_is_found(mutation: str) -> None:
 def test_a_run_of_mixed_equals_a_run_of_the_profile_that_it_drew() -> None:
     mixed = run_seed(9, seconds=3, profile="mixed")
     assert run_seed(9, seconds=3, profile=mixed.stats["profile"]).stats == mixed.stats
+
+
+def test_storm_of_messages_fails_its_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the seed would fill the memory, and never end."""
+    monkeypatch.setattr("quorate.testing.simulation.world.PLANNED_EVENTS_MAX", 1000)
+    cluster = SimCluster(nodes=3, seed=1, profile="calm")
+
+    def answer_twice(generation):
+        for _ in range(2 if generation < 12 else 0):
+            cluster.after(1000, answer_twice, generation + 1)
+
+    answer_twice(0)
+    with pytest.raises(SimulationFailed, match="bounded traffic: more than 1,000 messages and timers"):
+        cluster.run(1)

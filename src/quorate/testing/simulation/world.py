@@ -14,6 +14,7 @@ from typing import Any, Final
 from quorate.raft import LeaderConnectionClosed, Propose, RaftConfig, SnapshotFailed, decode, encode
 from quorate.testing.simulation.checkers import Checkers
 from quorate.testing.simulation.clock import Clock
+from quorate.testing.simulation.failure import Violation
 from quorate.testing.simulation.network import Network
 from quorate.testing.simulation.node import SimNode
 from quorate.testing.simulation.profiles import Profile, draw_profile, draw_settings
@@ -24,6 +25,8 @@ from quorate.testing.simulation.state_machine import StateMachine
 __all__ = ["SECOND", "World"]
 
 SECOND: Final = 1_000_000
+PLANNED_EVENTS_MAX: Final = 1_000_000
+"""More messages and timers than this are a storm that feeds itself."""
 
 
 class World:
@@ -117,6 +120,8 @@ class World:
         while heap and heap[0][0] <= time_us:
             self.now, _, handle, argument = pop(heap)
             handle(argument)
+            if len(heap) > PLANNED_EVENTS_MAX:
+                raise Violation("bounded traffic", f"more than {PLANNED_EVENTS_MAX:,} messages and timers are pending")
         self.now = time_us
 
     # -- nodes
