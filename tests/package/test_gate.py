@@ -122,6 +122,13 @@ def test_unlisted_skip_fails_a_stage(tmp_path: Path, source: str, options: list[
     assert re.search(r"the stage test does not allow =+\s+test_sample.py\S*: .*absent", result.stdout)
 
 
+def test_dead_worker_leaves_its_exit_code_and_its_last_words(tmp_path: Path) -> None:
+    source = "import os\ndef test_a(): os.write(2, b'last words'); os._exit(7)"
+    output = run_sample(tmp_path, source, "-p", "xdist.plugin", "-p", "dead_workers", "-n", "1").stdout
+    assert "[gw0] has the exit code 7" in output
+    assert output.count("last words") == (sys.platform == "linux")
+
+
 @pytest.mark.parametrize(("stage", "status"), [("test", 0), ("package", 1), ("", 0)])
 def test_skip_is_allowed_in_its_own_stages_and_outside_the_gate(tmp_path: Path, stage: str, status: int) -> None:
     result = run_sample(tmp_path, "def test_a(): pytest.skip('QUORATE_DIST names no folder')", stage=stage)
