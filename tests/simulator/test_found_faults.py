@@ -394,6 +394,21 @@ STORIES = {
         [START, Event(1, "take_store_down", seconds=2.0), Event(2, "stop", down=1.5)],
         store="database", commit_latency=0.15,
     ),
+    "a limit is lifted before a worker that has just joined has reported its bounds": Story(
+        workflow()
+        | {"B": Node("workflow", [Node("step", seconds=2)], limit=True), "C": Node("workflow", [])}
+        | {"T": Node("task", []), "U": Node("task", [Node("step", seconds=1)], queue="other")},
+        [
+            Event(0, "start", run="T/q3"), Event(0, "start", run="U/q0"),
+            Event(0, "spoil", cue="commit", fate="failed"), Event(0.15, "start", run="B/r6"),
+            Event(0.21, "start", run="U/q2", via=1), Event(0.22, "execute", run="U/q4"), Event(0, "start", run="B/r4"),
+            Event(0.26, "execute", run="B/r3"), Event(0, "deploy", gap=2.0), Event(1, "execute", run="C/r7"),
+            Event(1.23, "start", run="C/r8"), Event(1.4, "execute", run="C/r9"), Event(2.0, "stop"),
+            Event(2.0, "lag", cue="read"), Event(2.0, "end_session", cue="read"),
+        ],
+        seed=1315, workers=3, store="database", latency=0.01, gate={"concurrency": 1, "until": 2},
+        queues={"concurrency": 1},
+    ),
 }  # fmt: skip
 
 

@@ -324,9 +324,13 @@ class LimitServer(Component[None]):
     def _apply_worker_reports(self) -> None:
         """Apply the strictest bounds that any worker declares, and check whether all have reported their holders."""
         workers = [worker for worker in self._table.workers.values() if self._name in worker.offers]
-        self._queue.set_bounds(Bounds.strictest(link.bounds for link in self._links.values()))
+        missing = sorted(worker.name for worker in workers if worker.session not in self._links)
+        bounds = [link.bounds for link in self._links.values()]
+        if missing:  # a worker that has just joined may declare the bounds of one that has just left
+            bounds.append(self._queue.bounds)
+        self._queue.set_bounds(Bounds.strictest(bounds))
         if not self._knows_all_holders:
-            self._missing_workers = sorted(worker.name for worker in workers if worker.session not in self._links)
+            self._missing_workers = missing
             # A table that is older than the claim may lack workers, even this one. Once it shows the claim, this
             # worker's client opens a new stream, which repeats the check.
             claim = self._table.claim(self._name, 0)
