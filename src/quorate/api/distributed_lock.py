@@ -50,13 +50,13 @@ class HeldLocks(Generic[L]):
 
     def is_held(self, name: bytes) -> bool:
         """Return whether the lock certainly has a holder."""
-        return any(lock.held for (held, _), lock in self._locks.copy().items() if held == name)
+        return any(lock.held for (held, _), lock in dict(self._locks).items() if held == name)
 
     def take(self, name: bytes, owner: object, token: int | None) -> L:
         """Remove and return the lock that this owner may release, or the one with this token. Raises Rejected."""
         if token is None and (own := self._locks.pop((name, owner), None)) is not None:
             return own
-        for key, lock in self._locks.copy().items():
+        for key, lock in dict(self._locks).items():
             if key[0] == name and (lock._releases(owner) if token is None else lock.token == token):
                 removed = self._locks.pop(key, None)
                 if removed is not None:

@@ -210,7 +210,7 @@ class EmbeddedBackend(NativeBackend):
     def _end(self) -> None:
         if self._owns:
             self.node.stop()
-        for reply in self._asked.copy().values():
+        for reply in list(self._asked.values()):
             reply.expire()
 
     def __repr__(self) -> str:

@@ -196,7 +196,7 @@ class Future(Generic[T]):
     @property
     def done(self) -> bool:
         """Whether :meth:`result` returns at once."""
-        steps = self._steps[:]
+        steps = list(self._steps)
         return self._ended or (bool(steps) and not isinstance(steps[0], Pause) and steps[0].done)
 
     def result(self, timeout: float | None = None) -> T:
@@ -263,7 +263,7 @@ class Future(Generic[T]):
 
     def _take_steps_until(self, deadline: float) -> bool:
         while not self._ended:
-            for step in self._steps[:]:
+            for step in list(self._steps):
                 left = max(deadline - time.monotonic(), 0.0)
                 if isinstance(step, Pause):
                     continue  # pauses between attempts are short
@@ -277,7 +277,7 @@ class Future(Generic[T]):
         return True
 
     def _wait(self) -> None:
-        steps = self._steps[:]
+        steps = list(self._steps)
         if not steps:
             if self._ended:
                 return

@@ -19,7 +19,7 @@ after_fork(_owners.clear)
 def keep(owner: object, client_session: ClientSession) -> None:
     """Keep a session and the part of its client that owns it. Forget the sessions that have ended."""
     if client_session not in _owners:
-        for older in _owners.copy():
+        for older in list(_owners):
             if older.state in ("lost", "closed"):
                 _owners.pop(older, None)
         _owners[client_session] = owner
@@ -39,6 +39,6 @@ def catch_up(backend: Backend, client_session: ClientSession, timeout: float) ->
 
 def forget_all(owner: object) -> None:
     """Forget the sessions of a client that is being closed."""
-    for client_session, known in _owners.copy().items():
+    for client_session, known in dict(_owners).items():
         if known is owner:
             _owners.pop(client_session, None)

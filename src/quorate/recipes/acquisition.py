@@ -439,7 +439,7 @@ class PermitHolders(HeldFlag):
     def keep_token(self, acquisition: Acquisition) -> None:
         """Let the owner of a lost permit see its token after the release."""
         if acquisition.owner is not None and acquisition.grant is not None:
-            for reference in self.lost.copy():
+            for reference in list(self.lost):
                 if reference() is None:
                     self.lost.pop(reference, None)
             self.lost[weakref.ref(acquisition.owner)] = acquisition.grant

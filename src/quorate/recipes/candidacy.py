@@ -202,7 +202,7 @@ class Candidacy(Generic[T]):
     def wake(self) -> None:
         """Let all waiting flows check their conditions."""
         if self._process == os.getpid():
-            for wait in self._waits.copy():
+            for wait in set(self._waits):
                 wait.set(None)
 
     def _has_ended(self) -> bool:

@@ -52,7 +52,7 @@ def close_candidates(backend: Backend, afterwards: Callable[[], None]) -> Flow[b
 
     The flow returns False if a callback still runs, which may be the caller. ``afterwards`` is then called at its end.
     """
-    candidacies = [candidacy for candidacy in _open.copy() if candidacy.backend is backend]
+    candidacies = [candidacy for candidacy in set(_open) if candidacy.backend is backend]
     closings = [candidacy.close() for candidacy in candidacies]  # all begin before the first wait
 
     def wait() -> Flow[bool]:
@@ -80,7 +80,7 @@ def step_down_before(stop: Callable[[], None], is_affected: Callable[[Backend], 
 
     In one of their callbacks this returns at once, and another thread waits.
     """
-    candidacies = [candidacy for candidacy in _open.copy() if is_affected(candidacy.backend)]
+    candidacies = [candidacy for candidacy in set(_open) if is_affected(candidacy.backend)]
     stopped: Reply[None] = Reply()
     suspensions = [candidacy.suspend(stopped) for candidacy in candidacies]
 
@@ -119,6 +119,6 @@ def _retire_after_threads() -> None:
 
 
 def _retire_all() -> None:
-    retirements = {candidacy: candidacy.retire() for candidacy in _open.copy()}
+    retirements = {candidacy: candidacy.retire() for candidacy in set(_open)}
     for candidacy, retirement in retirements.items():
         candidacy.run_at_exit(retirement)

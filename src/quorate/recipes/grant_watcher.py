@@ -64,13 +64,13 @@ class _SessionWatchers:
 
     def session_changed(self, state: str) -> None:
         """Pass an event of the session on."""
-        for watcher in self.active.copy():
+        for watcher in list(self.active):
             run_callback(watcher.session_changed, state)
 
     def schedule(self) -> None:
         """Set a timer for each new grant that is still held."""
         self.schedules_at = -math.inf  # first, so that a watcher which the loop misses sets the next timer
-        for watcher in self.unscheduled.copy():
+        for watcher in list(self.unscheduled):
             self.unscheduled.pop(watcher, None)
             watcher.schedule()
 

@@ -106,12 +106,12 @@ class Handle(HeldView):
         A newer block was granted the lock later, so only the newest can still hold it. Taking the oldest releases no
         lock that protects work under way. Raises Rejected if there is nothing to leave.
         """
-        blocks = self._blocks[::-1]
-        for block in blocks:
+        blocks = list(self._blocks)
+        for block in reversed(blocks):
             if block.owner is owner:
                 return block
         if blocks and not self._holders.depth(owner):
-            return blocks[-1]
+            return blocks[0]
         # It was acquired by a call, and an exit stack was told to release it.
         return Block(owner, self._holders.find(owner))
 

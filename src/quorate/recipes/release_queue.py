@@ -69,8 +69,8 @@ class ReleaseQueue:
         self._releases.append(release)
         if self._timer_is_off:
             self._set_timer(background)
-        while (oldest := self._releases[:1]) and oldest[0] is not release and oldest[0].future.done:
-            self._finish(oldest[0])
+        while (oldest := next(iter(self._releases), release)) is not release and oldest.future.done:
+            self._finish(oldest)
 
     def wait_for_other_session(self, name: bytes, client_session: ClientSession, deadline: float) -> Flow[None]:
         """Wait until a request in this session cannot overtake the last release of a lock.
@@ -85,7 +85,7 @@ class ReleaseQueue:
     def drain(self) -> None:
         """Wait for the answers to all releases, and report losses. Blocks."""
         deadline = time.monotonic() + self._timeout
-        for release in self._releases[:]:
+        for release in list(self._releases):
             run(release.answered(deadline))
         self._finish_answered()
 
@@ -99,7 +99,7 @@ class ReleaseQueue:
             release.future.result()
 
     def _finish_answered(self) -> None:
-        for release in self._releases[:]:
+        for release in list(self._releases):
             if release.future.done:
                 self._finish(release)
 

@@ -399,7 +399,7 @@ class Rendezvous:
         They are usually gone by now, but a full database refuses even a deletion.
         """
         context, (start, end) = self._context, self._arrivals(state.round)
-        for arrival, (when, then) in context.departures.copy().items():
+        for arrival, (when, then) in dict(context.departures).items():
             if start <= arrival < end:
                 try:
                     yield from transact(context, when, then, query_seconds(context, deadline))

@@ -32,7 +32,7 @@ cdef class WeakValues:
 
     def values(self):
         """Return the values that are alive."""
-        return [value for reference in self._references.copy().values() if (value := reference()) is not None]
+        return [value for reference in list(self._references.values()) if (value := reference()) is not None]
 
     def clear(self):
         """Forget all values."""
@@ -44,7 +44,7 @@ cdef class WeakValues:
             self._sweep()
 
     cdef _sweep(self):
-        for key in self._references.copy():
+        for key in list(self._references):
             if self.get(key) is None:
                 reference = self._references.pop(key, None)
                 if reference is not None and reference() is not None:  # another thread has just set it

@@ -317,10 +317,10 @@ class Follower:
                 self._snapshots.on_snapshot(records.from_json(Snapshot, record.value))
         self.position.revision = page.revision
         self._check_running()
-        for waiter, entries in self._waiters.copy().items():
+        for waiter, entries in dict(self._waiters).items():
             if entries <= self.position.entries:
                 waiter.set(None)
-        for listener in self.listeners.copy():
+        for listener in list(self.listeners):
             listener()
         if reason := self.machine.lacks_values:  # its claim would only hold up the replicas that have them
             self._snapshots.report_if_due(self.position, reason)
@@ -424,7 +424,7 @@ class Follower:
         _followers.discard(self)
         self._sender.fail_all(error, error_if_sent)
         self._snapshots.close()
-        for waiter in self._waiters.copy():
+        for waiter in list(self._waiters):
             waiter.set(None)
         cleanups, self._cleanups = self._cleanups, []
         for cleanup in cleanups:

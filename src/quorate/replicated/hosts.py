@@ -125,7 +125,7 @@ class ThreadHost:
         for future, result in zip(futures, results, strict=True):
             future._result, future.done = result, True
             if future._waiters:
-                for waiter in future._waiters.copy():  # a wait that times out removes its own
+                for waiter in list(future._waiters):  # a wait that times out removes its own
                     waiter.set(None)
 
     def send(self, flow: Flow[None], at_once: bool) -> None:

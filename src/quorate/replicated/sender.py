@@ -154,7 +154,7 @@ class Sender:
     def _fail_batches(self, unsent: QuorateError, sent: QuorateError) -> None:
         while self._queued:
             self.fail(self._queued.popleft().futures, unsent)
-        for key, batch in self._sent.copy().items():
+        for key, batch in dict(self._sent).items():
             if batch.results is None:
                 self.fail(self.take(key), sent)
 

@@ -71,7 +71,7 @@ class _Command:
 
         A change of the form alone, as from 5 to 5.0, is only logged, because a program may turn warnings into errors.
         """
-        for place, path in self._unreported.copy().items():
+        for place, path in dict(self._unreported).items():
             original, arrived = passed[place], decoded[place]
             if is_exact(original, arrived, records):
                 continue

@@ -175,7 +175,7 @@ class _Labels:
 
     def add_histograms(self, family: Any, histograms: dict[tuple[str, ...], Histogram]) -> None:
         bounds = [*map(str, BUCKETS), "+Inf"]
-        series = ((labels, [*one.counts, one.total]) for labels, one in histograms.copy().items())
+        series = ((labels, [*one.counts, one.total]) for labels, one in dict(histograms).items())
         for labels, (*counts, total) in self._merge(
             series, lambda one, other: [*map(operator.add, one, other)]
         ).items():
@@ -201,8 +201,8 @@ def _collect_statistics(sources: list[Source]) -> Iterator[Any]:
     for app, _, statistics, workers in sources:
         monitors = workers()
         series = _Labels(app, monitors)
-        series.add(calls, ((labels, sum(one.counts)) for labels, one in statistics.calls.copy().items()))
-        series.add(events, statistics.events.copy().items())
+        series.add(calls, ((labels, sum(one.counts)) for labels, one in dict(statistics.calls).items()))
+        series.add(events, dict(statistics.events).items())
         series.add_histograms(durations, statistics.calls)
         series.add_histograms(commits, statistics.commits)
         series.add_histograms(lateness, statistics.lateness)
@@ -284,9 +284,9 @@ def _measure(hosts: Iterable[Host]) -> tuple[Counter[str], Counter[str], Counter
     slots, active, queued = Counter[str](), Counter[str](), Counter[str]()
     for host in hosts:
         active.update(host.active)
-        for (component, _), owned in host.owned.copy().items():
+        for (component, _), owned in dict(host.owned).items():
             slots[component] += 1
-            queued[component] += sum(len(activation.waiting) for activation in owned.activations.copy().values())
+            queued[component] += sum(len(activation.waiting) for activation in dict(owned.activations).values())
     return slots, active, queued
 
 

@@ -52,7 +52,7 @@ _own_test_clock: Final[ContextVar[Clock | None]] = ContextVar("quorate.app clock
 
 def outside_clock() -> Clock:
     """Return the clock for code outside of components and jobs: that of a running test, or else the system's."""
-    clocks, own = _test_clocks.copy(), _own_test_clock.get()
+    clocks, own = list(_test_clocks), _own_test_clock.get()
     if own is not None and own in clocks:
         return own
     return clocks[-1] if clocks else Clock()  # a fixture may have started the app in another context than the test's

@@ -54,7 +54,7 @@ class ThreadActivity:
         """Return the calls that were running at a recent moment, those with the most processor time first."""
         calls = [
             ThreadCall(describe(), (clock() or used_before) - used_before, thread_id)
-            for thread_id, (began_at, used_before, describe, clock) in self._running.copy().items()
+            for thread_id, (began_at, used_before, describe, clock) in dict(self._running).items()
             if began_at <= moment
         ]
         calls += [call for began_at, ended_at, call in self._ended.copy() if began_at <= moment <= ended_at]

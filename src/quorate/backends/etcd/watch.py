@@ -139,7 +139,7 @@ class WatchSet:
 
     def end_all(self, owner: object) -> None:
         """End the watches of an owner."""
-        for watch, candidate in self._owners.copy().items():
+        for watch, candidate in dict(self._owners).items():
             if candidate is owner:
                 watch.end()
 

@@ -292,7 +292,7 @@ class LeaseSupervisor:
             return False
         if row.create_revision >= channel.head.era:
             return True
-        is_own = any(lease.id == row.session and lease_clock() < lease.deadline for lease in self._leases.copy())
+        is_own = any(lease.id == row.session and lease_clock() < lease.deadline for lease in set(self._leases))
         return not is_own and not self.was_renewed(row.session)
 
     def was_renewed(self, session: int) -> bool:
