@@ -17,6 +17,8 @@ import pytest
 import quorate
 from quorate import op
 from quorate.errors import QuorateError, Rejected
+from quorate.node import _node
+from quorate.node.node import NativeNode
 from recipes.waiting import ThreadCall, queue_of, until
 
 STRIDE = int(os.environ.get("QUORATE_REENTRY_STRIDE", "53"))
@@ -157,6 +159,16 @@ def test_handler_can_stop_the_node_at_any_line() -> None:
         reached = interrupted(work, node.stop, at)
         assert not node.running
         at += 5 * STRIDE
+
+
+def test_handler_that_stops_a_starting_node_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That thread would work on a closed storage, and a later stop would not end it."""
+    node = quorate.Node("alone", durability="memory")
+    start_thread = NativeNode._start_thread
+    monkeypatch.setattr(NativeNode, "_start_thread", lambda native: (node.stop(), start_thread(native)))
+    node.start()
+    assert not node.running
+    assert node._native._run not in _node._running
 
 
 def test_handler_can_read_a_result_that_is_being_read(threads: quorate.Client) -> None:

@@ -228,6 +228,11 @@ cdef class NodeRun:
         for i, listener in enumerate(listeners):
             loop.peers.listeners[i] = listener
 
+    def __del__(self):
+        # In a reference cycle, __dealloc__ comes too late: the garbage collector may have freed the store and the log by then.
+        if self.loop != NULL and self.loop.thread.running:
+            self.stop()
+
     def __dealloc__(self):
         if self.loop == NULL:
             return
@@ -263,8 +268,10 @@ cdef class NodeRun:
         return 0
 
     def start(self, name):
-        """Start the thread, named after the node."""
+        """Start the thread, named after the node. Does nothing if a signal handler has stopped this run before."""
         self.check_process()
+        if self.closed:
+            return
         self.thread_name = ("quorate-" + name).encode("ascii", "replace")[:15]
         loop_start(self.loop, self.thread_name)
         _running.add(self)
