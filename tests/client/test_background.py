@@ -139,3 +139,19 @@ def test_timer_that_sets_itself_again_does_not_wake_the_loop(monkeypatch: pytest
     assert ended.wait(20)
     loop.close()
     assert soon.call_count == 1
+
+
+def test_second_close_does_not_cut_the_clean_up_short() -> None:
+    loop, cleaned = BackgroundLoop(), []
+
+    def flow() -> Flow[None]:
+        try:
+            yield Pause(600.0)
+        finally:
+            loop.close()  # as another thread or a signal handler may
+            yield Pause(0.01)
+            cleaned.append(True)
+
+    loop.start(flow())
+    loop.close()
+    assert cleaned

@@ -103,6 +103,7 @@ class BackgroundLoop:
         self._alarm: asyncio.TimerHandle | None = None  # used only by the loop
         self._tasks: set[BackgroundTask] = set()  # running flows; used only by the loop
         self._closed = False
+        self._has_left = False  # used only by the loop
         self.ends = False  # the client is being closed, so later errors are expected
 
     @property
@@ -217,7 +218,9 @@ class BackgroundLoop:
 
     def _leave(self) -> None:
         assert self._loop is not None, "it runs in this loop"
-        self._loop.stop()
+        if not self._has_left:  # a second stop would end the clean-up of the flows
+            self._has_left = True
+            self._loop.stop()
 
     def _begin(self, task: BackgroundTask, flow: Flow[Any]) -> None:
         assert self._loop is not None, "it runs in this loop"
