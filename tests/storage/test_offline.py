@@ -336,6 +336,16 @@ def test_link_still_names_the_directory_after_a_recovery(tmp_path: Path) -> None
         assert storage.identity == recovery.identity
 
 
+def test_recovered_directory_keeps_its_owner_and_mode(tmp_path: Path) -> None:
+    """After `sudo quorate recover`, the guide takes the owner of the new files from the directory."""
+    path = directory_with_data(tmp_path / "d")
+    owner = (1234, 4321) if os.getuid() == 0 else (os.getuid(), os.getgid())
+    os.chown(path, *owner)
+    path.chmod(0o750)
+    recover(path, configuration=lambda identity: b"", fold=fold)
+    assert (path.stat().st_uid, path.stat().st_gid, path.stat().st_mode & 0o777) == (*owner, 0o750)
+
+
 def test_path_may_contain_any_bytes(tmp_path: Path) -> None:
     path = Path(os.fsdecode(os.fsencode(tmp_path) + b"/caf\xe9"))
     save_snapshot(directory_with_data(path), tmp_path / "backup")

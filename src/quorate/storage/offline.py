@@ -482,6 +482,14 @@ def abandon_recovery(path: Path) -> None:
     shutil.rmtree(path / _RECOVERING, ignore_errors=True)
 
 
+def _copy_owner_and_mode(old: Path, fresh: Path) -> None:
+    """Let the node's user own the directory that replaces its own, also if root recovers it."""
+    status = old.stat()
+    with contextlib.suppress(PermissionError):  # only root may give a directory away
+        os.chown(fresh, status.st_uid, status.st_gid)
+        fresh.chmod(status.st_mode & 0o7777)
+
+
 def _kept_in_volume(volume: Path, identity: Identity) -> Path:
     return volume / f"{layout.BEFORE_PREFIX}{identity.incarnation:016x}"
 
@@ -541,6 +549,8 @@ def recover(
             content_format=restart.snapshot.content_format if restart.snapshot else 0,
             segment_bytes=storage.log.recovered.segment_bytes if storage.log.recovered else None,
         )
+        if not is_volume:
+            _copy_owner_and_mode(old, fresh)
         kept = _kept_in_volume(old, identity) if is_volume else _kept(old, identity)
         if kept.exists():
             raise ConfigError(f"cannot rename {old} to {kept}: that path exists; move it away")
