@@ -1,9 +1,13 @@
 """Workers host a limit that another version has added since their start, so a rollback strands no run."""
 
+import asyncio
+import contextlib
+
 import pytest
 
-from app.support.apps.limited_app import limited, results, wait_for_go
+from app.support.apps.limited_app import Limited, limited, results, wait_for_go
 from app.support.fault_rig import end_session, until
+from quorate.app.limits.client import RemoteClient
 from quorate.app.placement.membership import Membership
 from quorate.errors import NoQuorum
 
@@ -65,3 +69,23 @@ async def test_limit_holds_again_when_it_is_deployed_after_a_rollback(world):
         holder, queued = await fill_limit(world, other)
         await holder.signal(world.Job.go, None)
         await results([holder, *queued])
+
+
+@limited(None, {"concurrency": 5}, workers=1)
+async def test_limit_keeps_its_bounds_for_a_worker_that_has_not_reported_and_names_it(world, monkeypatch):
+    async def run_when_allowed(self):
+        await may_report.wait()
+        await run(self)
+
+    run, may_report = RemoteClient.run, asyncio.Event()
+    async with contextlib.AsyncExitStack() as stack:
+        async with world.deployed(None, ONE) as strict:
+            await world.expect(world.jobs, bounds=strict.jobs.bounds)
+            monkeypatch.setattr(RemoteClient, "run", run_when_allowed)
+            silent = Limited(None, {"concurrency": 5}, outside=world)
+            await stack.enter_async_context(
+                silent.app.run(world.rig.client, name="silent", store=world.rig.store, dedicated=True, labels=["x"])
+            )
+        await world.expect(world.jobs, bounds=strict.jobs.bounds, missing_workers=("silent",))
+        may_report.set()
+        await world.expect(world.jobs, bounds=world.jobs.bounds, missing_workers=())

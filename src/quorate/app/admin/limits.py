@@ -58,7 +58,7 @@ async def pause_limit(admin: Admin, name: str, seconds: float | None) -> None:
 def describe_limit(status: LimitStatus) -> str:
     """Return why a limit is withholding permits even if some are free, or an empty string if it is not."""
     if status.missing_workers:
-        return f"has moved, and waits to hear from {', '.join(status.missing_workers)}"
+        return f"waits to hear from {', '.join(status.missing_workers)}"
     if status.paused_seconds > FOREVER_SECONDS / 2:
         return "paused until it is resumed"
     return f"paused for {status.paused_seconds:,.0f} s more" if status.paused_seconds else ""

@@ -201,6 +201,7 @@ class LimitStatus(msgspec.Struct, frozen=True):
     """How much longer the limit is paused."""
     missing_workers: tuple[str, ...] = ()
     """The workers that have not yet reported which permits they hold. After the limit has moved to another worker, it
-    grants nothing until all have reported. Until then, ``bounds`` lacks what these workers declare."""
+    grants nothing until all have reported. Until then, ``bounds`` lacks what these workers declare. Later, this names
+    the new workers for whose reports the limit keeps bounds that no other worker declares any more."""
     holders: tuple[LimitHolder, ...] = ()
     lanes: tuple[Lane, ...] = ()

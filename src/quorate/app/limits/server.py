@@ -325,12 +325,11 @@ class LimitServer(Component[None]):
         """Apply the strictest bounds that any worker declares, and check whether all have reported their holders."""
         workers = [worker for worker in self._table.workers.values() if self._name in worker.offers]
         missing = sorted(worker.name for worker in workers if worker.session not in self._links)
-        bounds = [link.bounds for link in self._links.values()]
-        if missing:  # a worker that has just joined may declare the bounds of one that has just left
-            bounds.append(self._queue.bounds)
-        self._queue.set_bounds(Bounds.strictest(bounds))
+        reported = Bounds.strictest(link.bounds for link in self._links.values())
+        # A worker that has just joined may declare the bounds of one that has just left.
+        self._queue.set_bounds(Bounds.strictest([reported, self._queue.bounds]) if missing else reported)
+        self._missing_workers = missing if not self._knows_all_holders or self._queue.bounds != reported else []
         if not self._knows_all_holders:
-            self._missing_workers = missing
             # A table that is older than the claim may lack workers, even this one. Once it shows the claim, this
             # worker's client opens a new stream, which repeats the check.
             claim = self._table.claim(self._name, 0)
