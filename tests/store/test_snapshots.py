@@ -3,7 +3,9 @@ input."""
 
 from __future__ import annotations
 
+import gc
 import random
+import weakref
 from typing import Any
 
 import pytest
@@ -263,3 +265,16 @@ def test_size_limit_does_not_depend_on_batches(limit: int) -> None:
     results = at_once.apply_batch(1, 1, entries)
     assert results == [one_by_one.apply(index, 1, entry) for index, entry in enumerate(entries, 1)]
     assert b"".join(iter(at_once.snapshot().read, b"")) == b"".join(iter(one_by_one.snapshot().read, b""))
+
+
+def test_open_snapshot_can_be_collected_in_a_cycle() -> None:
+    """Its store has to outlive it. Only a sanitizer sees the write to freed memory that would follow otherwise."""
+
+    class Holder:
+        pass
+
+    snapshot, holder = Store().snapshot(), Holder()
+    holder.parts, reference = (snapshot, holder), weakref.ref(holder)
+    del snapshot, holder
+    gc.collect()
+    assert reference() is None

@@ -301,6 +301,7 @@ cdef class Watch:
 
 
 @cython.final
+@cython.no_gc_clear  # __dealloc__ needs the store
 cdef class Snapshot:
     """The bytes of the store at one index. The store can change meanwhile."""
 
