@@ -5,15 +5,17 @@ import itertools
 import json
 import os
 import shutil
-from concurrent.futures import ThreadPoolExecutor
+import threading
 
 import pytest
 
 import quorate
 from cli.running import invoke
 from polling import until
+from quorate.client import flow
 from quorate.node.autopilot import files, node, runner, succession
 from quorate.storage.offline import check_directory
+from recipes.waiting import ThreadCall
 
 
 def recover(fleet, names, *options):
@@ -120,11 +122,17 @@ def test_recovered_directory_shows_its_claim_before_its_first_step(fleet, monkey
     assert fleet.start("a")._native.bulletin.topics["peers"]["claims"] == [old]
 
 
-def test_waiting_call_on_an_embedded_node_names_the_recovery_and_can_be_repeated(fleet):
+def test_waiting_call_on_an_embedded_node_names_the_recovery_and_can_be_repeated(fleet, monkeypatch):
+    def note_and_take_step(step):
+        waiting_threads.add(threading.current_thread())
+        return take_step(step)
+
+    waiting_threads, take_step = set(), flow._take_step
+    monkeypatch.setattr(flow, "_take_step", note_and_take_step)
     lose_majority(fleet)
-    with fleet.nodes["a"].client() as client, ThreadPoolExecutor() as pool:
-        waiting = pool.submit(client.lock("job").acquire, timeout=600)
-        until(lambda: any(fleet.nodes["a"].status()["queues"].values()))
+    with fleet.nodes["a"].client() as client:
+        waiting = ThreadCall(lambda: client.lock("job").acquire(timeout=600))
+        until(lambda: waiting in waiting_threads)
         assert recover(fleet, "a", "--yes").exit_code == 0
         with pytest.raises(quorate.NodeFailed, match="the node is restarting to change its cluster"):
             waiting.result()
