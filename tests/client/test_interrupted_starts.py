@@ -10,7 +10,7 @@ from quorate._inherited import DaemonThread
 
 # These run in processes of their own, because an interrupted start can leave a thread that waits for ever.
 INTERRUPTIONS = """
-import queue, sys, threading, time
+import gc, queue, sys, threading, time
 import quorate
 from quorate.client.callbacks import CallbackThread
 
@@ -25,6 +25,7 @@ def is_interrupted(point, function, *arguments):
         point -= frame is not None and event in ("call", "c_return")
         if point == 0:
             raise KeyboardInterrupt
+    gc.disable()  # Python drops an exception that is raised in a callback of the collector
     try:
         sys.setprofile(count)
         function(*arguments)
@@ -32,6 +33,7 @@ def is_interrupted(point, function, *arguments):
         return True
     finally:
         sys.setprofile(None)
+        gc.enable()
     assert point > 0, "the interruption was lost"
     return False
 
