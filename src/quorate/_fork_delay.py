@@ -14,6 +14,7 @@ from __future__ import annotations
 # Fork hooks run newest first. Ours must run before that of logging, which takes a lock that imports need.
 import logging  # noqa: F401
 import os
+import sys
 import time
 from _thread import get_native_id  # gevent does not replace it
 from collections.abc import Iterator
@@ -76,8 +77,12 @@ def _before_fork() -> None:
     _forking.append(thread := get_native_id())
     for _ in _polls(WAIT_SECONDS):
         if set(_delaying) <= {thread}:
-            return
+            break
         time.sleep(POLL_SECONDS)
+    # An import may have loaded _forks.pyx meanwhile, too late for its own hook to run. It would take this for a fork
+    # that Python does not know about, and prepare it a second time, which can wait for ever.
+    if announce := getattr(sys.modules.get("quorate._forks"), "_before_python_fork", None):
+        announce()
 
 
 def _after_fork_in_parent() -> None:

@@ -12,7 +12,8 @@ import faulthandler, os, sys, threading
 import quorate
 
 url, module, call = sys.argv[1:]
-is_importing, is_forking = threading.Event(), threading.Event()
+is_importing, is_forking, has_forked = threading.Event(), threading.Event(), threading.Event()
+announcements = []
 
 def pause_import(frame, event, argument):
     if frame.f_globals.get("__name__") == module:
@@ -23,16 +24,20 @@ def pause_import(frame, event, argument):
 def work():
     sys.settrace(pause_import)
     eval(call)
+    has_forked.wait()
 
 thread = threading.Thread(target=work)
 thread.start()
 assert is_importing.wait(60), "the call does not import the module"
 os.register_at_fork(before=is_forking.set)  # the newest hook runs first
+os.register_at_fork(before=lambda: announcements.append("fork"))
 if os.fork() == 0:
     faulthandler.dump_traceback_later(30, exit=True)
     eval(call)
     os._exit(0)
+has_forked.set()
 thread.join()
+assert announcements == ["fork"], "a hook that takes a lock would wait for itself"
 sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
