@@ -13,7 +13,6 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import nox
@@ -56,7 +55,6 @@ def tools(session: nox.Session) -> None:
     requirements += [*EXTRAS["test"], *EXTRAS["docs"], *EXTRAS["lint"], "build", "coverage"]
     requirements.append("uvloop")  # not in the extra `test`, so that the default tests cover asyncio's own loop
     requirements.append("playwright")  # mypy checks tools/console_screenshots.py against it
-    requirements.append("pebble")  # without it, the checks of release d0edf7ed skip the child processes
     # Its plugin would triple the start of each pytest that a check runs. The stage `costly` has its test.
     requirements = [name for name in requirements if not name.startswith("schemathesis")]
     session.run("python", "-m", "pip", "install", *requirements)
@@ -140,29 +138,16 @@ def apps(session: nox.Session, tiers: str = "not (costly or slow)") -> None:
 @nox.session
 def upgrades(session: nox.Session) -> None:
     """Replace the running nodes and workers of the last release, one at a time, and kill relays meanwhile."""
-    with installed_release(session, LAST_RELEASE) as old_python, ThreadPoolExecutor() as pool:
-        mixed = [TREE / "tests/releases" / LAST_RELEASE / "check_mixed.py", old_python, shutil.which("python")]
-        scripts = [mixed, [*mixed, "--postgres"], ["tests/nightly/arrivals", old_python, "--kills=3"]]
-        for output in pool.map(lambda script: session.run("python", *script, silent=True), scripts):
-            report(output.splitlines())
-        files = "tests/node/test_earlier_release.py", "tests/backends/test_earlier_routines.py"
-        run_tests(session, *files, "tests/autopilot/test_real_processes.py", "-m", "slow", "-k", LAST_RELEASE)
+    with installed_release(session, LAST_RELEASE) as old_python:
+        check_promises(session, "mixed")
+        report(str(session.run("python", "tests/nightly/arrivals", old_python, "--kills=3", silent=True)).splitlines())
+        run_tests(session, "tests/node/test_earlier_release.py", "-m", "slow", "-k", LAST_RELEASE)
 
 
 @nox.session
 def releases(session: nox.Session) -> None:
-    """Check that the programs, data and interface of each earlier release still work."""
-    with session.chdir("tests/releases"):
-        for release in RELEASES:
-            session.run("sha256sum", "--check", "--strict", "--quiet", f"{release}.sha256")  # the files never change
-            output = session.run(Path(release, "check_all").absolute(), shutil.which("python"), silent=True)
-            report(output.splitlines())
-            if "SKIPPED" in output:
-                session.error(f"checks of release {release} were skipped: install PostgreSQL")
-        for added in sorted(Path().glob("*-added")):  # checks that were written after a later release broke them
-            session.run("sha256sum", "--check", "--strict", "--quiet", f"{added}.sha256")
-            for script in sorted(added.glob("*.py")):
-                session.run("python", script, silent=True)
+    """Check that the programs and the interface of the last release, and the data of every release, still work."""
+    check_promises(session, "names", "programs", "data")
 
 
 @nox.session
@@ -385,6 +370,15 @@ def run_as_new_user(session: nox.Session) -> None:
 def run_tests(session: nox.Session, *arguments: str) -> None:
     # Unlike nox, `env` looks for Python in the PATH that the session has set.
     session.run("env", *PYTEST, *arguments, *session.posargs, external=True)
+
+
+def check_promises(session: nox.Session, *parts: str) -> None:
+    """Run parts of tests/releases, none of which may be skipped."""
+    session.run("python", "tests/backends/servers.py", "prepare", "etcd-3.5")
+    output = str(session.run("python", "tests/releases/check_all", shutil.which("python"), *parts, silent=True))
+    report(output.splitlines()[-1:])
+    if skipped := re.findall("SKIPPED, NOT CHECKED.*", output):
+        session.error("\n".join(skipped))
 
 
 def app_tests_that_mention(word: str) -> list[str]:

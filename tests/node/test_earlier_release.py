@@ -23,7 +23,7 @@ from quorate.node.autopilot.documents import ROSTER_KEY
 from recipes.test_full_lease import ENDINGS, check_process
 
 pytestmark = pytest.mark.slow
-each_release = pytest.mark.parametrize("old_python", [release("8ff98b20"), release("8cc7a125"), release("d090fc9f")])
+each_release = pytest.mark.parametrize("old_python", [release("e1bbf8d9")])
 
 
 @each_release

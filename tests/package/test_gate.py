@@ -34,10 +34,9 @@ def test_every_nightly_script_is_scheduled() -> None:
     assert set(re.findall(r"tests/nightly/(\w+)[\s\"]", commands)) == scripts
 
 
-def test_every_release_is_in_the_index_and_finds_the_shared_scripts() -> None:
+def test_every_release_is_in_the_index_and_has_a_check_of_its_data() -> None:
     index = dict(re.findall(r'^\[(\w+)\]\nversion = "(.+)"', (TREE / "tests/releases.toml").read_text("utf-8"), re.M))
-    assert {path.parent.name for path in TREE.glob("tests/releases/*/check_all")} == {*index, "compat"}
-    assert (TREE / "tests/releases/compat/check_api.py").exists()
+    assert {path.parent.name for path in TREE.glob("tests/releases/data/*/check_data.py")} == set(index)
     versions = re.findall(r"^## ([\d.]+)(?: \(.+\))?$", (TREE / "CHANGELOG.md").read_text("utf-8"), re.M)
     assert set(versions[1:]) <= set(index.values()) <= set(versions)  # a commit cannot list itself
 
