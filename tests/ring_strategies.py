@@ -12,7 +12,9 @@ from quorate.ring.reference import ReferenceRing
 NAMES = st.one_of(
     st.integers(0, 30).map("n{:02d}".format),
     st.integers(0, 30).map("cache-{}.example".format),
-    st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=60),
+    st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=60).filter(
+        lambda name: name == name.strip().strip("\ufeff\u200b")
+    ),
 )
 WEIGHTS = st.one_of(st.just(1.0), st.floats(0.001, 5.0), st.integers(1, 5))
 ZONES = st.sampled_from([None, None, "a", "b", "c"])

@@ -55,8 +55,11 @@ def owner(ring: dict[int, str], points: list[int], hashed: int) -> str:
     return ring[points[bisect_right(points, hashed) % len(points)]]
 
 
+ANY_NAME = st.text(min_size=1, max_size=80).filter(lambda name: name == name.strip().strip("\ufeff\u200b"))
+
+
 @settings(max_examples=effort(25))
-@given(nodes=st.dictionaries(st.text(min_size=1, max_size=80), st.integers(1, 5), min_size=1, max_size=12))
+@given(nodes=st.dictionaries(ANY_NAME, st.integers(1, 5), min_size=1, max_size=12))
 def test_placements_follow_the_rules(nodes: dict[str, int]) -> None:
     try:
         "".join(nodes).encode()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import re
 import struct
 from bisect import bisect_left, bisect_right
 from collections import Counter
@@ -72,15 +71,14 @@ def oracle_owner(dialect: str, points: list[tuple[int, str]], hashes: list[int],
     return points[bisect(hashes, hashed) % len(points)]
 
 
-@pytest.mark.filterwarnings("ignore:with the name .* unlike pylibmc")  # any text is a name here, also "/"
 @every_dialect
 @settings(max_examples=effort(40))
 @given(
     nodes=st.dictionaries(
         st.one_of(
-            st.text(min_size=1, max_size=60).filter(lambda name: len(name.encode("utf-8", "replace")) <= 200),
+            st.text(st.characters(categories=["L", "N", "S"]), min_size=1, max_size=50),
             st.from_regex(r"10\.0\.0\.[0-9]{1,3}(:1121[0-3])?", fullmatch=True),
-        ).filter(lambda name: not any("\ud800" <= letter <= "\udfff" for letter in name)),
+        ),
         st.one_of(st.integers(1, 9), st.integers(1, 1_000_000)),
         min_size=1,
         max_size=30,
@@ -135,27 +133,37 @@ every_spelling = pytest.mark.parametrize(
         ("[::1]:11211", "::1:11211", 1), ("[::1]", "::1", 1), ("[fd00::7]:7000:2", "fd00::7:7000", 2),
         ("cache:11211:3", "cache:11211", 3), ("/run/cache.sock", "/run/cache.sock:0", 1),
         ("udp:cache:7000", "cache:7000", 1), ("cache:07000", "cache:7000", 1), ("cache:0", "cache:11211", 1),
+        ("cache:7000:0", "cache:7000", 1), ("udp:[::1]:11211:4", "::1", 4),
     ],
 )  # fmt: skip
 
 
 @every_spelling
-def test_name_that_pylibmc_rewrites_gets_a_warning(name: str, spelling: str, weight: int) -> None:
-    advice = repr(spelling) + f" with the weight {weight}" * (weight > 1)
-    with pytest.warns(RuntimeWarning, match=f"write {re.escape(advice)}$"):
-        places = Ketama([name], dialect="libmemcached")
-    as_written = Ketama([name.removesuffix(":11211")], dialect="libketama")
-    assert dict(places.points()).keys() == dict(as_written.points()).keys()
+def test_name_is_hashed_as_libmemcached_gets_it(name: str, spelling: str, weight: int) -> None:
+    places = Ketama([name, "b"], dialect="libmemcached")
+    assert places.members == (Member(name, weight), Member("b"))
+    expected = oracle_points("libmemcached", {spelling: weight, "b": 1})
+    assert places.points() == [(point, name if owner == spelling else owner) for point, owner in expected]
+    assert Ketama({spelling: weight, "b": 1}, dialect="libmemcached").points() == expected
+    added = Ketama(["b"], dialect="libmemcached").add(name)
+    for same in (Ketama.from_bytes(places.to_bytes()), added, places.add("c").remove("c")):
+        assert (same.points(), same.dialect) == (places.points(), "libmemcached")
 
 
 @every_spelling
-def test_advised_spelling_agrees_with_pylibmc(name: str, spelling: str, weight: int) -> None:
-    # pylibmc cannot mix transports.
-    other, other_spelling = {"u": ("udp:b", "b"), "/": ("/b", "/b:0")}.get(name[0], ("b", "b"))
-    client = pytest.importorskip("pylibmc").Client([name, other], behaviors={"ketama_weighted": True})
-    places = Ketama({spelling: weight, other_spelling: 1}, dialect="libmemcached")
+def test_every_spelling_agrees_with_pylibmc(name: str, spelling: str, weight: int) -> None:
+    names = [name, {"u": "udp:b", "/": "/b"}.get(name[0], "b")]  # pylibmc cannot mix transports
+    client = pytest.importorskip("pylibmc").Client(names, behaviors={"ketama_weighted": True})
     keys = [f"key:{number}" for number in range(3000)]
-    assert places.node_many(keys) == [places.names[client.hash(key)] for key in keys]
+    assert Ketama(names, dialect="libmemcached").node_many(keys) == [names[client.hash(key)] for key in keys]
+
+
+def test_weight_that_contradicts_the_name_is_refused() -> None:
+    places = Ketama({"cache:11211:3": 3}, dialect="libmemcached")
+    with pytest.raises(InvalidArgument, match="weight 3 in its name"):
+        places.with_weight("cache:11211:3", 1)
+    with pytest.raises(InvalidArgument, match="weight 3 in its name"):
+        places.add("other:11211:3", weight=2)
 
 
 @pytest.mark.parametrize("servers", [1, 2, 10, 61, 150])

@@ -2,6 +2,7 @@
 
 from libc.stdint cimport uint64_t
 
+cpdef str unpadded(str text, str role)
 cdef str checked_name(object name)
 cdef double checked_weight(object weight) except -1.0
 cdef str checked_zone(object zone)
@@ -16,3 +17,6 @@ cdef class Member:
     cdef readonly str name
     cdef readonly double weight
     cdef readonly str zone  # None without a zone
+
+
+cpdef Member stored_member(object name, object weight=*, object zone=*)

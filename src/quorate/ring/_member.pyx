@@ -44,12 +44,30 @@ cdef str checked_text(object text, str role):
     return PyUnicode_FromObject(text)
 
 
+cdef bint is_padded(str text) except -1:
+    """Return whether text begins or ends with white space, which includes a byte order mark and a zero-width space."""
+    return len(text.strip().strip("\ufeff\u200b")) != len(text)
+
+
+cpdef str unpadded(str text, str role):
+    """Return a name, or raise InvalidArgument if it has white space around it.
+
+    Stripping it instead would silently move the keys of a program that has always passed such a name.
+    """
+    if is_padded(text):
+        raise InvalidArgument(
+            f"the {role} {short_repr(text)} has white space or a byte order mark around it, and would get other keys "
+            "than without; remove it with strip(), and open files with encoding='utf-8-sig'"
+        )
+    return text
+
+
 cdef str checked_name(object name):
-    return checked_text(name, "node name")
+    return unpadded(checked_text(name, "node name"), "node name")
 
 
 cdef str checked_zone(object zone):
-    return None if zone is None else checked_text(zone, "zone")
+    return None if zone is None else unpadded(checked_text(zone, "zone"), "zone")
 
 
 cdef double checked_weight(object weight) except -1.0:
@@ -78,9 +96,9 @@ cdef uint64_t checked_unsigned(object value, str name, object minimum, object ma
 cdef class Member:
     """A node of a ring or another placement. Members are immutable and hashable, and sort by name first.
 
-    ``name`` is a str of 1 to 255 bytes in UTF-8. ``weight`` is relative to the other nodes: above 0 and at most 1,000,000.
-    ``zone`` names a rack or a data center, with the same limits as ``name``, or is None. Raises TypeError for other types
-    and :class:`quorate.errors.InvalidArgument` for other values.
+    ``name`` is a str of 1 to 255 bytes in UTF-8, without white space around it. ``weight`` is relative to the other
+    nodes: above 0 and at most 1,000,000. ``zone`` names a rack or a data center, with the same limits as ``name``, or is
+    None. Raises TypeError for other types and :class:`quorate.errors.InvalidArgument` for other values.
 
     >>> Member("cache-1", weight=2, zone="east")
     Member('cache-1', weight=2.0, zone='east')
@@ -117,7 +135,20 @@ cdef class Member:
         return (self.name, self.weight, self.zone or "") < (member.name, member.weight, member.zone or "")
 
     def __reduce__(self):
-        return Member, (self.name, self.weight, self.zone)
+        has_padding = is_padded(self.name) or is_padded(self.zone or "")
+        return stored_member if has_padding else Member, (self.name, self.weight, self.zone)
+
+
+cpdef Member stored_member(object name, object weight=1.0, object zone=None):
+    """Like :class:`Member`, but for a node that is already in use, whose name and zone may have white space around them.
+
+    Earlier releases accepted such names, and all readers must agree on the owners. Pickles refer to this function by name.
+    """
+    cdef Member member = Member.__new__(Member)
+    member.name = checked_text(name, "node name")
+    member.weight = checked_weight(weight)
+    member.zone = None if zone is None else checked_text(zone, "zone")
+    return member
 
 
 cdef dict members_of(object nodes):
@@ -135,7 +166,7 @@ cdef dict members_of(object nodes):
         return members
     for node in nodes:
         if isinstance(node, Member):
-            name = checked_name((<Member>node).name)
+            name = checked_text((<Member>node).name, "node name")
         elif isinstance(node, str):
             name, node = checked_name(node), None
         else:

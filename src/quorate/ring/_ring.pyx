@@ -42,7 +42,7 @@ from quorate.ring._hash cimport (
     xxh3_64,
     xxh3_64_of_number,
 )
-from quorate.ring._member cimport Member, checked_unsigned, checked_weight, members_of, short_repr
+from quorate.ring._member cimport Member, checked_unsigned, checked_weight, members_of, short_repr, stored_member
 
 from collections.abc import Mapping
 from dataclasses import dataclass as _dataclass
@@ -58,7 +58,7 @@ from quorate.limits import (
 )
 from quorate.ring import form, placement_form as _form, slot_plan as _slot_plan
 from quorate.ring._hash import hash64 as _hash64
-from quorate.ring.server_names import warn_of_rewritten_names
+from quorate.ring.server_names import parse_server as _parse_server
 from quorate.ring.values import Move, Range
 
 include "arcs.pxi"    # ranges, shares and the differences between rings

@@ -7,13 +7,16 @@ cdef enum dialect_code:
     LIBKETAMA = 1
     LIBMEMCACHED = 2
     UHASHRING = 3
+    # Only in the byte form: libmemcached with a name that pylibmc rewrites. Earlier releases hashed such a name as it is
+    # written, which is what a form with LIBMEMCACHED still means.
+    PYLIBMC = 4
 
 
 cdef enum:
-    TEXT_BYTES_MAX = 256 + KETAMA_SUFFIX_MAX
+    TEXT_BYTES_MAX = 258 + KETAMA_SUFFIX_MAX
 
 
-assert _NAME_MAX < 256, "a node name and its suffix fit TEXT_BYTES_MAX"
+assert _NAME_MAX < 256, "a node name, the ':0' of a socket and the suffix fit TEXT_BYTES_MAX"
 assert 160 * _NODES_MAX <= _POINTS_MAX, "every dialect makes at most 160 points for each node on average"
 
 cdef dict CODES = {"libketama": LIBKETAMA, "libmemcached": LIBMEMCACHED, "uhashring": UHASHRING}
@@ -30,14 +33,31 @@ cdef uint32_t md5_of_other_key(object key) except? 0xffffffff:
     return words[0]
 
 
+cdef bint has_rewritten_name(object members) except -1:
+    return any([_parse_server(member.name).address != member.name for member in members])
+
+
+cdef Member with_weight_in_name(Member member, bint is_default):
+    """Return a server with the weight that its name has, if any. Without `is_default`, the weights must agree."""
+    weight = _parse_server(member.name).weight
+    if weight is None:
+        return member
+    if not is_default and member.weight != weight:
+        raise InvalidArgument(
+            f"the server {short_repr(member.name)} has the weight {weight} in its name, and cannot also have "
+            f"{member.weight:g}; give only one of them"
+        )
+    return stored_member(member.name, weight, member.zone)
+
+
 @cython.final
 cdef class Ketama(Placed):
     """Ketama hashing with exactly the placements of another library.
 
     ``dialect`` is ``"libketama"`` (a name is the server's address as written in its file, and a weight is its memory),
-    ``"libmemcached"`` (pylibmc's ``ketama_weighted``; a name is ``host`` or ``host:port``, and the default port 11211 is
-    ignored) or ``"uhashring"`` (``HashRing(hash_fn="ketama")``). ``nodes`` is an iterable of names or Members, or a mapping
-    from name to weight. The order of the nodes matters only if two of them have the same point.
+    ``"libmemcached"`` (pylibmc's ``ketama_weighted``; a name is written as for pylibmc, such as ``host``, ``[::1]:port`` or
+    ``host:port:weight``) or ``"uhashring"`` (``HashRing(hash_fn="ketama")``). ``nodes`` is an iterable of names or Members,
+    or a mapping from name to weight. The order of the nodes matters only if two of them have the same point.
 
     Prefer :class:`Ring` unless you need the compatibility: in Ketama, changing one weight changes the number of points of
     every node, and points have only 32 bits.
@@ -59,12 +79,21 @@ cdef class Ketama(Placed):
         size_t _point_count
         unsigned _bits
         int _dialect
+        bint _rewrites_names  # see PYLIBMC
 
     def __init__(self, nodes=(), *, dialect="libketama", epoch=0):
         if dialect not in CODES:
             raise InvalidArgument(f"dialect must be one of {', '.join(map(repr, CODES))}, not {dialect!r:.60}")
-        self.set_members(nodes, 0, epoch, False)
-        self._dialect = CODES[dialect]
+        self._set_up(nodes, CODES[dialect], epoch, False)
+
+    cdef int _set_up(self, object nodes, int dialect, object epoch, bint as_written) except -1:
+        cdef list members = checked_members(nodes)
+        cdef bint rewrites_names = dialect == LIBMEMCACHED and not as_written and has_rewritten_name(members)
+        if rewrites_names:
+            members = [with_weight_in_name(member, member.weight == 1) for member in members]
+        self.set_members(members, 0, epoch, False)
+        self._dialect = dialect
+        self._rewrites_names = rewrites_names
         for member in self.members:
             if member.weight != int(member.weight):
                 self._count = 0  # so that no lookup reads the missing points
@@ -73,8 +102,27 @@ cdef class Ketama(Placed):
                 )
         if self._count:
             self._build()
-        if self._dialect == LIBMEMCACHED:
-            warn_of_rewritten_names(self.names)
+        return 0
+
+    cdef bint _is_as_written(self) except -1:
+        """Return whether this is a stored placement of an earlier release, with names that pylibmc would rewrite."""
+        return self._dialect == LIBMEMCACHED and not self._rewrites_names and has_rewritten_name(self.members)
+
+    cdef Placed with_members(self, list members):
+        cdef Ketama after = Ketama.__new__(Ketama)
+        if self._epoch == UINT64_MAX:
+            raise InvalidArgument(f"the epoch {self._epoch} is the last one; make a new Ketama")
+        after._set_up(members, self._dialect, self._epoch + 1, self._is_as_written())
+        return after
+
+    def with_weight(self, name, weight):
+        """Return a new placement in which this node has another weight.
+
+        Raises InvalidArgument if there is no such node, or if its name has another weight in it.
+        """
+        if self._rewrites_names:
+            with_weight_in_name(stored_member(name, weight), False)
+        return Placed.with_weight(self, name, weight)
 
     cdef uint32_t _digests(self, uint64_t weight, uint64_t total) noexcept:
         if self._dialect == LIBKETAMA:
@@ -103,7 +151,7 @@ cdef class Ketama(Placed):
             if self._points == NULL or self._first == NULL or unsorted == NULL:
                 raise MemoryError
             for owner in range(self._count):
-                name = self.names[owner].encode()
+                name = (_parse_server(self.names[owner]).address if self._rewrites_names else self.names[owner]).encode()
                 if self._dialect == LIBMEMCACHED:
                     name = name.removesuffix(b":11211")
                 digests = self._digests(weights[owner], total)
@@ -188,14 +236,16 @@ cdef class Ketama(Placed):
         return {"dialect": DIALECTS[self._dialect]}
 
     cdef uint64_t parameter(self):
-        return <uint64_t>self._dialect
+        return <uint64_t>(<int>PYLIBMC if self._rewrites_names else self._dialect)
 
     @classmethod
     def from_bytes(cls, form):
         """Return the placement from its bytes. Raises InvalidArgument if they are damaged, of another kind or newer."""
+        cdef Ketama placement = Ketama.__new__(Ketama)
         fields = _form.decode(cls.__name__, form)
-        if fields.parameter not in DIALECTS:
+        dialect = CODES["libmemcached"] if fields.parameter == PYLIBMC else fields.parameter
+        if dialect not in DIALECTS:
             raise _form.invalid_form(cls.__name__, f"it has dialect {fields.parameter}, which this release does not know")
-        placement = cls(fields.members, dialect=DIALECTS[fields.parameter], epoch=fields.epoch)
+        placement._set_up(fields.members, dialect, fields.epoch, fields.parameter != PYLIBMC)
         _form.check_canonical(cls.__name__, form, placement)
         return placement

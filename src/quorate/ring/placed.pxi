@@ -243,7 +243,7 @@ cdef class Placed:
         """Return a new placement in which this node has another weight. Raises InvalidArgument if there is no such node."""
         cdef uint32_t number = self.number_of(name)
         cdef Member member = self.members[number]
-        changed = Member(member.name, weight, member.zone)
+        changed = stored_member(member.name, weight, member.zone)
         return self.with_members([*self.members[:number], changed, *self.members[number + 1:]])
 
     # Byte form and equality

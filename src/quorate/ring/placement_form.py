@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from quorate.errors import InvalidArgument
 from quorate.limits import RING_NODES_MAX
 from quorate.ring._hash import hash64
-from quorate.ring._member import Member
+from quorate.ring._member import Member, stored_member
 
 __all__ = ["KINDS", "Form", "check_canonical", "decode", "encode", "fingerprint", "invalid_form"]
 
@@ -97,7 +97,7 @@ def decode(kind: str, data: Any) -> Form:
         name, zone = form[name_at:weight_at], form[zone_at:offset]
         (weight,) = WEIGHT.unpack_from(form, weight_at)
         try:
-            members.append(Member(name.decode(), weight, zone.decode() if zone else None))
+            members.append(stored_member(name.decode(), weight, zone.decode() if zone else None))
         except UnicodeDecodeError:
             raise invalid_form(kind, f"a name or zone of node {len(members)} is not UTF-8") from None
     if end - offset != payload_length:

@@ -86,8 +86,9 @@ cdef class Ring:
     Rings with the same members, vnodes and seed are identical in every process, whatever their history. Each change returns
     a new ring, so any thread may read a ring without a lock.
 
-    Raises TypeError for nodes of other types, :class:`quorate.errors.InvalidArgument` for duplicate or empty names and for
-    numbers out of range, and :class:`quorate.errors.LimitExceeded` above 65,535 nodes or 16,777,216 points.
+    Raises TypeError for nodes of other types, :class:`quorate.errors.InvalidArgument` for duplicate or empty names, for
+    white space around a name and for numbers out of range, and :class:`quorate.errors.LimitExceeded` above 65,535 nodes or
+    16,777,216 points.
 
     Source: D. Karger et al., "Consistent Hashing and Random Trees", STOC 1997.
 
@@ -491,12 +492,12 @@ cdef class Ring:
     @property
     def members(self):
         """The nodes in the order of their names, as a tuple of :class:`Member`."""
-        return tuple([Member(name, weight, zone) for name, weight, zone in self._entries()])
+        return tuple([stored_member(name, weight, zone) for name, weight, zone in self._entries()])
 
     def member(self, name, /):
         """Return a node with its weight and zone. Raises InvalidArgument if there is no such node."""
         cdef Py_ssize_t rank = self._rank_of(name)
-        return Member(self._names[rank], self._nodes[rank].weight, None if self._zones is None else self._zones[rank])
+        return stored_member(self._names[rank], self._nodes[rank].weight, None if self._zones is None else self._zones[rank])
 
     @property
     def vnodes(self):
@@ -634,6 +635,6 @@ def ring_from_bytes(bytes data):
     """Return the ring from its bytes. Pickles refer to this function by name."""
     vnodes, seed, epoch, nodes = form.decode(data)
     cdef Ring ring = Ring.__new__(Ring, vnodes=vnodes, seed=seed, epoch=epoch)
-    ring._set_members({name: Member(name, weight, zone) for name, weight, zone in nodes})
+    ring._set_members({name: stored_member(name, weight, zone) for name, weight, zone in nodes})
     ring._build()
     return ring

@@ -27,7 +27,8 @@ from quorate.app.core.records.slots import Declaration, Slot, SlotId
 from quorate.app.placement.jobs import place_jobs, without_outdated
 from quorate.app.placement.table import PLANS, Candidates, Table, Worker
 from quorate.client.capabilities import QUORATE, Capabilities
-from quorate.ring import Member, Rendezvous, SlotMap
+from quorate.ring import Rendezvous, SlotMap
+from quorate.ring._member import stored_member
 
 __all__ = ["CLAIMS_MAX", "Decisions", "Placer", "PlanWrite", "encode_plans", "has_successor", "next_plan"]
 
@@ -156,8 +157,8 @@ def next_plan(
         if not candidates:
             return stored
         # Each singleton has its own order of preference, so that they do not all run in one worker.
-        members = Rendezvous([Member(worker.name, worker.weight) for worker in candidates])
-        return SlotMap([members[component]], slots=1)
+        members = Rendezvous([stored_member(worker.name, worker.weight) for worker in candidates])
+        return SlotMap([stored_member(members[component])], slots=1)
     versions = {id(worker.offers): worker.offers for worker in candidates}.values()
     has_jobs = any(offers[component].jobs for offers in versions if component in offers)
     if has_jobs:
@@ -177,7 +178,7 @@ def _rebalance(slots: int, stored: SlotMap | None, epoch: int, shares: tuple[_Sh
     Cached, because most components have the same plan and workers. ``epoch`` is a part of the cache key: plans that
     differ only in their epoch are equal.
     """
-    members = [Member(*share) for share in shares]
+    members = [stored_member(*share) for share in shares]
     if stored is None or stored.slots != slots:
         return SlotMap(members, slots=slots)
     return None if list(stored.members) == members else stored.plan(members).after

@@ -16,6 +16,7 @@ from typing import Any
 
 from quorate.engine.slot import Turn
 from quorate.errors import InvalidArgument, Rejected
+from quorate.ring._member import unpadded
 
 from .runtime import Configuration, Continuum, KetamaRing, MetaRing, Runtime
 
@@ -33,8 +34,9 @@ class HashRing:
     of a key, ``vnodes`` the points of a node (160; 40 in ketama mode), ``weight_fn`` a function that gets a node's
     configuration as keyword arguments and returns its weight, ``replicas`` the points of a digest in ketama mode (4).
 
-    Raises :class:`~quorate.errors.InvalidArgument` (a ``ValueError``) for nodes of another form, ``TypeError`` for a
-    function that cannot be called, :class:`~quorate.errors.LimitExceeded` for more points than a ring may have.
+    Raises :class:`~quorate.errors.InvalidArgument` (a ``ValueError``) for nodes of another form and, unlike uhashring,
+    for white space around a name. Raises ``TypeError`` for a function that cannot be called, and
+    :class:`~quorate.errors.LimitExceeded` for more points than a ring may have.
 
     >>> ring = HashRing(["node1", "node2", "node3"])
     >>> ring.get_node("coconut")
@@ -79,6 +81,8 @@ class HashRing:
         changed = False
         for name in nodes:
             current = merged.get(name, {})
+            if not current and isinstance(name, str):  # a pickled ring keeps the names that it has
+                unpadded(str(name), "node name")
             conf: Configuration = {
                 "hostname": name,
                 "instance": None,
