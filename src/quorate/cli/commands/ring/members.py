@@ -103,4 +103,35 @@ def parse_members(texts: Iterable[str]) -> list[Member]:
         raise InvalidArgument(
             f'{nodes[0]!r} is a file, not a list of nodes; write "$(cat {nodes[0]})", or {nodes[0]}:1 if it is a node'
         )
-    return [parse_member(word) for word in nodes]
+    members = [parse_member(word) for word in nodes]
+    for text in texts:
+        _refuse_table(text)
+    _refuse_pairs(members)
+    return members
+
+
+def _refuse_table(text: str) -> None:
+    """Refuse lines with columns, in which only the first word is a node. A comma at its end continues a line."""
+    lines = [line.strip() for line in re.sub(r",[ \t]*\r?\n", ", ", text).splitlines() if words(line)]
+    for line in lines if len(lines) > 1 else ():
+        if len(words(line)) > 1:
+            raise InvalidArgument(
+                f"the line {line!r} has several words, which may be one node with its alias or weight; write one node "
+                f"on each line, as {NOTATION}, or all nodes on one line"
+            )
+
+
+def _refuse_pairs(members: list[Member]) -> None:
+    """Refuse a table of two columns whose line ends are lost, as in ``$(cat FILE)`` without quotation marks."""
+    firsts, seconds = ({_kind_of(member.name) for member in members[start::2]} for start in (0, 1))
+    if len(members) >= 4 and len(members) % 2 == 0 and len(firsts) == len(seconds) == 1 and firsts != seconds:
+        raise InvalidArgument(
+            f"the nodes look like pairs, in which {members[1].name!r} is the alias or weight of {members[0].name!r}; "
+            f"write each node as {NOTATION}, or list them in another order if all are nodes"
+        )
+
+
+def _kind_of(name: str) -> str:
+    if re.fullmatch(r"\d+(\.\d+)?", name):
+        return "number"
+    return "address" if "." in name or ":" in name else "name"
