@@ -60,6 +60,8 @@ def rewritten(text: str, kinds: Sequence[Any]) -> Any:
     others = [kind for kind in kinds if kind is not NoneType]
     if others == [int] and THOUSANDS.fullmatch(text):
         raise ValueError("expected int")  # 1.000 would be 1
+    if Decimal in others and str not in others and "snan" in text.lower():
+        raise ValueError("expected a number")  # a signaling NaN raises in every comparison
     if others in ([float], [Decimal], [int], [int, float], [float, int]):
         return _number(text)
     if others == [bool]:

@@ -28,6 +28,7 @@ __all__ = ["Plain", "Shape", "shape_of"]
 
 _UNKNOWN: Final = object()
 """The type of a key that matches no field."""
+_SPARE_KEYS: Final = 256
 _FORMS: Final = {
     "array": '; write JSON, as ["a", "b"]',
     "object": '; write JSON, as {"a": 1}',
@@ -167,6 +168,8 @@ class _Typed:
             raise
 
     def build(self, prefix: str, values: Mapping[str, Any]) -> Any:
+        if len(self._field_cache) > 2 * len(values) + _SPARE_KEYS:
+            self._field_cache.clear()  # most of its keys were deleted
         tree: dict[str, Any] = {}
         for key in sorted(values):
             (*parents, name), field_type = self._field_of(key)

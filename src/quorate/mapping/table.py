@@ -40,7 +40,8 @@ class SettingsTable(Generic[T]):
         for name, (value, revision) in changes.items():
             if name and (self._prefix or not name.startswith(INTERNAL_PREFIX)):
                 key = name.decode(errors="backslashreplace")
-                self._pending[key] = (revision, _DELETED if value is None else self._decode(key, value))
+                is_folder = key.endswith("/") and not value  # Consul's web interface writes such a key
+                self._pending[key] = (revision, _DELETED if value is None or is_folder else self._decode(key, value))
         self.errors = {
             self._prefix + key: outcome
             for key, (_, outcome) in self._pending.items()
@@ -63,12 +64,21 @@ class SettingsTable(Generic[T]):
             return self._shape.decode(self._prefix, key, value)
         except ConfigError as error:
             return error
+        except Exception as error:  # one value must not end the updates; the message may quote a secret
+            return ConfigError(f"reading the setting {self._prefix}{key} raised {type(error).__name__}; correct it")
 
     def _commit(self, changes: Mapping[str, tuple[int, Any]]) -> None:
         """Put changes into effect. Raises ConfigError if the settings object cannot be built with them."""
         values = self._values | {key: outcome for key, (_, outcome) in changes.items()}
         values = {key: value for key, value in values.items() if value is not _DELETED}
-        self.value = self._shape.build(self._prefix, values)
+        try:
+            self.value = self._shape.build(self._prefix, values)
+        except ConfigError:
+            raise
+        except Exception as error:  # from a __post_init__ of the program, for example
+            raise ConfigError(
+                f"the settings {self._prefix} cannot be used: their class raised {error!r}; correct the last change"
+            ) from error
         self._values = values
         for key in changes:
             del self._pending[key]
