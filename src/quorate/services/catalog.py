@@ -21,7 +21,7 @@ from quorate.mapping.follower import DEBOUNCE_SECONDS, LONG_POLL_SECONDS, RETRY_
 from quorate.mapping.spawner import Spawner
 from quorate.mapping.wakeup import Wakeup
 from quorate.recipes.context import RecipeContext
-from quorate.services.instance import SERVICES, Instance, encoded, prefix_of
+from quorate.services.instance import Instance, encoded, escaped
 
 __all__ = ["CatalogFollower", "CatalogListing", "read_rows"]
 
@@ -46,7 +46,7 @@ def read_rows(context: RecipeContext, service: str | None, timeout: float | None
     rows = {}
     for number, record in enumerate(records):
         instance = Instance(**record)
-        prefix = prefix_of(instance.service).removeprefix(SERVICES) if service is None else ""
+        prefix = f"{escaped(instance.service)}/" if service is None else ""
         rows[f"{prefix}{str(instance).replace('/', '%2F')}/{number}".encode()] = KeyChange(encoded(instance), number)
     return rows
 

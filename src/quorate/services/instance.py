@@ -10,7 +10,7 @@ So the workers of a prefork server register one instance together, and it disapp
 from __future__ import annotations
 
 import json
-import math
+import sys
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType
@@ -19,8 +19,12 @@ from typing import Any, Final
 from quorate.client.keys import name_of
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError, InvalidArgument
+from quorate.limits import NODE_NAME_MAX
 
-__all__ = ["DRAINING", "FAILING", "PASSING", "SERVICES", "Instance", "decoded", "encoded", "instance_of", "prefix_of"]
+__all__ = [
+    "DRAINING", "FAILING", "PASSING", "SERVICES", "Instance", "decoded", "encoded", "escaped", "instance_of",
+    "prefix_of",
+]  # fmt: skip
 
 SERVICES: Final = ".quorate/services/"
 PASSING: Final = "passing"
@@ -76,7 +80,12 @@ def prefix_of(service: str) -> str:
     if not isinstance(service, str):
         raise InvalidArgument(f"invalid service name {service!r}: expected text")
     name_of(service, b"", "service")
-    return f"{SERVICES}{service.replace('%', '%25').replace('/', '%2F')}/"
+    return f"{SERVICES}{escaped(service)}/"
+
+
+def escaped(service: str) -> str:
+    """Return the name of a service as a part of a key."""
+    return service.replace("%", "%25").replace("/", "%2F")
 
 
 def instance_of(
@@ -103,13 +112,24 @@ def instance_of(
         raise InvalidArgument(f'invalid tags {tags!r}: expected a list of strings, such as ["v2", "eu"]')
     if not isinstance(metadata, Mapping):
         raise InvalidArgument(f'invalid metadata {metadata!r}: expected a dictionary, such as {{"version": "2"}}')
-    if isinstance(weight, bool) or not isinstance(weight, (int, float)) or not 0 < weight < math.inf:
+    if isinstance(weight, bool) or not isinstance(weight, (int, float)) or not _is_weight(weight):
         raise InvalidArgument(f"invalid weight {weight!r}: expected a number above 0")
     details = {str(key): str(value) for key, value in metadata.items()}
     for text in (parsed.host, *names, *details, *details.values()):
         if any("\ud800" <= character <= "\udfff" for character in text):
             raise InvalidArgument(f"invalid address, tag or metadata {text!r}: expected text that UTF-8 can encode")
-    return Instance(service, parsed.host, parsed.port, names, details, float(weight))
+    instance = Instance(service, parsed.host, parsed.port, names, details, float(weight))
+    if not _fits_a_ring(instance):
+        raise InvalidArgument(f"invalid address {address!r:.60}: expected at most {NODE_NAME_MAX} bytes with the port")
+    return instance
+
+
+def _is_weight(weight: float) -> bool:
+    return 0 < weight <= sys.float_info.max
+
+
+def _fits_a_ring(instance: Instance) -> bool:
+    return len(str(instance).encode()) <= NODE_NAME_MAX
 
 
 def encoded(instance: Instance) -> bytes:
@@ -125,7 +145,7 @@ def encoded(instance: Instance) -> bytes:
 
 
 def decoded(service: str, value: bytes) -> Instance | None:
-    """Return the instance stored in a value, or None if the value has another format.
+    """Return the instance stored in a value, or None if the value has another format, or one that a pick cannot use.
 
     >>> decoded("api", encoded(Instance("api", "10.0.0.5", 8000, ("v2",))))
     Instance(service='api', address='10.0.0.5', port=8000, tags=('v2',), metadata={}, weight=1.0, status='passing',
@@ -134,10 +154,11 @@ def decoded(service: str, value: bytes) -> Instance | None:
     """
     try:
         fields = json.loads(value.decode())
-        return Instance(
+        instance = Instance(
             service, str(fields["address"]), int(fields["port"]), tuple(map(str, fields["tags"])),
             {str(key): str(item) for key, item in fields["metadata"].items()}, float(fields["weight"]),
             str(fields["status"]), str(fields["reason"]),
         )  # fmt: skip
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        return instance if _is_weight(instance.weight) and _fits_a_ring(instance) else None
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import threading
 from collections.abc import Sequence
@@ -9,13 +10,19 @@ from random import Random
 from typing import Final
 
 from quorate.client.keys import Key
-from quorate.ring import Member, Ring
+from quorate.errors import LimitExceeded
+from quorate.ring import Placement, Rendezvous, Ring
+from quorate.ring._member import stored_member
 from quorate.services.instance import Instance
 
 __all__ = ["Picker"]
 
 WAIT_SECONDS: Final = 0.25
 """Longest wait for another pick, which a signal handler or a finalizer may have interrupted."""
+RING_WEIGHT_MAX: Final = 1024
+"""The largest weight that gets a ring, in which it costs every caller 2 MB."""
+SHARE_MIN: Final = 1e-18
+"""The least weight relative to the largest one. A smaller quotient could become 0, which is not a weight."""
 
 
 class _Rotation:
@@ -38,7 +45,7 @@ class Picker:
     def __init__(self, instances: Sequence[Instance]) -> None:
         self._instances = instances
         self._rotation = _Rotation(instances)
-        self._ring: Ring | None = None
+        self._placement: Placement | None = None
         self._by_name: dict[str, Instance] = {}
 
     def next(self) -> Instance:
@@ -60,7 +67,19 @@ class Picker:
 
     def owner(self, key: Key) -> Instance:
         """Return the owner of a key by consistent hashing. Clients that know the same instances agree on it."""
-        if self._ring is None:
+        if self._placement is None:
             self._by_name = {str(instance): instance for instance in self._instances}
-            self._ring = Ring([Member(name, instance.weight) for name, instance in self._by_name.items()])
-        return self._by_name[self._ring[key]]
+            self._placement = _placement_of({name: instance.weight for name, instance in self._by_name.items()})
+        return self._by_name[self._placement[key]]
+
+
+def _placement_of(weights: dict[str, float]) -> Placement:
+    """Return a ring, or for large weights a placement whose size does not depend on them.
+
+    The largest weight decides, and not the sum, so that instances that come and go move only their own keys.
+    """
+    largest = max(weights.values())
+    if largest <= RING_WEIGHT_MAX:
+        with contextlib.suppress(LimitExceeded):
+            return Ring([stored_member(name, weight) for name, weight in weights.items()])
+    return Rendezvous([stored_member(name, max(weight / largest, SHARE_MIN)) for name, weight in weights.items()])
