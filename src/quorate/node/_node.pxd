@@ -538,6 +538,7 @@ cdef cppclass FirstUse:
     string obstacle               # why the leader cannot raise the version, or empty
     uint8_t obstacle_version      # the lowest one that the obstacle is known to prevent
     uint64_t obstacle_until
+    uint64_t[1024] expiring       # hashes of keys that were recently proposed with a time to live, by their lowest bits
 
 # processes.pxi: processes of this machine that hold sessions
 
