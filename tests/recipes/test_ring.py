@@ -224,13 +224,27 @@ def test_single_change_does_not_rebuild_the_ring(threads: quorate.Client, monkey
         assert live.epoch == live._follower.view.last_change
 
 
-def test_ring_that_would_be_too_large_is_not_changed(threads: quorate.Client, caplog: pytest.LogCaptureFixture) -> None:
-    with threads.group("cache").join("c1"), threads.ring("cache") as live:
-        huge = threads.group("cache").join("c2", weight=200_000)
-        assert until(lambda: "stays as it was: 160 vnodes of weight 200000" in caplog.text, 20)
-        assert names(live) == ["c1"]
-        huge.update(weight=2)
-        assert until(lambda: names(live) == ["c1", "c2"], 20)
+@pytest.mark.parametrize("others", [1, 40])
+def test_no_weight_breaks_the_readers(threads: quorate.Client, others: int) -> None:
+    for number in range(others):
+        threads.put(f".quorate/group/cache/m/c{number}", encode_member(b"1", b"", 1.0, None))
+    with threads.ring("cache") as live:
+        before = live.ring
+        with threads.group("cache").join("huge", weight=200_000) as huge, threads.ring("cache") as later:
+            assert until(lambda: "huge" in live, 20)
+            assert live.ring == later.ring
+            assert live.ring.member("huge").weight == 200_000 * live.ring.member("c0").weight
+            huge.update(weight=2)
+            assert until(lambda: live.ring == later.ring == before.add("huge", weight=2), 20)
+
+
+def test_odd_records_of_other_programs_break_no_reader(threads: quorate.Client) -> None:
+    values = {" padded": encode_member(b"1", b"", 1.0, "east\n"), "deep": 100_000 * b"["}
+    values["long"] = b'{"token":"","zone":null,"weight":%d}' % 10**400
+    with threads.ring("cache") as live:
+        for name, value in values.items():
+            threads.put(f".quorate/group/cache/m/{name}", value)
+        assert until(lambda: names(live) == sorted(values), 20)
 
 
 def test_dropped_ring_stops_following(threads: quorate.Client) -> None:

@@ -28,6 +28,8 @@ from quorate.recipes.dropped import warn_dropped
 from quorate.recipes.group_view import GroupMember, GroupView
 from quorate.recipes.names import Name
 from quorate.ring import Member, Move, Ring
+from quorate.ring._member import stored_member
+from quorate.ring.fitting import fitted_ring
 from quorate.store import commands
 
 __all__ = ["AsyncLiveRing", "OnChange"]
@@ -61,6 +63,7 @@ class RingFollower:
         self._callbacks: list[tuple[Callable[..., None], OnChange]] = []
         self._task: BackgroundTask | None = None
         self._changed: dict[str, None] = {}  # names of members that the ring does not show as they are
+        self._is_scaled = False  # the weights of the members would give the ring too many points
 
     def start(self, timeout: float | None) -> Flow[None]:
         """Read the group, and follow it from then on."""
@@ -128,12 +131,17 @@ class RingFollower:
 
     def _build(self) -> Ring:
         members = [member for entry in self.view.members.values() if (member := _ring_member(entry)) is not None]
-        return Ring(members, vnodes=self.ring.vnodes, seed=self.ring.seed, epoch=self.view.last_change)
+        ring, self._is_scaled = fitted_ring(members, self.ring.vnodes, self.ring.seed, self.view.last_change)
+        return ring
 
     def _follow_changes(self) -> Ring:
         """Return the ring with the members that have changed as they are now."""
-        if len(self._changed) * MEMBERS_PER_CHANGE > len(self.view.members):
-            return self._build()
+        if not self._is_scaled and len(self._changed) * MEMBERS_PER_CHANGE <= len(self.view.members):
+            with contextlib.suppress(LimitExceeded):
+                return self._change_each()
+        return self._build()
+
+    def _change_each(self) -> Ring:
         ring, epoch = self.ring, self.view.last_change
         for name in self._changed:
             known = self.view.members.get(name)
@@ -219,7 +227,7 @@ after_fork(_follow_in_child)
 
 def _ring_member(member: GroupMember) -> Member | None:
     try:
-        return Member(member.name, member.weight, member.zone)
+        return stored_member(member.name, member.weight, member.zone)
     except (InvalidArgument, TypeError):  # another program wrote it
         _log.warning("ignored an invalid group member %r: weight %r, zone %r", member.name, member.weight, member.zone)
         return None
@@ -259,7 +267,10 @@ class LiveRingView:
 
     @property
     def ring(self) -> Ring:
-        """The current ring as an unchanging value. Use it for several look-ups that must agree."""
+        """The current ring as an unchanging value. Use it for several look-ups that must agree.
+
+        If the members' weights would give it too many points, all are divided by the same power of two.
+        """
         return self._ring
 
     @property
