@@ -373,17 +373,19 @@ def wait_stopped(child: int, seconds: float) -> None:
 
 
 def find_siblings() -> dict[int, float]:
-    """Return the ages in seconds of the other processes with this parent and this command, by their ids.
+    """Return the ages in seconds of the other workers of the server that has started this process, by their ids.
 
-    These are the other workers of the server that has started this process. Without /proc, none are found.
+    They have this parent, and either this command or, like this process, the parent's own program. A forked worker may
+    change its command line, as under uWSGI's --auto-procname. Without /proc, none are found.
     """
     ages = {}
     with contextlib.suppress(OSError):
-        own_command = _command_of(os.getpid())
+        own_command, is_forked = _command_of(os.getpid()), _is_forked(os.getpid())
         lists = Path(f"/proc/{os.getppid()}/task").glob("*/children")
         for sibling in {int(word) for children in lists for word in children.read_bytes().split()} - {os.getpid()}:
             with contextlib.suppress(OSError):  # it has just ended
-                if _command_of(sibling) == own_command:
+                command = _command_of(sibling)
+                if command and (command == own_command or (is_forked and _is_forked(sibling))):
                     ages[sibling] = _age_of(sibling)
     return ages
 
@@ -393,7 +395,16 @@ def _command_of(process: int) -> bytes:
     return re.sub(rb"(tracker_fd|pipe_handle)=\d+", b"", Path(f"/proc/{process}/cmdline").read_bytes())
 
 
+def _stat_of(process: int) -> list[bytes]:
+    """Return the fields of proc_pid_stat(5) after the name."""
+    return Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
+
+
+def _is_forked(process: int) -> bool:
+    """Return whether a process has started no program since its fork."""
+    return bool(int(_stat_of(process)[6]) & 0x40)  # PF_FORKNOEXEC in `flags`
+
+
 def _age_of(process: int) -> float:
-    fields = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")[2].split()
-    started_at = int(fields[19]) / os.sysconf("SC_CLK_TCK")  # `starttime` in proc_pid_stat(5)
+    started_at = int(_stat_of(process)[19]) / os.sysconf("SC_CLK_TCK")  # `starttime`
     return time.clock_gettime(time.CLOCK_BOOTTIME) - started_at

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from app.test_uwsgi import PLUGIN
+from app.test_uwsgi import serve as serve_uwsgi
 from autopilot.fleet import PATIENCE, STEADY
 from autopilot.test_real_sharing import configuration_index, wait_until_left
 from cli.running import invoke
@@ -35,6 +36,14 @@ SLOW_IMPORT = f"""
 import os, time, quorate.api.sharing
 quorate.api.sharing.IMPORT_SECONDS = {PATIENCE}
 time.sleep(2 * quorate.api.sharing.RESPAWN_SECONDS)
+"""
+SIBLINGS = """
+from pathlib import Path
+from quorate._system import find_siblings
+
+def application(request, respond):
+    respond("200 OK", [])
+    return [b"%s has %d siblings" % (Path("/proc/self/cmdline").read_bytes().strip(b"\\0 "), len(find_siblings()))]
 """
 BROKER = """
 app.conf.broker_url = "filesystem://"
@@ -152,6 +161,25 @@ def test_recycled_workers_change_no_members(site, name, options):
         index, workers = configuration_index(site), workers_of(server)
         assert [visit() for _ in range(40)] == list(range(2, 42))
         assert workers_of(server) != workers
+        assert configuration_index(site) == index
+
+
+def test_uwsgi_worker_finds_its_siblings_although_each_has_its_own_name(tmp_path):
+    with serve_uwsgi(SIBLINGS, "--module=web --lazy-apps --auto-procname", "", tmp_path) as get:
+        until(lambda: re.fullmatch(r"uWSGI worker [12] has 1 siblings", get("/")), PATIENCE)
+
+
+@slow
+def test_uwsgi_reload_changes_no_members_although_each_worker_has_its_own_name(site):
+    program = site.folder / "web.py"
+    program.write_text(f"{SLOW_IMPORT}{program.read_text()}os.mkdir(f'loaded-{{os.getpid()}}')")
+    with serve(site, "uwsgi", "--auto-procname") as (server, visit):
+        until(lambda: len(list(site.folder.glob("loaded-*"))) == 2, PATIENCE)
+        index, workers = configuration_index(site), workers_of(server)
+        for worker in workers:
+            os.kill(int(worker), signal.SIGHUP)
+        until(lambda: len(list(site.folder.glob("loaded-*"))) == 4, PATIENCE)
+        assert visit()
         assert configuration_index(site) == index
 
 
