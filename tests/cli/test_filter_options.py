@@ -27,9 +27,7 @@ def test_every_duration_is_read_alike(option, capsys):
     for text, seconds in {"90": 90, "1e3": 1000, "1h30m": 5400, "1H 30MIN": 5400, "1m1s500ms": 61.5}.items():
         assert option.type(text, option) == seconds
     assert capsys.readouterr().err == ""
-    assert option.type("1M", option) == 60
-    assert "1M is read as 1 minute" in capsys.readouterr().err
-    for text in "", " ", "d", "1h30", "1:30", "1,5h", "soon", "nan", "1mo", "-1h", "1M2d":
+    for text in "", " ", "d", "1h30", "1:30", "1,5h", "soon", "nan", "1mo", "-1h", "1M", "1M2d":
         with pytest.raises(click.BadParameter, match="1h30m"):
             option.type(text, option)
 

@@ -91,14 +91,13 @@ class Seconds(click.FloatRange):
             raise ValueError("is not a valid duration")
         seconds, previous_size = 0.0, math.inf
         for number, unit in parts:
+            if unit == "M":  # `runs erase --older-than 6M` must not erase what is seven minutes old
+                raise ValueError("has the unit 'M', which could mean minutes or months (a month is 30d)")
             if (size := self.UNITS.get(unit.lower())) is None:
                 raise ValueError(f"has the unknown unit {unit!r}")
             if size >= previous_size:  # in 1m2d, the user probably means a month
                 raise ValueError("does not begin with its largest unit")
             seconds, previous_size = seconds + float(number) * size, size
-        number, unit = parts[0]
-        if unit == "M":
-            click.echo(f"{number}M is read as {number} minute{'s' * (number != '1')}; for a month, write 30d", err=True)
         return seconds
 
     def _describe_range(self) -> str:
