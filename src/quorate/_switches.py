@@ -1,16 +1,14 @@
-"""Validates boolean options, and warns of booleans in other options. Imports only ``errors``."""
+"""Validates boolean options, and refuses booleans in other options. Imports only ``errors``."""
 
 from __future__ import annotations
 
 import sys
 import warnings
-from typing import Final, TypeVar
+from typing import Final
 
 from quorate.errors import InvalidArgument, QuorateError
 
-__all__ = ["check_switch", "default_if_boolean", "warn_caller", "warn_if_boolean"]
-
-T = TypeVar("T")
+__all__ = ["check_switch", "warn_caller", "warn_if_boolean"]
 
 _WORDS_FOR_FALSE: Final = frozenset({"false", "f", "no", "n", "off", "0", "none", "null", "disable", "disabled"})
 
@@ -19,14 +17,14 @@ def check_switch(name: str, value: object, error: type[QuorateError] = InvalidAr
     """Raise ``error`` for text such as ``"false"``, which would turn the option on.
 
     Such text usually comes from an environment variable. Values such as 1, None and ``"true"`` are accepted, because
-    their truth value is the intended one and existing programs pass them. An amount, as in ``full_lease=30``, also
-    counts as True, with a warning.
+    their truth value is the intended one and existing programs pass them. An amount, as in ``full_lease=30``, is
+    refused too, because it would be ignored.
     """
     if isinstance(value, str) and value.strip().lower() in _WORDS_FOR_FALSE:
         raise error(f"invalid {name}={value!r}: expected True or False, because this text would count as True")
     if value is not True and _is_amount(value):
-        advice = ", and the seconds as lease=, or as a session's ttl=" if name == "full_lease" else ""
-        warn_caller(f"{name}={value!r} counts as True, and its amount is ignored: pass True{advice}")
+        advice = "; pass the seconds as lease=, or as a session's ttl=" if name == "full_lease" else ""
+        raise error(f"invalid {name}={value!r}: expected True or False{advice}")
 
 
 def _is_amount(value: object) -> bool:
@@ -36,20 +34,9 @@ def _is_amount(value: object) -> bool:
 
 
 def warn_if_boolean(name: str, value: object) -> None:
-    """Warn if a numeric option is True or False. It keeps that value, because existing programs may rely on it."""
+    """Raise InvalidArgument if a numeric option is True or False. ``retention=True`` would keep data for one second."""
     if isinstance(value, bool):
-        warn_caller(f"{name}={value} counts as {value:d}, and turns nothing on or off: pass a number")
-
-
-def default_if_boolean(name: str, value: T, default: T) -> T:
-    """Return the value of an option that says when data is erased. For True or False, warn and return ``default``."""
-    if not isinstance(value, bool):
-        return value
-    warn_caller(
-        f"{name}={value} is ignored, because it would erase data after {value:d} s: pass a number of seconds or a "
-        "timedelta"
-    )
-    return default
+        raise InvalidArgument(f"invalid {name}={value}: expected a number, because this option turns nothing on or off")
 
 
 def warn_caller(message: str) -> None:

@@ -11,9 +11,6 @@ import quorate.app as q
 from quorate import ConfigError, InvalidArgument
 from quorate.api import op
 from quorate.app.django.options import parse_options
-from quorate.app.model.methods import RETENTION_SECONDS
-from quorate.app.workflows.definition import parse_retentions
-from quorate.app.workflows.replay.program import programs_of
 from quorate.ring import Jump, Member, Ring, hash64
 from quorate.testing import run_app_sync
 
@@ -71,13 +68,12 @@ def test_values_that_do_what_they_say_are_accepted(value):
 
 
 @pytest.mark.parametrize("amount", [30, 0.5, "30", timedelta(seconds=30)])
-def test_amount_for_a_switch_gets_a_warning_and_counts_as_true(client, amount):
-    with pytest.warns(RuntimeWarning, match="full_lease=.* counts as True.* lease=") as caught:
-        assert client.election("e", full_lease=amount)._options.full_lease
-    assert caught[0].filename == __file__
-    with pytest.warns(RuntimeWarning, match="full_lease=.* ttl="):
-        client.session(full_lease=amount).close()
-    with pytest.warns(RuntimeWarning, match="process=.* counts as True"):
+def test_amount_for_a_switch_is_refused(client, amount):
+    with pytest.raises(InvalidArgument, match=r"full_lease=.* expected True or False.* lease="):
+        client.election("e", full_lease=amount)
+    with pytest.raises(InvalidArgument, match=r"full_lease=.* ttl="):
+        client.session(full_lease=amount)
+    with pytest.raises(ConfigError, match=r"process=.* expected True or False"):
         q.App("shop").queue("mail", process=amount)
 
 
@@ -102,6 +98,8 @@ NUMBERS = {
     "max_active": [lambda client, **option: q.App("shop").sharded(**option)],
     "behind": [lambda client, **option: q.App("shop").queue("mail", **option)],
     "pause": [lambda client, **option: q.Retry(**option)],
+    "expire": [lambda client, **option: q.App("shop").sharded(**option)],
+    "retention": [lambda client, **option: q.call(idempotent=True, **option)],
     "limit": [lambda client, **option: q.Feed(**option)],
     "vnodes": [lambda client, **option: Ring(["a"], **option)],
     "seed": [lambda client, **option: Ring(["a"], **option), lambda client, **option: hash64("a", **option)],
@@ -110,62 +108,24 @@ NUMBERS = {
 
 
 @pytest.mark.parametrize("name", NUMBERS)
-def test_boolean_for_a_number_gets_a_warning_at_its_line(client, name):
+def test_boolean_for_a_number_is_refused(client, name):
     for use in NUMBERS[name]:
-        with pytest.warns(RuntimeWarning, match=f"{name}=True counts as 1") as caught:
+        with pytest.raises((ConfigError, InvalidArgument), match=f"{name}=True: expected a number"):
             use(client, **{name: True})
-        assert caught[0].filename == __file__
-
-
-def test_boolean_keeps_its_value():
-    with pytest.warns(RuntimeWarning):
-        assert q.App("shop").queue("mail", behind=True).behind == 1
-
-
-@pytest.mark.parametrize("name", ["retention", "failed_retention"])
-def test_false_retention_is_zero(name):
-    app = q.App("shop")
-    with pytest.warns(RuntimeWarning, match=f"{name}=False counts as 0") as caught:  # noqa: PT031
-        app.task(lambda: None, name="inherits", queue=app.queue("mail", **{name: False}))
-        app.task(lambda: None, name="overrides", queue=app.queue("video", **{name: 1e8}), **{name: False})
-        of_workflow = parse_retentions(**{"retention": 1, "failed_retention": 1, "min_retention": None, name: False})
-        of_django = parse_options({name: 1e8, "queues": {"default": {name: False}}}, []).queues["default"]
-    assert [getattr(options, name) for options in (*programs_of(app.definitions), of_workflow, of_django)] == [0] * 4
-    assert len(caught) == 4
-
-
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [("retention", True), ("failed_retention", True), ("min_retention", True), ("min_retention", False)],
-)
-def test_boolean_retention_gets_the_default(name, value):
-    def declare(of_queue, of_task):
-        app = q.App("shop")
-        app.task(lambda: None, name="work", queue=app.queue("mail", **of_queue), **of_task)
-        return getattr(programs_of(app.definitions)[0], name)
-
-    with pytest.warns(RuntimeWarning, match=f"{name}={value} is ignored") as caught:  # noqa: PT031
-        assert declare({name: value}, {}) == declare({}, {name: value}) == declare({}, {})
-        assert declare({name: 1e8}, {name: value}) == 1e8
-        defaults = {"retention": 7 * 86400, "failed_retention": None, "min_retention": None}
-        assert parse_retentions(**defaults | {name: value}) == parse_retentions(**defaults)
-        of_django = parse_options({name: 1e8, "queues": {"default": {name: value}}}, [])
-        assert getattr(of_django.queues["default"], name) == 1e8
-    assert len(caught) == 5
 
 
 @pytest.mark.parametrize("value", [True, False])
-def test_boolean_erases_no_keys_and_true_no_results(value):
+@pytest.mark.parametrize("name", ["retention", "failed_retention", "min_retention"])
+def test_boolean_retention_is_refused(name, value):
     app = q.App("shop")
-    with pytest.warns(RuntimeWarning, match=f"(expire|retention)={value} (is ignored|counts as 0)"):
-
-        @app.sharded(expire=value)
-        class Cart(q.Component[str]):
-            @q.call(idempotent=True, retention=value)
-            async def add(self) -> None: ...
-
-    assert app.definitions["Cart"].expire is None
-    assert app.definitions["Cart"].methods["add"].retention == (RETENTION_SECONDS if value else 0)
+    uses = [
+        lambda: app.task(lambda: None, name="inherits", queue=app.queue("mail", **{name: value})),
+        lambda: app.task(lambda: None, name="own", **{name: value}),
+        lambda: parse_options({"queues": {"default": {name: value}}}, []),
+    ]
+    for use in uses:
+        with pytest.raises((ConfigError, InvalidArgument), match=f"{name}={value}: expected a number"):
+            use()
 
 
 @pytest.mark.parametrize("listen", ["None", "localhost", "127.0.0.1:", "127.0.0.1:http", 7500, False])

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, TypeVar, final, overload
 
-from quorate._switches import check_switch, default_if_boolean, warn_if_boolean
+from quorate._switches import check_switch, warn_if_boolean
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.django_tests import inherited_url, refuse_real_url, register_environment_url
@@ -64,7 +64,6 @@ from quorate.app.workflows.definition import (
     RUN_RETENTION,
     define_workflow,
     parse_retentions,
-    without_boolean_retentions,
 )
 from quorate.app.workflows.operations.listing import RunListing, find_runs
 from quorate.app.workflows.replay.program import Isolation, Transactions
@@ -225,7 +224,7 @@ class App:
             raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
         warn_if_boolean("slots", slots)
         warn_if_boolean("max_active", max_active)
-        expire = default_if_boolean("expire", expire, None)
+        warn_if_boolean("expire", expire)
 
         def decorate(cls: C) -> C:
             self._define(
@@ -365,7 +364,7 @@ class App:
             raise ConfigError(f"invalid queue={queue!r}: pass the result of app.queue(NAME) of the app {self.name}")
         given = {"retention": retention, "slots": slots, "where": where, "process": process, "grace": grace}
         options |= {key: value for key, value in given.items() if value is not None}
-        options = {**queue._defaults, **without_boolean_retentions(options)}
+        options = {**queue._defaults, **options}
         in_process, grace_seconds = bool(options.pop("process", False)), options.pop("grace", GRACE_SECONDS)
         if grace is not None and not in_process:
             raise ConfigError("grace= applies only to a child process: add process=True, or remove it")
@@ -409,7 +408,7 @@ class App:
             check_switch(option, defaults.get(option), ConfigError)
         queue = TaskQueue(self.name, name, lambda: self.running)
         queue = self.queues.get(queue.name, queue)
-        queue._declare(concurrency, behind, without_boolean_retentions(defaults))
+        queue._declare(concurrency, behind, defaults)
         self.queues[queue.name] = queue
         return queue
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import math
 from datetime import timedelta
-from typing import Final, TypeAlias, TypeVar, final
+from typing import Final, TypeAlias, final
 
-from quorate._switches import default_if_boolean, warn_if_boolean
+from quorate._switches import warn_if_boolean
 from quorate.errors import InvalidArgument
 
-__all__ = ["CALL_TIMEOUT", "FOREVER_SECONDS", "DefaultTimeout", "Duration", "replace_boolean_retention", "to_seconds"]
+__all__ = ["CALL_TIMEOUT", "FOREVER_SECONDS", "DefaultTimeout", "Duration", "to_seconds"]
 
-T = TypeVar("T")
 
 Duration: TypeAlias = float | timedelta
 """A number of seconds, or a ``timedelta``."""
@@ -45,13 +44,3 @@ def to_seconds(duration: Duration, name: str, *, may_be_infinite: bool = False) 
         )
     warn_if_boolean(name, seconds)
     return float(seconds)
-
-
-def replace_boolean_retention(name: str, value: T, default: T) -> T | float:
-    """Return the value of a retention. A boolean gets a warning: False means "keep nothing", and True the default.
-
-    ``min_retention=False`` also means the default, because 0 would turn early erasure on.
-    """
-    if value is False and name != "min_retention":
-        return to_seconds(False, name)
-    return default_if_boolean(name, value, default)

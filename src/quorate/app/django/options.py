@@ -10,7 +10,7 @@ import quorate.app as q
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.slots import BEHIND_SECONDS
 from quorate.app.tasks.children.pool import GRACE_SECONDS
-from quorate.app.workflows.definition import RUN_RETENTION, parse_retentions, without_boolean_retentions
+from quorate.app.workflows.definition import RUN_RETENTION, parse_retentions
 from quorate.errors import ConfigError, InvalidArgument
 
 __all__ = ["QUEUE_PATTERN", "BackendOptions", "QueueOptions", "parse_options"]
@@ -73,7 +73,7 @@ def parse_options(given: Mapping[str, Any], queues: Collection[Any]) -> BackendO
 
 def _parse_queue(shared: Mapping[str, Any], own: Mapping[str, Any]) -> QueueOptions:
     _check_names(own, QueueOptions._fields)
-    options = QueueOptions(**without_boolean_retentions(shared) | without_boolean_retentions(own))
+    options = QueueOptions(**{**shared, **own})
     if not options.timeout:
         raise ConfigError(f'invalid timeout={options.timeout!r}: expected seconds, or float("inf") for no limit')
     if type(options.process) is not bool:

@@ -30,7 +30,7 @@ import msgspec
 
 from quorate._switches import check_switch
 from quorate.app.core._core import ARGUMENTS_BYTES_MAX, BaseMethod
-from quorate.app.core.durations import Duration, replace_boolean_retention, to_seconds
+from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.model.digests import ArgumentDigests
 from quorate.app.model.function_types import FunctionTypes
 from quorate.app.model.functions import call_function
@@ -156,7 +156,6 @@ def call(
             "does not have the error's class: remove on=, and catch the other errors in the method"
         )
     limit = None if timeout is None else to_seconds(timeout, "timeout")
-    retention = replace_boolean_retention("retention", retention, RETENTION_SECONDS)
     options = MethodOptions("call", idempotent, limit, to_seconds(retention, "retention"), retry)
     return functools.partial(_declare, options=options) if function is None else _declare(function, options)
 

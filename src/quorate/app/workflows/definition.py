@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
 from datetime import timedelta
 from types import FunctionType, GenericAlias
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
 from quorate._switches import warn_if_boolean
-from quorate.app.core.durations import Duration, replace_boolean_retention, to_seconds
+from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.records.slots import Declaration
 from quorate.app.limits.limit import Limit
@@ -30,7 +29,7 @@ from quorate.errors import (
 )
 from quorate.limits import SLOTS_MAX
 
-__all__ = ["RUN_RETENTION", "define_workflow", "parse_retentions", "without_boolean_retentions"]
+__all__ = ["RUN_RETENTION", "define_workflow", "parse_retentions"]
 
 IDLE_SECONDS: Final = 10.0
 """How long a worker keeps an idle run's key active, after it has removed the run's ``run()`` coroutine from memory."""
@@ -70,25 +69,12 @@ def parse_retentions(
 
     ``min_retention`` may exceed ``retention``, because a task with a short retention may inherit it from its queue.
     """
-    retention = replace_boolean_retention("retention", retention, RUN_RETENTION)
-    failed_retention = replace_boolean_retention("failed_retention", failed_retention, None)
-    min_retention = replace_boolean_retention("min_retention", min_retention, None)
     seconds = to_seconds(retention, "retention", may_be_infinite=True)
     return Retentions(
         seconds,
         seconds if failed_retention is None else to_seconds(failed_retention, "failed_retention", may_be_infinite=True),
         None if min_retention is None else to_seconds(min_retention, "min_retention", may_be_infinite=True),
     )
-
-
-def without_boolean_retentions(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Replace each retention that is True or False. Leave out an ignored one, so that the inherited value applies."""
-    ignored = object()
-    replaced = {
-        name: replace_boolean_retention(name, value, ignored) if name in Retentions._fields else value
-        for name, value in options.items()
-    }
-    return {name: value for name, value in replaced.items() if value is not ignored}
 
 
 def define_workflow(
