@@ -16,6 +16,7 @@ from typing import NamedTuple
 TREE = Path(__file__).resolve().parents[1]
 DEPLOY = TREE / "examples" / "deploy"
 ONLY_FOR_HELM = r"(?m)^(# Source: .*| *app.kubernetes.io/managed-by: .*| *helm.sh/chart: .*)?\n"
+WORKERS = "workers.app=auction:app,workers.deployment=auction"
 UPGRADE = "Before you apply this over the manifest of 0.9.0 or earlier, label the pods: see docs/guide/upgrading.md.\n"
 
 
@@ -46,7 +47,7 @@ MANIFESTS = [
         file="kubernetes-workers.yaml",
         release="quorate",
         template="workers.yaml",
-        values="workers.app=auction:app,workers.grantSecret=auction",
+        values=f"{WORKERS},existingSecret=quorate,workers.grantSecret=auction",
         instructions="""
         Workers of examples/auction, for the nodes of kubernetes.yaml.
           quorate secret grant auction --secret cluster.key --write .quorate/app/auction/ -o auction.key
@@ -58,7 +59,7 @@ MANIFESTS = [
         file="kubernetes-postgres.yaml",
         release="quorate",
         template="workers.yaml",
-        values="workers.app=auction:app,nodes.enabled=false,postgres.secret=auction-database",
+        values=f"{WORKERS},nodes.enabled=false,postgres.secret=auction-database",
         instructions="""
         Workers of examples/auction with PostgreSQL alone. Write the database's URL to the file `url`, such as
         postgresql://auction:PASSWORD@db.example/auction?sslmode=verify-full&sslrootcert=system&max_lease=10
@@ -86,7 +87,7 @@ MANIFESTS = [
 def render(manifest: Manifest) -> str:
     version = runpy.run_path(str(TREE / "src/quorate/version.py"))["__version__"]
     command = ["helm", "template", manifest.release, "chart", f"--show-only=templates/{manifest.template}"]
-    command.append(f"--set=image=example.org/quorate:{version},selectors=strict,nodes.zone=machine,{manifest.values}")
+    command.append(f"--set=image=example.org/quorate:{version},nodes.zone=machine,{manifest.values}")
     body = re.sub(ONLY_FOR_HELM, "", subprocess.check_output(command, cwd=DEPLOY, text=True))
     head = "Generated from the chart by tools/render_manifests.py. Replace the image with yours (see Dockerfile)."
     return textwrap.indent(head + textwrap.dedent(manifest.instructions) + UPGRADE, "# ") + body

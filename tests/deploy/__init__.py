@@ -14,4 +14,5 @@ The nightly script `deploy_files` runs no containers, and uses these:
 chart_rendered.py   tests of what Helm renders
 chart_installed.py  tests of the chart under the API server, the controllers and the scheduler
 d090fc9f/           the chart of release 0.9.0
+e1bbf8d9/           the chart of release 0.10.0
 """

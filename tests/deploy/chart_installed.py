@@ -15,6 +15,7 @@ import pytest
 from deploy.chart_rendered import CHART, template
 
 EARLIER_CHART = Path(__file__).parent / "d090fc9f" / "quorate-0.9.0.tgz"
+LAST_CHART = Path(__file__).parent / "e1bbf8d9" / "quorate-0.10.0.tgz"
 SHOP = "--set=image=image,workers.app=shop:app,workers.replicas=2"
 PATIENCE = 300
 ZONE = "topology.kubernetes.io/zone"
@@ -41,8 +42,22 @@ def add_machine(name, processors=8, zone=None):
     create("Node", name, labels, status={"capacity": room, "allocatable": room})
 
 
-def install(chart, *options):
-    return run("helm", "upgrade", "--install", "store", chart, *options)
+def install(chart, *options, release="store"):
+    return run("helm", "upgrade", "--install", release, chart, *options)
+
+
+def refusal(*options):
+    result = subprocess.run(["helm", "upgrade", "store", CHART, *options], capture_output=True, text=True)
+    assert result.returncode == 1, result.stdout
+    return result.stderr
+
+
+def secret():
+    return run("kubectl", "get", "secret", "store", "-o", "jsonpath={.data}")
+
+
+def identities(kinds):
+    return {(item["kind"], item["metadata"]["name"], item["metadata"]["uid"]) for item in get(kinds)}
 
 
 def is_rolled_out(workload):
@@ -73,6 +88,10 @@ def play_kubelets(check=lambda: None):
         time.sleep(0.1)
 
 
+def is_pod_of(pod, workload):
+    return "ownerReferences" in pod["metadata"] and pod["metadata"]["labels"]["app"] == workload
+
+
 def selections():
     """For each selector of the release, yield the names of the pods that it is meant for, and of those it matches."""
     pods = get("pods")
@@ -82,7 +101,8 @@ def selections():
         sources = [spec["ingress"][0]["from"][0]["podSelector"]] if "ingress" in spec else []
         for labels in (source.get("matchLabels", source) for source in (selector, *sources)):
             selected = {pod["metadata"]["name"] for pod in pods if labels.items() <= pod["metadata"]["labels"].items()}
-            yield {pod["metadata"]["name"] for pod in pods if pod["metadata"]["name"].startswith(name)}, selected
+            own = {pod["metadata"]["name"] for pod in pods if is_pod_of(pod, name)}
+            yield own, selected
 
 
 def check_all_are_selected():
@@ -107,6 +127,7 @@ def namespace():
         create("PersistentVolume", f"{name}-{number}", spec=volume | {"claimRef": claim})
     yield
     run("kubectl", "delete", "statefulsets,deployments,replicasets,nodes", "--all")
+    run("kubectl", "delete", "pods", "--all", "--force", "--wait=false")  # they would fill the next test's machines
 
 
 @pytest.mark.parametrize("release", ["store", "s" * 52, "no"])
@@ -125,24 +146,81 @@ def test_upgrade_keeps_its_pods_selected_and_ends_by_selecting_no_others(options
     run("kubectl", "label", "pod", "web-shop", "pod-template-hash=1")
     install(EARLIER_CHART, SHOP, "--set=backup.schedule=@yearly,backup.claim=backups")
     play_kubelets()
-    [secret] = [item["data"] for item in get("secrets") if item["metadata"]["name"] == "store"]
+    earlier_secret = secret()
     earlier_pods = {pod["metadata"]["uid"] for pod in get("pods") if "ownerReferences" in pod["metadata"]}
 
-    for _ in range(2):  # the second time, the rollout is under way
-        assert "once more" in install(CHART, *options)
+    assert "once more" in install(CHART, *options)
+    assert "forceRevision=3" in refusal(*options)  # the rollout is under way
+    assert "once more" in install(CHART, *options, "--set=forceRevision=3")
     play_kubelets(check_all_are_selected)
     assert not earlier_pods & {pod["metadata"]["uid"] for pod in get("pods")}
     assert "once more" not in install(CHART, *options)
     play_kubelets(check_all_are_selected)
     assert all(own == selected for own, selected in selections())
-    assert [item["data"] for item in get("secrets") if item["metadata"]["name"] == "store"] == [secret]
+    assert secret() == earlier_secret
 
     run("helm", "rollback", "store", "1")
     play_kubelets(check_all_are_selected)
 
 
+def test_upgrade_is_refused_while_a_node_is_not_ready_unless_this_revision_is_forced():
+    for name in "abc":
+        add_machine(name)
+    install(CHART, "--set=image=first")
+    play_kubelets()
+    pods = identities("pods")
+    unready = {"status": {"conditions": [{"type": "Ready", "status": "False"}]}}
+    run("kubectl", "patch", "pod", "store-0", "--subresource=status", "-p", json.dumps(unready))
+    run("kubectl", "wait", "--for=jsonpath={.status.readyReplicas}=2", f"--timeout={PATIENCE}s", "statefulset/store")
+
+    assert "only 2 of 3 nodes are ready" in refusal("--set=image=second")
+    assert identities("pods") == pods
+    assert [item["metadata"]["generation"] for item in get("statefulsets")] == [1]
+    install(CHART, "--set=image=second,forceRevision=2")
+    assert "forceRevision=3" in refusal("--reuse-values")
+
+
+def test_secret_survives_upgrades_rollbacks_and_a_new_installation():
+    install(CHART, "--set=image=image")
+    first = secret()
+    assert "cluster.key" in first
+    install(CHART, "--set=image=image,forceRevision=2")
+    assert secret() == first
+
+    run("kubectl", "patch", "secret", "store", "-p", json.dumps({"stringData": {"cluster.key": "changed"}}))
+    changed = secret()
+    run("helm", "rollback", "store", "1")
+    run("helm", "uninstall", "store")
+    install(CHART, "--set=image=image")
+    assert secret() == changed != first
+
+    run("kubectl", "delete", "secret", "store")
+    assert "lock out all clients" in refusal("--set=image=image,forceRevision=2")
+
+
+@pytest.mark.parametrize("options", [[SHOP], ["--reuse-values"]])
+def test_installation_of_the_last_release_keeps_its_objects_beside_a_second_one_for_its_app(options):
+    kinds = "statefulsets,deployments,services,poddisruptionbudgets,networkpolicies"
+    for name in "abc":
+        add_machine(name)
+    install(LAST_CHART, SHOP)
+    play_kubelets()
+    objects, earlier_secret = identities(kinds), secret()
+    install(CHART, *options)
+    play_kubelets(check_all_are_selected)
+    assert (identities(kinds), secret()) == (objects, earlier_secret)
+
+    install(CHART, SHOP, "--set=nodes.enabled=false,postgres.secret=database", release="staging")
+    play_kubelets()
+    assert {name for _, name, _ in identities(kinds) - objects} == {"staging-workers"}
+    assert all(own == selected for own, selected in selections())
+    run("helm", "uninstall", "staging")
+    run("helm", "rollback", "store", "1")
+    assert (identities(kinds), secret()) == (objects, earlier_secret)
+
+
 def test_new_installation_selects_only_its_own_pods_also_with_a_secret_of_the_user():
-    create("Pod", "web", {"app": "shop"}, spec={"containers": [{"name": "web", "image": "web"}]})
+    create("Pod", "web", {"app": "store-workers"}, spec={"containers": [{"name": "web", "image": "web"}]})
     install(CHART, SHOP, "--set=existingSecret=mine")
     assert all("web" not in selected for _, selected in selections())
 
@@ -161,7 +239,7 @@ def test_pods_spread_over_zones_although_one_has_the_largest_machines():
         add_machine(name, 64 if name < "b" else 4, zone=name[0])
     install(CHART, SHOP, "--set=workers.replicas=3")
     play_kubelets()
-    for app in "store", "shop":
+    for app in "store", "store-workers":
         assert sorted(machine[0] for machine in placement(app)) == ["a", "b", "c"]
 
 
@@ -170,4 +248,4 @@ def test_pods_spread_over_machines_that_have_no_zone():
         add_machine(name, processors)
     install(CHART, SHOP, "--set=workers.replicas=3,nodes.onePerMachine=false")
     play_kubelets()
-    assert placement("store") == placement("shop") == Counter("abc")
+    assert placement("store") == placement("store-workers") == Counter("abc")

@@ -12,14 +12,14 @@ CHART = Path(__file__).parents[2] / "examples" / "deploy" / "chart"
 EVERYTHING = [
     "image=image,imagePullPolicy=Always,imagePullSecrets[0].name=login,listen=[::],postgres.secret=database",
     f"nodes.storageClass=fast,nodes.cluster={'0f' * 16},workers.app=shop.main:app,workers.args={{--workers=2}}",
-    "console.enabled=true,backup.claim=backups,backup.schedule=@daily",
+    "existingSecret=mine,console.enabled=true,backup.claim=backups,backup.schedule=@daily",
     *(f"{part}.env[0].name=A,{part}.env[0].value=b" for part in ("nodes", "workers")),
     *(
         f"{part}.pod.nodeSelector.disk=ssd,{part}.podLabels.team=blue,{part}.podAnnotations.note=text"
         for part in ("nodes", "workers", "console", "backup")
     ),
 ]
-WEB_SERVERS = [{"app": name, "app.kubernetes.io/instance": "store"} for name in ("store", "shop-main")]
+WEB_SERVERS = [{"app": name, "app.kubernetes.io/instance": "store"} for name in ("store", "store-workers")]
 
 
 def settings(*changes):
@@ -63,7 +63,7 @@ def test_chart_passes_the_linter():
     [
         ("image=", "image is not set"),
         ("nodes.replicas=2", "below nodes.size"),
-        ("workers.name=store", "name of the nodes"),
+        ("workers.deployment=store", "name of the nodes"),
         (f"workers.deployment={'w' * 58}", "at most 57 characters"),
         ("backup.claim=", "backup.claim is not set"),
         ("backup.keep=0", "delete every backup"),
@@ -102,17 +102,40 @@ def test_long_release_names_get_valid_cronjobs_of_their_own():
 
 def test_selectors_match_no_pod_of_somebody_else():
     objects = render("alerts.enabled=true")
-    pods = [objects[name]["spec"]["template"] for name in ("StatefulSet/store", "Deployment/shop-main")]
+    pods = [objects[name]["spec"]["template"] for name in ("StatefulSet/store", "Deployment/store-workers")]
     assert len(selectors(objects)) == 11
     for selector in selectors(objects):
         assert sum(selector.items() <= pod["metadata"]["labels"].items() for pod in pods) == 1
         assert not any(selector.items() <= labels.items() for labels in WEB_SERVERS)
 
 
-@pytest.mark.parametrize("options", [["--is-upgrade"], ["--set=existingSecret=mine"]])
-def test_rendering_without_a_cluster_keeps_earlier_pods_selected_until_told_otherwise(options):
-    assert {len(selector) for selector in selectors(render(options=options))} == {1}
-    assert selectors(render("selectors=strict", options=options)) == selectors(render())
+def test_rendering_without_a_cluster_selects_the_pods_of_earlier_charts_only_when_told():
+    assert {len(selector) for selector in selectors(render("selectors=broad"))} == {1}
+    assert selectors(render(options=["--is-upgrade"])) == selectors(render("selectors=strict"))
+
+
+@pytest.mark.parametrize("options", [[], ["--is-upgrade"]])
+def test_rendering_without_a_cluster_makes_no_secret(options):
+    result = template("existingSecret=", options=options)
+    assert (result.returncode, result.stdout) == (1, "")
+    assert "--set existingSecret=store" in result.stderr
+    assert template(options=options).stdout == template(options=options).stdout
+    assert not [name for name in render(options=options) if name.startswith("Secret/")]
+
+
+@pytest.mark.parametrize("change", ["restore=", "restore=file", "nodes.enabled=false,backup.schedule="])
+def test_two_releases_for_one_app_share_no_object(change):
+    blue, green = (render(change, "alerts.enabled=true", release=release) for release in ("blue", "green"))
+    assert blue
+    assert not blue.keys() & green.keys()
+
+
+def test_label_of_callers_and_name_of_the_grant_follow_the_app():
+    objects = render()
+    assert {"calls-shop-main": "true"} in find(objects["NetworkPolicy/store-workers"], "matchLabels")
+    assert "calls-shop-main" in objects["Deployment/store-console"]["spec"]["template"]["metadata"]["labels"]
+    [[container]] = find(objects["Deployment/store-workers"], "initContainers")
+    assert container["args"][0] == "shop-main"
 
 
 @pytest.mark.parametrize("change", ["restore=", "restore=file"])
@@ -132,7 +155,7 @@ def test_all_objects_and_pods_get_the_common_settings(change):
 
 @pytest.mark.parametrize(
     ("part", "workload"),
-    [("nodes", "StatefulSet/store"), ("workers", "Deployment/shop-main"), ("nodes", "Job/store-restore")],
+    [("nodes", "StatefulSet/store"), ("workers", "Deployment/store-workers"), ("nodes", "Job/store-restore")],
 )
 def test_fields_of_a_pod_are_merged_with_those_of_the_chart(part, workload):
     is_restore = workload.startswith("Job")
@@ -143,7 +166,7 @@ def test_fields_of_a_pod_are_merged_with_those_of_the_chart(part, workload):
 
 
 def test_network_policy_admits_calls_to_the_second_process():
-    assert 7501 in find(render()["NetworkPolicy/shop-main"], "port")
+    assert 7501 in find(render()["NetworkPolicy/store-workers"], "port")
 
 
 @pytest.mark.parametrize(
@@ -171,7 +194,7 @@ def test_alerts_are_those_of_the_plain_file_with_the_scope_of_the_release():
         assert expression.replace(f"{{{scope}}}", "").replace(f"{scope}, ", "") == expected
         assert expression.count(scope) == len(re.findall(r"\b(?:up|quorate_\w+)\b", expected))
     assert list(find(objects["PodMonitor/store"], "replacement")) == ["quorate", "store"]
-    assert list(find(objects["PodMonitor/shop-main"], "replacement")) == ["quorate-workers", "store"]
+    assert list(find(objects["PodMonitor/store-workers"], "replacement")) == ["quorate-workers", "store"]
 
 
 @pytest.mark.parametrize("healthy", [("green", "store"), ("blue", "other")])

@@ -15,7 +15,12 @@ from deploy.kubernetes import MACHINES, RESTRICTED, Namespace, distribute
 Scene = Callable[[Namespace], None]
 
 SCENES: dict[str, Scene] = {}
-WORKERS = {"workers.app": "auction:app", "workers.replicas": 2, "workers.scratch": ["/data"]}
+WORKERS = {
+    "workers.app": "auction:app",
+    "workers.deployment": "auction",
+    "workers.replicas": 2,
+    "workers.scratch": ["/data"],
+}
 ANY_MACHINE = {"nodes.onePerMachine": False}  # there are only three
 RELEASE_LABELS = "app.kubernetes.io/name=quorate app.kubernetes.io/instance=quorate"
 SATURATED_SECONDS = 75  # longer than the liveness probe and `replace_after` wait

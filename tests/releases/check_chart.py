@@ -18,6 +18,7 @@ from support import same  # noqa: E402
 CHART = Path(__file__).resolve().parents[2] / "examples/deploy/chart"
 VALUES = {
     "image": "shop:1",
+    "existingSecret": "store",
     "imagePullSecrets": [{"name": "login"}],
     "listen": "[::]",
     "nodes": {
@@ -45,7 +46,6 @@ WORDS = {
     "CronJob/store-backup": ["7 3 * * *", "old-files"],
     "PrometheusRule/store": ["blue"],
     "NetworkPolicy/clerks": ["calls-clerks"],
-    "Secret/store": ["cluster.key"],
 }  # fmt: skip
 # Kubernetes refuses any change of these fields.
 CLAIM = {"accessModes": ["ReadWriteOnce"], "storageClassName": "fast", "resources": {"requests": {"storage": "3Gi"}}}

@@ -8,13 +8,16 @@ imagePullPolicy: ""
 listen: 0.0.0.0
 
 # A Secret of yours with the key `cluster.key`. By default the chart makes one, which outlives the release.
-# Set this if you deploy with `helm template` or Argo CD: they cannot read the former secret, and would replace it.
+# `helm template` and Argo CD require this value, because they cannot see whether a secret exists.
 existingSecret: ""
 
 # Which pods the Service, the budgets, the NetworkPolicy and the monitors select. `strict` means those of this release.
 # `broad` means all with the same label `app`, which is the only label of the pods of 0.9.0. `auto` is strict unless
-# such a pod still runs. `helm template` and Argo CD cannot see the pods, so with them set `strict` once none is left.
+# such a pod still runs. `helm template` and Argo CD cannot see the pods, so for them `auto` is strict.
 selectors: auto
+
+# Helm refuses an upgrade while a node is not ready. The revision with this number goes ahead anyway.
+forceRevision: 0
 
 nodes:
   # Without nodes, workers and the console use PostgreSQL alone.
@@ -60,7 +63,7 @@ workers:
   app: ""
   # The name in q.App(...), to which the workers' grant is limited. By default MODULE.
   name: ""
-  # The name of the Deployment. By default that of the app.
+  # The name of the Deployment. By default RELEASE-workers, unless the release has one that is named after the app.
   deployment: ""
   # A Secret with a grant in the key NAME.key. By default an init container derives the grant from the cluster's secret.
   grantSecret: ""

@@ -104,8 +104,24 @@ quorate://{{ .Release.Name }}:7400
 {{ .Values.workers.name | default (.Values.workers.app | splitList ":" | first) }}
 {{- end }}
 
-{{- define "quorate.workersName" -}}
+{{/* The name of the workers' grant, and the NAME in their callers' label calls-NAME. */}}
+{{- define "quorate.workersIdentity" -}}
 {{ .Values.workers.deployment | default (regexReplaceAll "[^a-z0-9]+" (include "quorate.appName" . | lower) "-" | trimAll "-") }}
+{{- end }}
+
+{{/*
+The name of the workers' objects. Until 0.10.0 it lacked the release's name. Such a Deployment keeps its name, because
+Helm would stop all its workers before those of a new one are ready.
+*/}}
+{{- define "quorate.workersName" -}}
+{{- $name := include "quorate.workersIdentity" . }}
+{{- if and $name (not .Values.workers.deployment) }}
+  {{- $former := lookup "apps/v1" "Deployment" .Release.Namespace $name }}
+  {{- if ne (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $former) .Release.Name }}
+    {{- $name = printf "%s-workers" .Release.Name }}
+  {{- end }}
+{{- end }}
+{{- $name }}
 {{- end }}
 
 {{/* A CronJob's name has at most 52 characters. The hash keeps releases apart whose names begin alike. */}}

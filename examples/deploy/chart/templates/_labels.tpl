@@ -66,10 +66,5 @@ app: {{ last . | quote }}
       true
     {{- end }}
   {{- end }}
-  {{- /* `helm template` sees no pods. If it makes a new secret, the installation is new. Otherwise it may be old. */}}
-  {{- $isNew := and $root.Release.IsInstall $root.Values.nodes.enabled (not $root.Values.existingSecret) }}
-  {{- if not (or $root.quoratePods $isNew) }}
-    true
-  {{- end }}
 {{- end }}
 {{- end }}

@@ -17,7 +17,7 @@
 {{- else if $usesBackups }}
   {{- fail "backup.schedule and restore need nodes: back up PostgreSQL with its own tools" }}
 {{- end }}
-{{- if gt (len (include "quorate.workersName" .)) 57 }}
+{{- if gt (len (include "quorate.workersIdentity" .)) 57 }}
   {{- fail "the workers' name is too long for their label calls-NAME: set workers.deployment to at most 57 characters" }}
 {{- end }}
 {{- if not (regexMatch "^[0-9.]+$" (toString .Values.workers.stopSeconds)) }}

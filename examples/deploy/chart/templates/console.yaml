@@ -12,7 +12,7 @@ spec:
   template:
     metadata: {{- include "quorate.podMetadata" (list . "console" $name .Values.console) | nindent 6 }}
         {{- if .Values.workers.app }}
-        calls-{{ include "quorate.workersName" . }}: "true"
+        calls-{{ include "quorate.workersIdentity" . }}: "true"
         {{- end }}
     spec:
       {{- include "quorate.merge" (list (include "quorate.pod" .) .Values.console.pod) | nindent 6 }}

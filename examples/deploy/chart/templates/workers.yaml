@@ -8,12 +8,13 @@ terminationGracePeriodSeconds: {{ add .Values.workers.stopSeconds 15 }}
 {{- if and .Values.workers.app (not .Values.restore) }}
 {{- $workers := .Values.workers }}
 {{- $name := include "quorate.workersName" . }}
+{{- $identity := include "quorate.workersIdentity" . }}
 {{- $app := include "quorate.appName" . }}
 {{- $derivesGrant := and .Values.nodes.enabled (not $workers.grantSecret) }}
 {{- $selector := include "quorate.selector" (list . $name) }}
 {{ include "quorate.budget" (list . $name "worker") }}
 ---
-# Only workers, and pods with the label calls-{{ $name }}, may connect to the workers' ports.
+# Only workers, and pods with the label calls-{{ $identity }}, may connect to the workers' ports.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -28,7 +29,7 @@ spec:
         - podSelector:
             matchLabels: {{- $selector | nindent 14 }}
         - podSelector:
-            matchLabels: {calls-{{ $name }}: "true"}
+            matchLabels: {calls-{{ $identity }}: "true"}
       ports:
         - port: calls
         {{- $processes := join " " $workers.args | regexFind "--workers[= ][0-9]+" | regexFind "[0-9]+" | int }}
@@ -57,7 +58,7 @@ spec:
       {{- include "quorate.merge" (list (include "quorate.workerPod" .) $workers.pod) | nindent 6 }}
       {{- if $derivesGrant }}
       {{- $right := printf "--write=.quorate/app/%s/" $app }}
-      {{- include "quorate.deriveGrant" (dict "root" . "name" $name "right" $right "resources" $workers.resources) | nindent 6 }}
+      {{- include "quorate.deriveGrant" (dict "root" . "name" $identity "right" $right "resources" $workers.resources) | nindent 6 }}
       {{- end }}
       containers:
         - name: worker
