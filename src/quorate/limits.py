@@ -34,6 +34,8 @@ MEMBER_PLACE_MAX: Final = 512
 # Keys and values
 KEY_BYTES_MAX: Final = 4096
 VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
+VALUE_DEPTH_MAX: Final = 100
+"""Most levels of lists, dicts and objects in an argument, a result or a state."""
 PERMIT_NAME_MAX: Final = 512
 """Longest name of a lock, semaphore or election, in UTF-8 bytes."""
 LABEL_BYTES_MAX: Final = 255

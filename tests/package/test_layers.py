@@ -11,8 +11,19 @@ import pytest
 SOURCE = Path(__file__).parents[2] / "src" / "quorate"
 
 LAYERS = [
-    {"_csrc", "_fork_delay", "_forks", "_inherited", "_posix", "_process_one", "_system", "_system_calls"}
-    | {"errors", "limits", "version", "config", "_cached", "_old_names", "_paths", "_switches", "_untraced"},
+    {"_csrc", "_fork_delay", "_forks", "_inherited", "_nesting", "_posix", "_process_one", "_system", "_system_calls"}
+    | {
+        "errors",
+        "limits",
+        "version",
+        "config",
+        "_cached",
+        "_nesting",
+        "_old_names",
+        "_paths",
+        "_switches",
+        "_untraced",
+    },
     {"ring", "raft"},
     {"storage"},
     {"store"},

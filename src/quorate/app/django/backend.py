@@ -18,6 +18,7 @@ from django.db import connections
 from django.utils.module_loading import module_has_submodule
 
 import quorate.app as q
+from quorate._nesting import TOO_DEEP, is_too_deep
 from quorate.app.core.django_tests import inherited_url, is_django_test, is_refused
 from quorate.app.core.durations import CALL_TIMEOUT
 from quorate.app.core.entropy import random_id
@@ -34,7 +35,7 @@ from quorate.app.django.results import VERSION, Enqueued, TaskState, read_state
 from quorate.app.django.task_api import BaseTaskBackend, InvalidTask, base, exceptions, normalize_json, signals
 from quorate.app.sync import SyncRunning
 from quorate.app.tasks.queue import parse_behind
-from quorate.errors import ConfigError, NoQuorum, Unreachable
+from quorate.errors import ConfigError, InvalidArgument, NoQuorum, Unreachable
 
 __all__ = ["Backend", "TaskApp"]
 
@@ -72,7 +73,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
         """Store a ``task`` with ``args`` and ``kwargs`` in the current transaction, and return its ``TaskResult``.
 
         Raises Django's ``InvalidTask`` for a task that workers do not import, TypeError for arguments that are not
-        JSON, and LimitExceeded if they are too large.
+        JSON, InvalidArgument if they are nested too deeply, and LimitExceeded if they are too large.
         """
         self.validate_task(task)
         task_app, now = self._task_app, q.now().timestamp()
@@ -81,6 +82,8 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]
                 f"workers do not import the task {task.module_path}: declare it in the module `tasks` of an installed "
                 f'app, or add "{task.func.__module__}" to OPTIONS["modules"] of the backend {self.alias}'
             )
+        if is_too_deep((args, kwargs), wrappers=2):
+            raise InvalidArgument(f"an argument of {task.module_path} cannot be encoded: {TOO_DEEP}")
         arguments = json.dumps(normalize_json([args, kwargs]))
         run_after = None if task.run_after is None else task.run_after.timestamp()
         enqueued = Enqueued(VERSION, task.module_path, arguments, task.queue_name, int(task.priority), now, run_after)

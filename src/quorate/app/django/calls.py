@@ -16,6 +16,7 @@ from asgiref.sync import ThreadSensitiveContext, sync_to_async
 from django.db import connections
 
 import quorate.app as q
+from quorate._nesting import TOO_DEEP, is_too_deep
 from quorate.app.django.results import Enqueued, TaskState
 from quorate.app.django.task_api import base, normalize_json, signals, task_backends
 from quorate.app.model.introspection import read_signature
@@ -50,7 +51,10 @@ class TaskCaller(NamedTuple):
         signals.task_started.send_robust(self.sender, task_result=result)
         context_argument = [base.TaskContext(task_result=result)] if task.takes_context else []
         value = task.func(*context_argument, *result.args, **result.kwargs)
-        encoded = json.dumps(normalize_json(wait(value) if inspect.iscoroutine(value) else value))
+        value = wait(value) if inspect.iscoroutine(value) else value
+        if is_too_deep(value):
+            raise q.GiveUp(f"the task's result cannot be stored: {TOO_DEEP}")
+        encoded = json.dumps(normalize_json(value))
         # A result that cannot be stored would leave the run stuck, and each new worker would repeat the task.
         if (size := len(msgspec.msgpack.encode(encoded))) > size_max:
             raise q.GiveUp(

@@ -200,9 +200,9 @@ def stream(function: Callable[P, AsyncIterator[R]], /) -> Callable[P, AsyncItera
     return marked
 
 
-def starts_run(function: Callable[P, R], /) -> Callable[P, R]:
+def starts_run(function: Callable[P, R], /, *, of_task: bool = False) -> Callable[P, R]:
     """Mark a method that starts a run. Its callers also send which input fields came from a default factory."""
-    setattr(function, _STARTS_RUN_ATTRIBUTE, True)
+    setattr(function, _STARTS_RUN_ATTRIBUTE, "task" if of_task else "workflow")
     return function
 
 
@@ -306,7 +306,9 @@ class Method(BaseMethod):
             arguments = msgspec.defstruct(f"{component}_{name}", fields, array_like=True, kw_only=True)
             self._arguments: Final = codec.decoder(arguments)
             self._decode_result = ignoring_removed_fields(types.result_decoder.decode, result)
-            self._encode_arguments = checks.encoder(self._arguments_type, types.arguments_decoder)
+            # The input of a task is a second level around its arguments.
+            wrappers = 2 if getattr(function, _STARTS_RUN_ATTRIBUTE, None) == "task" else 1
+            self._encode_arguments = checks.encoder(self._arguments_type, types.arguments_decoder, wrappers)
             self.encode_result = checks.encoder(result, types.result_decoder)
         except (NameError, TypeError) as error:
             raise types.unusable(error) from error

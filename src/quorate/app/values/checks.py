@@ -13,6 +13,7 @@ from typing import Any, Final, Union, final, get_args, get_origin, get_type_hint
 
 import msgspec
 
+from quorate._nesting import DepthLimit
 from quorate.app.values.annotations import class_of, is_record, members, name_of
 from quorate.app.values.codec import Codec
 from quorate.app.values.fidelity import (
@@ -115,6 +116,7 @@ class Checks:
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
         self._encode = codec.encode
+        self._encode_within_depth = DepthLimit(codec.encode).encode
         self._cached_checker = functools.lru_cache(maxsize=1024)(functools.partial(_RoundTripChecker, codec))
 
     def _checker(self, annotation: Any) -> _RoundTripChecker:
@@ -123,15 +125,21 @@ class Checks:
         except TypeError:  # Annotated with unhashable metadata
             return _RoundTripChecker(self._codec, annotation)
 
-    def encoder(self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any]) -> Callable[[Any], bytes]:
-        """Return the encoder for arguments or results of a type. It checks the round trip only if the type needs it."""
+    def encoder(
+        self, annotation: Any, decoder: msgspec.msgpack.Decoder[Any], wrappers: int = 0
+    ) -> Callable[[Any], bytes]:
+        """Return the encoder for arguments or results of a type. It checks the round trip only if the type needs it.
+
+        ``wrappers`` is the number of levels around the program's values, such as the tuple of the arguments.
+        """
+        encode_plain = DepthLimit(self._encode, wrappers).encode
         if not may_change(annotation):
             marker = create_marking_function(annotation)
-            return self._encode if marker is None else lambda value: marker(self._encode(value), value)
+            return encode_plain if marker is None else lambda value: marker(encode_plain(value), value)
         checker = _RoundTripChecker(self._codec, annotation, decoder)
 
         def encode(value: Any) -> bytes:
-            data = self._encode(value)
+            data = encode_plain(value)
             if type(value) is msgspec.Raw:  # a result that is already encoded and checked
                 return data
             try:
@@ -150,19 +158,21 @@ class Checks:
 
     def encode_untyped(self, value: Any) -> bytes:
         """Encode ``(value,)`` as the arguments of a function whose parameter type is not known here."""
-        data = self._encode(value)
+        data = self._encode_within_depth(value)
         if is_record(type(value)):
             # A decoding error is ignored, because the function may declare another type that can read the value.
             with contextlib.suppress(*DECODING_ERRORS):
                 data = self._checker(type(value)).check(value, data)[0]
         return self._encode((msgspec.Raw(data),))
 
-    def encode_state(self, value: Any, expected: Any = Any) -> tuple[bytes, str]:
+    def encode_state(self, value: Any, expected: Any = Any, is_received: bool = False) -> tuple[bytes, str]:
         """Encode a value for storage. Returns its bytes, and an error text if the ``expected`` type cannot read them.
 
-        Raises one of ENCODING_ERRORS if an object in the value does not survive a round trip as its own class.
+        Raises one of ENCODING_ERRORS if an object in the value does not survive a round trip as its own class, or if
+        the value is too deep. With ``is_received`` any depth is accepted, because the sender has checked it.
         """
-        data, cls, type_error = self._encode(value), type(value), ""
+        data = self._encode(value) if is_received else self._encode_within_depth(value)
+        cls, type_error = type(value), ""
         if cls in SCALARS and (cls is expected or expected is Any):
             return data, ""
         if expected is not Any:

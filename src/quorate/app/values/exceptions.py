@@ -25,6 +25,7 @@ from uuid import UUID
 
 import msgspec
 
+from quorate._nesting import check_depth
 from quorate.app.core.records.failures import ENCODING_ERRORS
 from quorate.app.core.transient import is_transient
 from quorate.app.values.checks import DECODING_ERRORS
@@ -293,7 +294,7 @@ class Exceptions:
         attributes = {name: _escape_surrogates(value) for name, value in self.attributes_of(error).items()}
         try:
             hints = self._find_type_hints(self._classes[names[0]], args, attributes)
-            data = self._codec.encode(([*names, *hints], args, attributes))
+            data = check_depth(self._codec.encode(([*names, *hints], args, attributes)), wrappers=2)
         except ENCODING_ERRORS as problem:
             _warn_arrives_as_call_failed(names[0], f"cannot be encoded: {problem}")
             return b""

@@ -116,11 +116,13 @@ def define_workflow(
         return await self._input_difference(input) is None
 
     has_input.__annotations__["input"] = program.input_type
-    members: dict[str, Any] = {"__quorate_program__": program, "has_input": read(starts_run(has_input))}
+    of_task = program.task is not None
+    members: dict[str, Any] = {"__quorate_program__": program}
+    members["has_input"] = read(starts_run(has_input, of_task=of_task))
     methods: list[Any] = [start, start_with, execute, execute_with]
     for method, result in zip(methods, (None, None, _OUTCOME, _OUTCOME), strict=True):
         method.__annotations__ |= {"input": program.input_type, "return": result}
-        members[method.__name__] = _idempotent_call(starts_run(method))
+        members[method.__name__] = _idempotent_call(starts_run(method, of_task=of_task))
     # Index the runs by their group= only if the workflow uses limits. Other workflows rarely use groups, and should not
     # pay for the index.
     if limit is not None or program.step_limits:

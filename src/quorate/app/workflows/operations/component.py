@@ -189,7 +189,7 @@ class Runs(Component[str]):
                         f"{self._activation} was started with another input{detail}: use a new id for a new run"
                     )
                 return False
-            data = program.encode(input, program.input_type, "the input")
+            data = program.encode(input, program.input_type, "the input", is_received=True)
             if program.must_conceal_input:
                 data = _copy_secret_flags(data)
             if options is not None or program.limit is not None:  # Quorate 0.3 would ignore options and limit

@@ -240,17 +240,17 @@ class Program:
 
     # Values
 
-    def encode(self, value: Any, type: Any, role: str) -> bytes:
+    def encode(self, value: Any, type: Any, role: str, *, is_received: bool = False) -> bytes:
         """Encode an input, a result or a signal. Raises InvalidArgument unless it can be decoded again as ``type``.
 
-        ``role`` names the value in the error message, as in "the input".
+        ``role`` names the value in the error message, as in "the input". For ``is_received``, see ``encode_state``.
         """
         try:
             if value.__class__ is type and type in SCALARS:
                 return self.extensions.codec.encode(value)
             if value.__class__ is msgspec.Raw and self.task:  # a result that Replay.encoded_step() left encoded
                 return bytes(value)
-            data, mismatch = self.extensions.checks.encode_state(value, type)
+            data, mismatch = self.extensions.checks.encode_state(value, type, is_received)
         except ENCODING_ERRORS as error:
             raise InvalidArgument(f"{role} of {self.name} cannot be encoded: {error}") from None
         if mismatch:
