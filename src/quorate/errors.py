@@ -22,6 +22,9 @@ This module imports nothing else of Quorate. The tree is part of the public inte
 
 from __future__ import annotations
 
+import contextlib
+import copy
+from collections.abc import Iterator
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -111,11 +114,7 @@ class NoQuorum(NotHappened):
 
 
 class Overloaded(NotHappened):
-    """A queue is full, or a call could not have finished in time. Try again after a pause.
-
-    In the second case, the error of a call to a component is also a RequestTimeout, although the call has not run. So
-    write ``except NotHappened`` before ``except Indeterminate``.
-    """
+    """A queue is full, or a call could not have finished in time. Try again after a pause."""
 
     _is_too_late = False  # a worker has refused a call by its estimate
 
@@ -298,3 +297,45 @@ class StorageError(NodeFailed):
 
 class InvariantBroken(NodeFailed):
     """An internal rule of the protocol does not hold. The node stops to protect the data."""
+
+
+def after_effect(error: QuorateError, effect: str) -> QuorateError:
+    """Return the error for a call whose later step has failed, after an earlier one has had an ``effect``.
+
+    The error of that step may say that nothing has happened, which is not true of the call.
+
+    >>> after_effect(NoQuorum("no leader"), "500 keys are deleted")
+    Indeterminate('500 keys are deleted, and then: no leader')
+    """
+    unknown = Indeterminate(f"{effect}, and then: {error}")
+    unknown.__cause__ = error
+    if isinstance(error, (NotHappened, LimitExceeded)):
+        return unknown
+    if isinstance(error, (SessionLost, NodeFailed)) and isinstance(error.outcome, NotHappened):
+        error = copy.copy(error)  # other calls may have got the same object
+        error.outcome = unknown
+    return error
+
+
+@contextlib.contextmanager
+def having_done(effect: str) -> Iterator[None]:
+    """Pass the errors of the block through :func:`after_effect`."""
+    try:
+        yield
+    except QuorateError as error:
+        if (truthful := after_effect(error, effect)) is error:
+            raise
+        raise truthful from error
+
+
+def batch_error(error: QuorateError, outcomes: list[Any], summary: str) -> QuorateError:
+    """Return the error of a batch of separate writes, from its first error and the outcome of each write."""
+    if not isinstance(error, LimitExceeded) and not all(map(_has_not_happened, outcomes)):
+        error = after_effect(error, "other writes of the batch may have been applied")
+    error.outcomes = outcomes
+    error.args = (f"{error} ({summary})",)
+    return error
+
+
+def _has_not_happened(outcome: object) -> bool:
+    return isinstance(getattr(outcome, "outcome", outcome), (NotHappened, LimitExceeded))

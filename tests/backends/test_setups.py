@@ -89,9 +89,10 @@ def test_put_many_reports_the_pairs_written_before_its_session_was_lost(plain_ur
 
     with connect(plain_url) as client:
         monkeypatch.setattr(ServiceSession, "submit", lose_after_one_answer)
-        with pytest.raises(NotHappened, match="1 of 2 pairs") as caught:
+        with pytest.raises(Indeterminate, match="1 of 2 pairs") as caught:
             client.put_many({"first": b"", "second": b""})
-        assert caught.value.outcomes == [client.get("first").mod_revision, caught.value]
+        assert caught.value.outcomes == [client.get("first").mod_revision, caught.value.__cause__]
+        assert isinstance(caught.value.__cause__, NotHappened)
         assert client.get("second") is None
 
 

@@ -6,6 +6,7 @@ errors. Knows nothing of threads and event loops.
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -26,12 +27,14 @@ from quorate.engine.addresses import parse_address
 from quorate.errors import (
     Indeterminate,
     InvalidArgument,
+    LimitExceeded,
     NoQuorum,
-    NotHappened,
     Overloaded,
     QuorateError,
     Rejected,
     RequestTimeout,
+    batch_error,
+    having_done,
 )
 from quorate.limits import LABEL_BYTES_MAX
 from quorate.recipes.endless import is_endless, outlast
@@ -78,16 +81,16 @@ class Committed:
     and a list for a range.
     """
 
-    def __init__(self, succeeded: bool, revision: int, results: tuple[Any, ...] | None) -> None:
+    def __init__(self, succeeded: bool, revision: int, results: tuple[Any, ...] | QuorateError) -> None:
         self.succeeded: Final = succeeded
         self.revision: Final = revision
         self._results = results
 
     @property
     def results(self) -> tuple[Any, ...]:
-        """The result of each operation. Raises Rejected if they were too long to keep for a retry."""
-        if self._results is None:
-            raise Rejected(f"applied at revision {self.revision}, but its results were not kept; read the keys again")
+        """The result of each operation. Raises Indeterminate if the branch has written, but has read too much."""
+        if isinstance(self._results, QuorateError):
+            raise self._results
         return self._results
 
     def __bool__(self) -> bool:
@@ -118,15 +121,27 @@ class TransactionParts:
         """Return the outcome of this transaction, or raise the error of its result."""
         flags = int(checked(result).flags)
         succeeded = flags & _SUCCEEDED != 0
-        if flags & _SHORT:
-            return Committed(succeeded, result.revision, None)
         branch = self._then if succeeded else self._otherwise
+        if flags & _SHORT:
+            reason = "its first answer was lost, and its results were too long to be kept; read the keys again"
+            return Committed(succeeded, result.revision, _results_error(branch, result.revision, reason))
         answers = decode_parts(result.body, len(prefix))
-        results = [part.part_outcome(one) for part, (_, one) in zip(branch, answers, strict=True)]
+        try:
+            results = [part.part_outcome(one) for part, (_, one) in zip(branch, answers, strict=True)]
+        except LimitExceeded as error:
+            if not any(part.writes for part in branch):
+                raise
+            return Committed(succeeded, result.revision, _results_error(branch, result.revision, str(error)))
         return Committed(succeeded, result.revision, tuple(results))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}(when={self._when}, then={self._then}, otherwise={self._otherwise})"
+
+
+def _results_error(branch: list[Operation[Any]], revision: int, reason: str) -> QuorateError:
+    if any(part.writes for part in branch):
+        return Indeterminate(f"the transaction was applied at revision {revision}, so do not repeat it, but {reason}")
+    return Rejected(f"the transaction only read, and {reason}")
 
 
 def _is_local(consistency: str) -> bool:
@@ -262,12 +277,8 @@ class Core:
         head: dict[str, Any] = {} if client_session is None else {"session": client_session.session}
         while True:
             command = commands.delete_range(first, last, limit=DELETE_KEYS if total else 0, fence=fence, **head)
-            try:
+            with having_done(f"{total} keys are deleted") if total else contextlib.nullcontext():
                 result = checked((yield from self._send(command, client_session, self.seconds(timeout))))
-            except NotHappened as error:
-                if not total:
-                    raise
-                raise Indeterminate(f"{total} keys are deleted, and then: {error}") from error
             total += piece.outcome(result)
             if not result.more:
                 return total
@@ -304,15 +315,14 @@ class Core:
             outcomes.append(error)
         if first is None:
             return outcomes  # type: ignore[return-value]
-        first.outcomes = outcomes
         written = sum(1 for one in outcomes if isinstance(one, int))
         at = outcomes.index(first)
-        told = (
-            f"{first} (put_many: {written} of {len(outcomes)} pairs were written, pair {at} is the first that was "
-            "not or may not have been; .outcomes has a revision or an error for each)"
+        raise batch_error(
+            first,
+            outcomes,
+            f"put_many: {written} of {len(outcomes)} pairs were written, pair {at} is the first that was not or may "
+            "not have been; .outcomes has a revision or an error for each",
         )
-        first.args = (told,)
-        raise first
 
     def commit(
         self,

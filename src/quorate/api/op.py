@@ -111,6 +111,14 @@ class Operation(Generic[T]):
             raise InvalidArgument(f"{self!r} cannot be part of a transaction; use when() and then()")
         return self._part(prefix)
 
+    @property
+    def writes(self) -> bool:
+        """Whether the operation can change keys. Reads work only in transactions, so they have no command.
+
+        :meta private:
+        """
+        return self._command is not None
+
     def part_outcome(self, found: Any) -> Any:
         """Return this operation's result. ``found`` is its share of the answer to the transaction that contained it.
 

@@ -15,12 +15,15 @@ from typing import Final, final
 from quorate.backends.reply import Reply
 from quorate.backends.service import REFUSED, RETRY_SECONDS, Committed, Found, KeyRow, NoSpace, Session, Write
 from quorate.client.flow import Flow, Pause
-from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, NotHappened, SessionLost
+from quorate.errors import Indeterminate, LimitExceeded, NoQuorum, NotHappened, SessionLost, having_done
 
 __all__ = ["Transactions"]
 
 CONFLICTS_PER_CHECK: Final = 8
 """After this many refused transactions in a row, the session checks whether its own sentinel is the reason."""
+
+SENT: Final = "the write may have been applied"
+COMMITTED: Final = "the write was applied"
 
 
 @final
@@ -83,10 +86,11 @@ class Transactions:
             if row.session and not write.owned and write.value is not None:
                 # The key was set without a read, and still belongs to a session. Remove it from the session, unless the
                 # key has changed since then.
-                (now,) = (yield from self.get([write.key], math.inf)).rows
-                if now.mod_revision != row.mod_revision:
-                    continue
-                again = yield from self._commit([now], [Write(write.key, write.value, before=now)], math.inf)
+                with having_done(COMMITTED):
+                    (now,) = (yield from self.get([write.key], math.inf)).rows
+                    if now.mod_revision != row.mod_revision:
+                        continue
+                    again = yield from self._commit([now], [Write(write.key, write.value, before=now)], math.inf)
                 if again.revision:
                     rows = tuple(again.rows[0] if other is row else other for other in done.rows)
                     done = Committed(again.revision, rows)
@@ -107,7 +111,8 @@ class Transactions:
                     raise NoQuorum("the service has not received the request in time") from None
             except NoSpace:
                 # etcd may apply the transaction that fills it, and report the error nevertheless.
-                (row,) = (yield from self.get([sentinel.key], math.inf, fresh=True)).rows
+                with having_done(SENT):
+                    (row,) = (yield from self.get([sentinel.key], math.inf, fresh=True)).rows
                 if row.value == sentinel.value:
                     self._sentinel = row
                     return (yield from self._recover(row, writes))
@@ -140,7 +145,8 @@ class Transactions:
     def _recover(self, sentinel: KeyRow, writes: Sequence[Write]) -> Flow[Committed]:
         """Return the result of a transaction that its sentinel has shown to be committed."""
         keys = [write.key for write in writes if write.value is not None]
-        fetched = yield from self.get(keys, math.inf, stamped=not all(write.unique for write in writes))
+        with having_done(COMMITTED):
+            fetched = yield from self.get(keys, math.inf, stamped=not all(write.unique for write in writes))
         rows = {row.key: row for row in fetched.rows}
         return Committed(sentinel.mod_revision, tuple(rows.get(write.key, KeyRow(write.key)) for write in writes))
 
@@ -175,7 +181,8 @@ class Transactions:
             if done.revision:
                 self._sentinel = done.rows[-1]
                 return None
-            (row,) = (yield from self.get([lost.key], math.inf, fresh=True, stamped=False)).rows
+            with having_done(SENT):
+                (row,) = (yield from self.get([lost.key], math.inf, fresh=True, stamped=False)).rows
             if not row.exists:
                 raise SessionLost(
                     "the service has ended the session", outcome=Indeterminate("it may have been applied")

@@ -1,4 +1,4 @@
-"""A call that could not finish in time is refused with an error that the programs of each release catch."""
+"""A call that could not finish in time is refused with an error that says that it has not run."""
 
 import asyncio
 import pickle
@@ -8,7 +8,7 @@ import pytest
 
 import quorate.app as q
 from app.support.fault_rig import PATIENCE, Gate, rigged
-from quorate import CallFailed, Indeterminate, NotHappened, Overloaded, RequestTimeout
+from quorate import CallFailed, Indeterminate, NotHappened, Overloaded
 from quorate.app.core.records.failures import decode_error, encode_error
 from quorate.app.model.extensions import outcome_of
 from quorate.app.runtime import mailbox
@@ -65,13 +65,12 @@ async def busy_desk(rig, **options):
 @pytest.mark.parametrize("remote", [False, True])
 @pytest.mark.parametrize("method", ["plain", "once", "read"])
 @rigged
-async def test_refusal_is_both_classes_for_the_caller_and_is_not_retried(rig, refusals, method, remote):
+async def test_refusal_is_only_overloaded_and_is_not_retried(rig, refusals, method, remote):
     desk = await busy_desk(rig, remote=remote)
-    with pytest.raises(RequestTimeout, match=r"Desk 'busy'.* was not started") as raised:
+    with pytest.raises(NotHappened, match=r"Desk 'busy'.* was not started") as raised:
         await getattr(desk.at("busy", timeout=PATIENCE), method)()
     for error in raised.value, pickle.loads(pickle.dumps(raised.value)):
-        assert isinstance(error, Overloaded)
-        assert (type(error).__name__, outcome_of(error)) == ("Overloaded", "refused")
+        assert (type(error), outcome_of(error)) == (Overloaded, "refused")
     assert [type(error) for error in refusals] == [Overloaded]
     message = encode_error(1, refusals[0])
     assert msgspec.structs.astuple(message)[:4] == (1, "Overloaded", str(refusals[0]), "")  # as older callers read it
@@ -87,7 +86,7 @@ async def test_refusal_that_a_method_passes_on_is_no_failed_attempt(rig, refusal
 
 
 @rigged
-async def test_full_queue_is_only_overloaded_as_it_always_was(rig, monkeypatch):
+async def test_full_queue_is_only_overloaded(rig, monkeypatch):
     desk = await busy_desk(rig)
     monkeypatch.setattr(mailbox, "QUEUE_MAX", 0)
     monkeypatch.setattr(mailbox, "CALLS_MAX", 0)

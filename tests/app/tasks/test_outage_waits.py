@@ -103,6 +103,15 @@ async def test_refusal_does_not_hide_that_an_earlier_write_may_be_stored(app):
         assert await first.execute() == "ConnectionLost after 2"
 
 
+@pytest.mark.parametrize(("count", "expected"), [(0, "AccessDenied after 0"), (2, "Indeterminate after 2")])
+@in_event_loop
+async def test_refusal_is_not_happened_only_if_no_task_is_stored(app, count, expected):
+    first = declare_chain(app, lambda second: second.enqueue_many([(1,), (2,), (3,)]))
+    async with run_app(app):
+        fail_writes(app, iter([stored_before(AccessDenied("no"), count)]))
+        assert await first.execute() == expected
+
+
 @pytest.mark.parametrize("task", ["in_thread", "in_child"])
 @pytest.mark.parametrize(("begin", "end"), [("kill", "restart"), ("pause", "resume")])
 @in_event_loop

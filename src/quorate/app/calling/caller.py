@@ -17,7 +17,6 @@ from typing import Any, Final, NoReturn, final
 import msgspec
 
 from quorate._forks import after_fork
-from quorate.app.calling import refusals
 from quorate.app.calling.arrival import WAIT_FOR_RUN_METHOD, wait_for_run
 from quorate.app.calling.home_loop import HomeLoop
 from quorate.app.calling.observed import ObservedCalls
@@ -286,15 +285,13 @@ class Caller(BaseCaller):
 
     def _raise(self, error: QuorateError, reference: Reference) -> NoReturn:
         """Raise the error of a call, or the declared exception that it carries."""
-        if isinstance(error, Overloaded) and error._is_too_late:
-            error = refusals.Overloaded(*error.args)
         add_reference(error, reference)
         error.__traceback__ = None  # the framework's own frames would not help the user
         hide_own_locals(error)  # the error's causes have tracebacks too
         declared = self._extensions.exceptions.restore(error) if isinstance(error, CallFailed) else None
         if declared is not None:
             raise declared from error
-        if isinstance(error, refusals.Overloaded):
+        if isinstance(error, Overloaded) and error._is_too_late:
             raise error from None
         raise error
 

@@ -21,7 +21,7 @@ from quorate.backends.consul.wire import OPERATIONS_MAX, Agents
 from quorate.backends.reply import Reply, carry, failed, no_pause
 from quorate.backends.service import Committed, Feed, Found, KeyReserved, KeyRow, Listing, Write
 from quorate.client.flow import Flow
-from quorate.errors import AccessDenied, Indeterminate, LimitExceeded, Rejected, SessionLost
+from quorate.errors import AccessDenied, Indeterminate, LimitExceeded, Rejected, SessionLost, having_done
 
 __all__ = ["ConsulSession"]
 
@@ -144,7 +144,8 @@ class ConsulSession:
             row = row_of(write.key, write.value, written[(names.get(write.key) or names_of(write.key))[0]])
             if row.session and not write.owned:
                 # The key was written without a read and still belongs to a session. Write it again without one.
-                again = yield from self._commit({row.key: row}, [write])
+                with having_done("the write was applied"):
+                    again = yield from self._commit({row.key: row}, [write])
                 row = again.rows[0] if again.revision else row
             rows.append(row)
         return Committed(max((item["ModifyIndex"] for item in results), default=0), tuple(rows), seen)

@@ -26,6 +26,7 @@ from quorate.errors import (
     QuorateError,
     Rejected,
     RequestTimeout,
+    having_done,
 )
 from quorate.limits import NODE_NAME_MAX
 from quorate.node.cluster.joining import BULLETIN_LABEL, TurnedAway, ask_one, exchange
@@ -338,9 +339,10 @@ class Manager:
         if not is_added(before):
             self._check_room(name, address)
             self._change(encode_change((ADD, chosen, name, address)), is_added, deadline)
-        if promote:
-            return self.promote(chosen, timeout=max(deadline - time.monotonic(), 0.0))
-        return self._member(chosen, deadline)
+        with having_done(f"{name!r} is added"):
+            if promote:
+                return self.promote(chosen, timeout=max(deadline - time.monotonic(), 0.0))
+            return self._member(chosen, deadline)
 
     def promote(self, member: int | str, *, timeout: float = 60.0) -> MemberStatus:
         """Make a learner a voter when it has caught up. Does nothing if it is a voter."""
@@ -350,7 +352,7 @@ class Manager:
             self._change(
                 encode_change((PROMOTE, current.id, "", "")), lambda now: _role(now, current.id) == "voter", deadline
             )
-        return self._member(current.id, deadline)
+        return self._changed_member(current.id, deadline)
 
     def remove(self, member: int | str, *, force: bool = False, timeout: float = 10.0) -> None:
         """Remove a member, whether it runs or not. ``force``: even if too few of the others answer."""
@@ -368,7 +370,7 @@ class Manager:
             self._change(
                 encode_change((DEMOTE, current.id, "", "")), lambda now: _role(now, current.id) == "learner", deadline
             )
-        return self._member(current.id, deadline)
+        return self._changed_member(current.id, deadline)
 
     def replace(
         self, old: int | str, name: str, address: str, *, id: int | None = None, timeout: float = 60.0
@@ -389,13 +391,14 @@ class Manager:
         if leaving is known:
             raise Rejected(f"cannot replace {name!r} by a member of the same name; remove it, and add it again")
         added = self.add(name, address, id=id, promote=False, timeout=timeout)
-        added = self._caught_up(added.id, deadline)
-        self._change(
-            encode_change((PROMOTE, added.id, "", ""), (REMOVE, leaving.id, "", "")),
-            lambda now: _role(now, added.id) == "voter" and now.find(leaving.id) is None,
-            deadline,
-        )
-        return self._member(added.id, deadline)
+        with having_done(f"{name!r} is added"):
+            added = self._caught_up(added.id, deadline)
+            self._change(
+                encode_change((PROMOTE, added.id, "", ""), (REMOVE, leaving.id, "", "")),
+                lambda now: _role(now, added.id) == "voter" and now.find(leaving.id) is None,
+                deadline,
+            )
+            return self._member(added.id, deadline)
 
     def change_address(
         self, member: int | str, address: str, *, force: bool = False, timeout: float = 10.0
@@ -415,7 +418,7 @@ class Manager:
             if not force:
                 self._check_move(current, address, deadline)
             self._change(encode_change((MOVE, current.id, current.name, address)), moved, deadline)
-        return self._member(current.id, deadline)
+        return self._changed_member(current.id, deadline)
 
     def transfer(self, to: int | str | None = None, *, timeout: float = 5.0) -> MemberStatus:
         """Transfer leadership to a member, or to the one with the longest log. Returns the new leader."""
@@ -434,7 +437,8 @@ class Manager:
                 # Either leadership was transferred meanwhile, as requested, or no member took it.
                 if time.monotonic() + POLL_SECONDS >= deadline:
                     raise
-            now = self._members(deadline)
+            with having_done("the transfer was requested"):
+                now = self._members(deadline)
             leader = next((member for member in now.members if member.leader), None)
             if leader is not None and (leader.id == target or (target == 0 and leader.id != before.leader)):
                 return leader
@@ -483,19 +487,28 @@ class Manager:
             raise Rejected(f"no such member: {member!r}")
         return current
 
+    def _changed_member(self, member: int, deadline: float) -> MemberStatus:
+        with having_done("the change is made"):
+            return self._member(member, deadline)
+
     def _change(self, body: bytes, reached: Callable[[Membership], bool], deadline: float) -> None:
         """Request a change until it is made: an answer may be lost together with the leader."""
-        while True:
-            left = deadline - time.monotonic()
-            try:
-                self._ask(REQUEST_CHANGE, body, max(min(left, ASK_SECONDS), 0.0))
-                return
-            except (ConnectionLost, RequestTimeout, NotLeader) as error:
-                if deadline - time.monotonic() <= POLL_SECONDS:
-                    raise
-                if not isinstance(error, NotLeader) and reached(self._members(deadline)):
+        with contextlib.ExitStack() as doubts:
+            is_in_doubt = False
+            while True:
+                left = deadline - time.monotonic()
+                try:
+                    self._ask(REQUEST_CHANGE, body, max(min(left, ASK_SECONDS), 0.0))
                     return
-            time.sleep(POLL_SECONDS)
+                except (ConnectionLost, RequestTimeout, NotLeader) as error:
+                    if deadline - time.monotonic() <= POLL_SECONDS:
+                        raise
+                    if not is_in_doubt and not isinstance(error, NotLeader):
+                        is_in_doubt = True
+                        doubts.enter_context(having_done("the change may have been made"))
+                    if is_in_doubt and reached(self._members(deadline)):
+                        return
+                time.sleep(POLL_SECONDS)
 
     def _caught_up(self, member: int | str, deadline: float) -> MemberStatus:
         """Wait until a learner has what the leader had a moment ago (dissertation §4.2.1: rounds)."""

@@ -34,7 +34,15 @@ from quorate.app.workflows.journal.records import StartOptions
 from quorate.app.workflows.replay.replay import RunContext
 from quorate.client.embedded import EmbeddedBackend
 from quorate.client.urls import VARIABLE
-from quorate.errors import ConfigError, Indeterminate, InvalidArgument, LimitExceeded, QuorateError
+from quorate.errors import (
+    ConfigError,
+    Indeterminate,
+    InvalidArgument,
+    LimitExceeded,
+    NotHappened,
+    QuorateError,
+    after_effect,
+)
 from quorate.recipes.context import TaskRunner, ThreadRunner
 
 __all__ = ["Destination", "Enqueuer", "Enqueuing", "Recorder", "enqueue_through", "store_with_client", "url_finders"]
@@ -339,6 +347,10 @@ class Enqueuing:
             count = self._stored
             may_have_more = isinstance(error, Indeterminate) or not isinstance(error, Exception)
             note = f"the first {count:,} tasks are stored, and {'some more may be' if may_have_more else 'no others'}"
+            if count and isinstance(error, NotHappened):
+                partial = after_effect(error, f"enqueue_many: {note}")
+                partial.stored = count
+                raise partial from error
             with contextlib.suppress(AttributeError):  # the class of the caller's error may forbid new attributes
                 error.stored = count  # type: ignore[attr-defined]
                 if isinstance(error, QuorateError):
