@@ -69,12 +69,13 @@ static void take_range(reader *input, view *start, view *end, uint32_t *limit) {
     *end = take_end(input);
 }
 
-static void take_compare(reader *input, command_part *out) {
+static void take_compare(reader *input, const command *transaction, command_part *out) {
     memset(out, 0, sizeof *out);
     out->target = take_u8(input);
     out->relation = take_u8(input);
     out->key = take_key(input);
-    if (out->target >= COMPARE_TARGETS || out->relation >= RELATIONS) {
+    if (out->target >= COMPARE_TARGETS || out->relation >= RELATIONS ||
+        (compare_needs_numbers(out->target, out->relation) && !(transaction->flags & COMMAND_NUMBERS))) {
         if (!input->wrong) input->wrong = "a comparison of an unknown kind";
     } else if (out->target == COMPARE_VALUE) {
         out->value = take_value(input);
@@ -189,7 +190,7 @@ static void take_transaction(reader *input, command *out) {
     }
     for (uint32_t i = 0; i < out->compares && !input->wrong; i++) {
         command_part part;
-        take_compare(input, &part);
+        take_compare(input, out, &part);
     }
     take_branch(input, out, out->thens);
     take_branch(input, out, out->elses);
@@ -302,7 +303,8 @@ static void take_body(reader *input, command *out) {
 static const char *check_head(const command *head) {
     uint8_t operation = head->operation;
     if (head->flags & ~COMMAND_FLAGS) return "unknown flags";
-    if ((head->flags & COMMAND_RESERVE) && operation != OPERATION_TRANSACTION) return "unknown flags";
+    if ((head->flags & (COMMAND_RESERVE | COMMAND_NUMBERS)) && operation != OPERATION_TRANSACTION)
+        return "unknown flags";
     if (head->flags & COMMAND_KEPT_TTL) {
         if (!(head->flags & COMMAND_TTL) || (operation != OPERATION_INCREMENT && operation != OPERATION_TRANSACTION))
             return "unknown flags";
@@ -378,7 +380,7 @@ const char *command_admit(const void *bytes, size_t length, command *out) {
 
 int command_compare_next(const command *transaction, uint32_t *position, command_part *out) {
     reader input = {transaction->body.bytes + *position, transaction->body.length - *position, NULL};
-    take_compare(&input, out);
+    take_compare(&input, transaction, out);
     *position = transaction->body.length - (uint32_t)input.left;
     return input.wrong == NULL;
 }

@@ -38,9 +38,13 @@ enum { COMMAND_VERSION = 1, COMMAND_HEAD = 24, NONCE_BYTES = 16 };
  *    4: a transaction may use the reserve of a full store
  *    5: keys may have a time to live
  *    6: an increment may give a new key a time to live, and keep that of an existing key
+ *    7: every increment keeps the time to live of its key; conditions may compare numbers, and by <= and >=
  *
  * A cluster moves up to STORE_VERSION_AUTOMATIC by itself, and further only when a command needs it. */
-enum { STORE_VERSION = 6, STORE_VERSION_AUTOMATIC = 4, STORE_VERSION_TTL = 5, STORE_VERSION_KEPT_TTL = 6 };
+enum {
+    STORE_VERSION = 7, STORE_VERSION_AUTOMATIC = 4, STORE_VERSION_TTL = 5, STORE_VERSION_KEPT_TTL = 6,
+    STORE_VERSION_COUNTERS = 7
+};
 
 /* The longest time to live of a key, about 31 years. */
 #define KEY_TTL_MAX_MS UINT64_C(1000000000000)
@@ -83,7 +87,8 @@ enum command_flags {
     COMMAND_RESERVE = 16, /* a transaction that may use the reserve of a full store; from store version 4 on */
     COMMAND_TTL = 32,     /* the written key has a time to live, or parts may have one; from store version 5 on */
     COMMAND_KEPT_TTL = 64, /* with COMMAND_TTL: that also holds for increments; from store version 6 on */
-    COMMAND_FLAGS = 127
+    COMMAND_NUMBERS = 128, /* a transaction whose conditions may be those of store version 7 */
+    COMMAND_FLAGS = 255
 };
 
 /* Who ends the key that a part of a transaction writes: its session, or its time to live. */
@@ -91,11 +96,19 @@ enum part_flags { PART_OWNED = 1, PART_TTL = 2 };
 
 enum compare_target {
     COMPARE_VALUE = 0, COMPARE_MOD_REVISION = 1, COMPARE_CREATE_REVISION = 2, COMPARE_VERSION = 3, COMPARE_SESSION = 4,
-    COMPARE_TARGETS = 5
+    COMPARE_NUMBER = 5, /* the value as a decimal integer, with an i64; any other value refuses the transaction */
+    COMPARE_DIGITS = 6, /* like COMPARE_VALUE with the digits of an i64, but a decimal integer is compared as a number */
+    COMPARE_TARGETS = 7
 }; /* for a key that does not exist, all numbers are 0 and no value is equal */
 enum compare_relation {
-    RELATION_EQUAL = 0, RELATION_NOT_EQUAL = 1, RELATION_LESS = 2, RELATION_GREATER = 3, RELATIONS = 4
+    RELATION_EQUAL = 0, RELATION_NOT_EQUAL = 1, RELATION_LESS = 2, RELATION_GREATER = 3, RELATION_AT_MOST = 4,
+    RELATION_AT_LEAST = 5, RELATIONS = 6
 };
+
+/* Return whether a transaction with such a condition needs COMMAND_NUMBERS. */
+static inline int compare_needs_numbers(uint8_t target, uint8_t relation) {
+    return target >= COMPARE_NUMBER || relation >= RELATION_AT_MOST;
+}
 
 enum permit_kind { PERMIT_MUTEX = 1, PERMIT_SEMAPHORE = 2, PERMIT_RWLOCK = 3, PERMIT_ELECTION = 4, PERMIT_KINDS = 5 };
 enum { RWLOCK_CAPACITY = 0x7fffffff }; /* a reader takes one unit, a writer takes all of them */
@@ -156,6 +169,11 @@ static inline int command_has_ttl(const uint8_t *bytes, size_t length) {
 static inline uint8_t command_ttl_version(const uint8_t *bytes, size_t length) {
     if (!command_has_ttl(bytes, length)) return 0;
     return load_le16(bytes + 2) & COMMAND_KEPT_TTL ? STORE_VERSION_KEPT_TTL : STORE_VERSION_TTL;
+}
+
+/* Return whether an encoded command may have conditions that need STORE_VERSION_COUNTERS. */
+static inline int command_has_numbers(const uint8_t *bytes, size_t length) {
+    return length >= COMMAND_HEAD && (load_le16(bytes + 2) & COMMAND_NUMBERS);
 }
 
 /* Decode the next comparison, or the next operation (thens, then elses), of a decoded transaction. `*position` starts

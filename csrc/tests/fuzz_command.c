@@ -30,7 +30,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     inside(decoded.body, data, size);
     if (decoded.key_ttl_ms && (!command_has_ttl(data, size) || decoded.key_ttl_ms > KEY_TTL_MAX_MS)) abort();
     if (decoded.operation == OPERATION_TRANSACTION) {
-        while (compares < decoded.compares && command_compare_next(&decoded, &at, &part)) compares++;
+        while (compares < decoded.compares && command_compare_next(&decoded, &at, &part)) {
+            if (compare_needs_numbers(part.target, part.relation) && !command_has_numbers(data, size)) abort();
+            compares++;
+        }
         if (compares != decoded.compares) abort();
         at = 0;
         while (command_part_next(&decoded, &at, &part)) {

@@ -134,6 +134,22 @@ def test_transactions(client: Any) -> None:
         (op.session("k") == 0, True),
         (op.mod_revision("none") == 0, True),
         (op.create_revision("k") == 0, False),
+        (op.version("k") <= 2, True),
+        (op.version("k") >= 3, False),
+        (op.value("k") >= b"v", True),
+        (op.value("k") > b"100", True),
+        (op.value("none") < b"100", False),
+        (op.value("none") == 0, True),
+        (op.value("none") < 100, True),
+        (op.value("n") == 20, True),
+        (op.value("n") != 20, False),
+        (op.value("n") < 100, True),
+        (op.value("n") <= 20, True),
+        (op.value("n") > -(2**63), True),
+        (op.value("n") >= 21, False),
+        (op.value("n") < b"100", True),
+        (op.value("n") > b"3", True),
+        (op.value("n") < b"0100", False),
         (op.exists("k"), True),
         (op.missing("k"), False),
     ],
@@ -142,7 +158,33 @@ def test_transactions(client: Any) -> None:
 def test_conditions(client: Any, condition: Any, holds: bool) -> None:
     client.put("k", b"u")
     client.put("k", b"v")
+    client.put("n", b"20")
     assert client.transaction().when(condition).commit().succeeded is holds
+
+
+@pytest.mark.parametrize("limit", [12, b"12"])
+def test_counter_admits_as_many_as_its_limit(client: Any, limit: int | bytes) -> None:
+    client.put("n", b"0")
+    admit = client.transaction().when(op.value("n") < limit).then(op.increment("n"))
+    assert [admit.commit().succeeded for _ in range(14)] == [True] * 12 + [False] * 2
+
+
+def test_comparison_with_an_integer_refuses_other_values(client: Any) -> None:
+    client.put("n", b"many")
+    with pytest.raises(Rejected, match="condition 2: the value is not a 64-bit decimal integer"):
+        client.transaction().when(op.exists("n"), op.value("n") < 5).otherwise(op.put("else", b"")).commit()
+    assert client.get("else") is None
+    for operand in (2**63, 1.5, True):
+        with pytest.raises(InvalidArgument, match="64-bit integer"):
+            client.transaction().when(op.value("n") < operand)
+
+
+def test_range_in_a_transaction_sees_its_earlier_writes(client: Any) -> None:
+    client.put_many(dict.fromkeys("abcde", b"old"))
+    writes = op.delete("a"), op.delete("b"), op.put("c", b"new"), op.put("cc", b"new"), op.put("z", b"new")
+    done = client.transaction().then(op.range(limit=1), *writes, op.range(limit=3), op.range("d", "y")).commit()
+    assert [row.key for row in done.results[0]] == [b"a"]
+    assert done.results[-2:] == (client.range(limit=3), client.range("d", "y"))
 
 
 def test_put_many(client: Any) -> None:

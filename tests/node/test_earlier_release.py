@@ -87,6 +87,39 @@ def test_node_can_be_rolled_back_until_the_first_key_with_a_ttl(tmp_path, old_py
         cluster.verify()
 
 
+@pytest.mark.parametrize("old_python", [release("d090fc9f"), release("e1bbf8d9")])
+def test_node_can_be_rolled_back_until_an_increment_or_a_condition_needs_version_7(tmp_path, old_python):
+    def use(client):
+        yield lambda: client.increment("window", -1)
+        yield client.transaction().when(quorate.op.value("plain") < 100).commit
+
+    with Served(tmp_path) as cluster:
+        cluster.start("abc")
+        with quorate.connect(cluster.url, timeout=PATIENCE) as client:
+            client.increment("window", ttl=3600)
+            client.increment("plain")
+        cluster.stop("c")
+        cluster.start("c", old_python)
+        for leader in "ca":
+            lead(cluster, leader)
+            for name in "ab":
+                with quorate.connect(f"quorate://{cluster.addresses[name]}?follow=false", timeout=PATIENCE) as client:
+                    client.increment("plain")
+                    for write in use(client):
+                        with pytest.raises(Unsupported, match="member c runs an older version"):
+                            write()
+        with quorate.connect(f"quorate://{cluster.addresses['c']}?follow=false", timeout=PATIENCE) as client:
+            client.put("removed", b"1", ttl=3600)
+            assert client.increment("removed") == 2  # by the old rule, on every member
+        cluster.verify()
+        cluster.stop("c")
+        cluster.start("c")
+        with quorate.connect(cluster.url, timeout=PATIENCE) as client:
+            assert [bool(write()) for write in use(client)] == [False, True]
+        until(lambda: all(status["store"]["version"] == 7 for status in cluster.statuses("abc")))
+        cluster.verify()
+
+
 @each_release
 def test_upgraded_member_gets_the_ttl_by_a_snapshot_and_keeps_it_over_a_restart(tmp_path, old_python):
     with Served(tmp_path, SHORT_LOGS) as cluster, quorate.connect(cluster.url, timeout=PATIENCE) as client:

@@ -23,6 +23,10 @@ def versions(cluster):
     return {node.status()["store"]["version"] for node in cluster.running}
 
 
+def expiry_of(client, key):
+    return client._runner.run(client._core.expiries([key], False, None))[key]
+
+
 def followers(cluster):
     leader = cluster.leader()
     return [node for node in cluster.running if node is not leader]
@@ -117,9 +121,44 @@ def test_first_use_raises_the_version_and_keeps_the_order_of_writes(through):
         assert revisions == sorted(revisions)
         assert client.get("k").version == 20
         until(lambda: versions(cluster) == {5})
-        futures = [client.submit(op.increment("n", ttl=None if i % 2 else 3600)) for i in range(20)]
-        assert [future.result() for future in futures] == list(range(1, 21))
+        futures = [client.submit(op.increment("n", ttl=3600) if i % 2 else op.increment("m")) for i in range(20)]
+        assert [future.result() for future in futures] == [1 + i // 2 for i in range(20)]
         until(lambda: versions(cluster) == {6})
+        futures = [client.submit(op.increment("new", ttl=None if i else 3600)) for i in range(20)]
+        assert [future.result() for future in futures] == list(range(1, 21))
+        until(lambda: versions(cluster) == {7})
+        assert expiry_of(client, b"new").ttl == 3600
+
+
+REFUNDS = {
+    "increment": lambda client: client.increment("k", -1),
+    "transaction": lambda client: client.transaction().then(op.increment("k", -1)).commit(),
+    "submit": lambda client: client.submit(op.increment("k", -1)).result(),
+}
+
+
+@pytest.mark.parametrize("refund", REFUNDS)
+@pytest.mark.parametrize("write", WRITES)
+def test_increment_keeps_the_deadline(client, write, refund):
+    WRITES[write](client, ttl=3600)
+    REFUNDS[refund](client)
+    assert client.get("k").value == b"0"
+    assert expiry_of(client, b"k").ttl == 3600
+
+
+def test_increment_keeps_the_deadline_of_a_write_that_is_still_in_flight(client):
+    client.increment("other", ttl=3600)
+    futures = [client.submit(op.increment("k", ttl=3600)), client.submit(op.increment("k", -1))]
+    assert [future.result() for future in futures] == [1, 0]
+    assert expiry_of(client, b"k").ttl == 3600
+
+
+def test_increment_keeps_a_deadline_that_was_set_through_another_node():
+    with Cluster() as cluster, connect(cluster.leader()) as first, connect(followers(cluster)[0]) as second:
+        first.increment("k", ttl=3600)
+        assert second.get("k").value == b"1"
+        assert second.increment("k", -1) == 0
+        assert expiry_of(first, b"k").ttl == 3600
 
 
 def test_first_use_is_refused_while_a_member_is_down():

@@ -6,6 +6,7 @@ the same input.
 
 from __future__ import annotations
 
+import operator
 import re
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,6 +15,14 @@ from quorate.store import commands
 from quorate.store.views import RWLOCK_CAPACITY, EventKind, Limit, PermitKind, ResultFlag, Status
 
 Operation = tuple[str, dict[str, Any]]
+RELATIONS = {
+    "==": operator.eq,
+    "!=": operator.ne,
+    "<": operator.lt,
+    ">": operator.gt,
+    "<=": operator.le,
+    ">=": operator.ge,
+}
 
 
 def encode(operation: Operation) -> bytes:
@@ -118,6 +127,9 @@ class Model:
         writes = [(name, arguments), *arguments.get("then", []), *arguments.get("otherwise", [])]
         with_ttl = {kind for kind, fields in writes if kind != "session_open" and fields.get("ttl_ms")}
         if (self.version < 5 and (with_ttl or name == "expire_keys")) or (self.version < 6 and "increment" in with_ttl):
+            return Status.MALFORMED, ResultFlag(0), self.index, 0
+        used = {word for compare in arguments.get("compares", []) for word in compare[1:3]}
+        if self.version < 7 and used & {"number", "digits", "<=", ">="}:
             return Status.MALFORMED, ResultFlag(0), self.index, 0
         if session and session not in self.sessions:
             return Status.SESSION_LOST, ResultFlag(0), self.index, 0
@@ -227,11 +239,14 @@ class Model:
         self.event(kind, key, self.keys.pop(key).session)
         return 1
 
-    def sum(self, key: bytes, by: int) -> int:
+    def number(self, key: bytes) -> int | None:
         text = self.keys[key].value if key in self.keys else b"0"
-        if not re.fullmatch(rb"-?[0-9]{1,19}", text) or not -(2**63) <= int(text) < 2**63:
+        return int(text) if re.fullmatch(rb"-?[0-9]{1,19}", text) and -(2**63) <= int(text) < 2**63 else None
+
+    def sum(self, key: bytes, by: int) -> int:
+        if (number := self.number(key)) is None:
             raise Refused(Status.NOT_A_NUMBER)
-        total = int(text) + by
+        total = number + by
         if not -(2**63) <= total < 2**63:
             raise Refused(Status.OVERFLOW)
         return total
@@ -275,7 +290,8 @@ class Model:
         """Return the arguments of ``write`` for an increment."""
         old = self.keys.get(key)
         since, kept_ms = old.cohort if old else (self.index, ttl_ms)
-        lifetime = (kept_ms, since) if ttl_ms and kept_ms else (0, 0)
+        keeps = ttl_ms or (self.version >= 7 and not owned)
+        lifetime = (kept_ms, since) if keeps and kept_ms else (0, 0)
         return key, b"%d" % self.sum(key, by), session if owned else 0, *lifetime
 
     def do_increment(self, key: bytes, by: int = 1, session: int = 0, owned: bool = False, ttl_ms: int = 0) -> int:
@@ -284,21 +300,27 @@ class Model:
         self.write(*put)
         return int(self.keys[key].value) % 2**64
 
-    def compare(self, key: bytes, target: str, relation: str, operand: Any) -> bool:
+    def compare(self, position: int, key: bytes, target: str, relation: str, operand: Any) -> bool:
         row = self.keys.get(key)
-        if target == "value":
+        left: Any
+        if target in ("value", "digits"):
             if row is None:
                 return relation == "!="
-            left: Any = row.value
+            left = row.value if target == "value" else self.number(key)
+            if left is None:
+                left, operand = row.value, b"%d" % operand
+        elif target == "number":
+            if (left := self.number(key)) is None:
+                raise Refused(Status.NOT_A_NUMBER, position)
         else:
             left = getattr(row, {"mod_revision": "mod", "create_revision": "create"}.get(target, target)) if row else 0
-        return {"==": left == operand, "!=": left != operand, "<": left < operand, ">": left > operand}[relation]
+        return RELATIONS[relation](left, operand)
 
     def do_transaction(self, compares: list[Any], then: list[Any], otherwise: list[Any], session: int = 0) -> int:
         most = self.limits[Limit.TRANSACTION_OPERATIONS]
         if max(len(compares), len(then), len(otherwise)) > most:
             raise Refused(Status.LIMIT, Limit.TRANSACTION_OPERATIONS)
-        succeeded = all(self.compare(*compare) for compare in compares)
+        succeeded = all(self.compare(position, *compare) for position, compare in enumerate(compares, 1))
         branch = then if succeeded else otherwise
         puts = []
         for name, fields in branch:  # the first refused part decides the result

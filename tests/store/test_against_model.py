@@ -64,7 +64,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         self.cohorts |= {row.cohort for row in self.model.keys.values() if row.ttl_ms}
         return result
 
-    @initialize(small=st.booleans(), sessions=st.integers(1, 4), version=st.sampled_from([6, 1, 2, 3, 4, 5, 6]))
+    @initialize(small=st.booleans(), sessions=st.integers(1, 4), version=st.sampled_from([7, 1, 2, 3, 4, 5, 6, 7]))
     def begin(self, small: bool, sessions: int, version: int) -> None:
         self.apply(("set_version", {"version": version}))
         if small:
@@ -73,7 +73,7 @@ class StoreAgainstModel(RuleBasedStateMachine):
         for nonce in range(1, sessions + 1):
             self.session_open(nonce, 10_000, b"one@x" if nonce % 2 else b"two@y")
 
-    @rule(version=st.sampled_from([1, 2, 3, 5, 6]), small=st.booleans())
+    @rule(version=st.sampled_from([1, 2, 3, 5, 6, 7]), small=st.booleans())
     def set_version(self, version: int, small: bool) -> None:
         self.apply(("set_version", {"version": version}))
         if small:
@@ -144,7 +144,9 @@ class StoreAgainstModel(RuleBasedStateMachine):
     @rule(data=st.data(), key=KEYS, by=INCREMENTS)
     def increment(self, data: st.DataObject, key: bytes, by: int) -> None:
         for _ in range(data.draw(st.integers(1, 2))):  # a key that exists keeps its deadline
-            self.apply(("increment", {"key": key, "by": by, **self.lifetime(data, False), **self.envelope(data)}))
+            envelope = self.envelope(data)
+            owned = bool(envelope) and data.draw(st.integers(0, 3)) == 3
+            self.apply(("increment", {"key": key, "by": by, **self.lifetime(data, owned), **envelope}))
 
     def part(self, data: st.DataObject, owned: bool) -> Any:
         key = data.draw(KEYS)
@@ -165,18 +167,21 @@ class StoreAgainstModel(RuleBasedStateMachine):
     def transaction(self, data: st.DataObject) -> None:
         envelope = self.envelope(data)
         compares = []
+        targets, relations = ["value", "mod_revision", "version", "session"], ["==", "!=", "<", ">"]
+        if self.model.version >= 7 or data.draw(st.integers(0, 7)) == 7:  # earlier versions refuse these
+            targets, relations = ["number", "digits", *targets], [*relations, "<=", ">="]
         for _ in range(data.draw(st.integers(0, 2))):
-            key, target = data.draw(KEYS), data.draw(st.sampled_from(["value", "mod_revision", "version", "session"]))
+            key, target = (
+                data.draw(st.sampled_from([*self.model.keys, b"n1"]) | KEYS),
+                data.draw(st.sampled_from(targets)),
+            )
             row = self.model.keys.get(key)
             operand: Any = row.mod if row and target == "mod_revision" else data.draw(st.integers(0, 3))
-            compares.append(
-                (
-                    key,
-                    target,
-                    data.draw(st.sampled_from(["==", "!=", "<", ">"])),
-                    data.draw(VALUES) if target == "value" else operand,
-                )
-            )
+            if target == "value":
+                operand = data.draw(VALUES)
+            elif target in ("number", "digits"):
+                operand = data.draw(st.sampled_from([0, 7, -12]) | INCREMENTS)
+            compares.append((key, target, data.draw(st.sampled_from(relations)), operand))
         branches = []
         for _ in range(2):
             parts: list[Any] = []

@@ -42,7 +42,7 @@ WRONG: list[tuple[str, Any]] = [
     ("unknown kind", lambda: c.transaction([], [b"\x63\x00"])),
     ("ends too early", lambda: c.transaction([], [c.do_get("a")[:-1]])),
     ("own", lambda: c.transaction([], [c.do_put("a", b"", owned=True)])),
-    ("invalid comparison", lambda: c.compare("a", "value", "<=", b"")),
+    ("invalid comparison", lambda: c.compare("a", "value", "=<", b"")),
     ("expected 16", lambda: c.session_open(b"short", 1000)),
     ("255", lambda: c.session_open(b"n" * 16, 1000, label="x" * 256)),
     ("known reason", lambda: c.session_end(5, 9)),

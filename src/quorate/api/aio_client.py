@@ -275,8 +275,8 @@ class Client:
     ) -> int:
         """Add to a key that holds a 64-bit decimal integer, and return the sum. A missing key counts as 0.
 
-        With ``ttl``, a key that this call creates is deleted after so many seconds. An existing key keeps its deadline,
-        or stays without one. An increment without ``ttl`` removes the deadline, like any other write.
+        An existing key keeps its deadline, or stays without one. With ``ttl``, a key that this call creates is deleted
+        after so many seconds. With ``session``, the key ends with that session instead.
 
         Raises Rejected if the value is not such a number, or if the sum does not fit. With ``ttl``, raises Unsupported
         on other services, and until all members support it.
@@ -301,7 +301,8 @@ class Client:
         """Set many keys in order, each as a write of its own, without waiting for one before the next is sent.
 
         This is not atomic. If writes fail, the error of the first is raised, and its ``outcomes`` has a revision or an
-        error for each pair. ``timeout`` covers all of them.
+        error for each pair. If other pairs may have been written, Indeterminate takes the place of a NotHappened.
+        ``timeout`` covers all of them.
 
         >>> import quorate.aio
         >>> async with quorate.aio.local() as client:

@@ -8,6 +8,7 @@ Making an operation sends nothing.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar, final
@@ -41,6 +42,7 @@ __all__ = [
 
 T = TypeVar("T")
 _INT64 = 1 << 63
+_DECIMAL = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _COMPARE_FAILED = Status.COMPARE_FAILED  # looking up a member is slow before Python 3.12
 
 
@@ -206,12 +208,12 @@ def delete_range(start: Key = "", end: Key = "", *, prefix: Key | None = None, l
 def increment(key: Key, by: int = 1, *, owned: bool = False, ttl: float | None = None) -> Operation[int]:
     """Add to a key that holds a 64-bit decimal integer. A missing key counts as 0. The result is the sum.
 
-    With ``ttl``, a key that this creates is deleted after so many seconds, and an existing key keeps its deadline.
+    An existing key keeps its deadline. With ``ttl``, a key that this creates is deleted after so many seconds.
     """
     if owned:
         check_switch("owned", owned)
     key_of(key)
-    if isinstance(by, bool) or not isinstance(by, int) or not -_INT64 <= by < _INT64:
+    if not _is_int64(by):
         raise InvalidArgument(f"invalid increment {by!r}: expected a 64-bit integer")
     ttl_ms = 0 if ttl is None else ttl_ms_of(ttl, owned)
 
@@ -317,7 +319,13 @@ class Condition:
 
         :meta private:
         """
-        return commands.compare(key_of(self._key, prefix), self._target, self._relation, self._operand)
+        target, operand = self._target, self._operand
+        if target == "value":
+            if isinstance(operand, int):
+                target = "number"
+            elif self._relation not in ("==", "!=") and _DECIMAL.fullmatch(operand) and _is_int64(int(operand)):
+                target, operand = "digits", int(operand)  # as bytes, b"2" would be above b"100"
+        return commands.compare(key_of(self._key, prefix), target, self._relation, operand)
 
     def __bool__(self) -> bool:
         raise InvalidArgument(f"{self!r} has no truth value, because the cluster evaluates it; pass it to when()")
@@ -339,9 +347,13 @@ class _Target:
         self._target = target
 
     def _compare(self, relation: str, operand: object) -> Condition:
-        if self._target == "value":
+        if self._target != "value":
+            return Condition(self._key, self._target, relation, number_of(operand, self._target))
+        if not isinstance(operand, (int, float)):
             return Condition(self._key, "value", relation, value_of(operand))  # type: ignore[arg-type]
-        return Condition(self._key, self._target, relation, number_of(operand, self._target))
+        if not _is_int64(operand):
+            raise InvalidArgument(f"cannot compare {self!r} with {operand!r}: expected bytes, or a 64-bit integer")
+        return Condition(self._key, "value", relation, int(operand))
 
     def __eq__(self, operand: object) -> Condition:  # type: ignore[override]
         return self._compare("==", operand)
@@ -355,15 +367,25 @@ class _Target:
     def __gt__(self, operand: object) -> Condition:
         return self._compare(">", operand)
 
+    def __le__(self, operand: object) -> Condition:
+        return self._compare("<=", operand)
+
+    def __ge__(self, operand: object) -> Condition:
+        return self._compare(">=", operand)
+
     def __repr__(self) -> str:
         return f"{self._target}({self._key!r})"
 
 
 def value(key: Key) -> _Target:
-    """The value of a key, for a comparison. A missing key equals no value.
+    """The value of a key, for a comparison with an integer or with bytes.
 
-    >>> value("k") == b"1"
-    value('k') == b'1'
+    For an integer, a missing key counts as 0, and a value that is not a decimal integer makes the transaction raise
+    Rejected, as an increment does. For bytes, only ``!=`` holds if the key is missing. Values are ordered by their
+    bytes, except that decimal integers are ordered as numbers if the operand has no leading zeros.
+
+    >>> value("calls") < 100, value("k") == b"1"
+    (value('calls') < 100, value('k') == b'1')
     """
     return _Target(key, "value")
 
@@ -404,6 +426,10 @@ def number_of(operand: object, field: str) -> int:
     if isinstance(operand, bool) or not isinstance(operand, int) or not 0 <= operand < 2 * _INT64:
         raise InvalidArgument(f"invalid value {operand!r} for {field}: expected an integer from 0 to 2**64 - 1")
     return operand
+
+
+def _is_int64(number: object) -> bool:
+    return isinstance(number, int) and not isinstance(number, bool) and -_INT64 <= number < _INT64
 
 
 def _limit_of(limit: int) -> int:

@@ -45,8 +45,8 @@ class Operation(IntEnum):
 FENCED: Final = 2
 OWNED: Final = 4
 TRY: Final = 8
-_TARGETS: Final = ("value", "mod_revision", "create_revision", "version", "session")
-_RELATIONS: Final = ("==", "!=", "<", ">")
+_TARGETS: Final = ("value", "mod_revision", "create_revision", "version", "session", "number", "digits")
+_RELATIONS: Final = ("==", "!=", "<", ">", "<=", ">=")
 
 
 class Compare(NamedTuple):
@@ -123,6 +123,10 @@ class _Reader:
         self._at += size
         return number
 
+    def signed(self) -> int:
+        number = self.number(8)
+        return number - (1 << 64) if number >= 1 << 63 else number
+
     def bytes(self, size: int = 2) -> bytes:
         """Read a length of ``size`` bytes, and then as many bytes."""
         start = self._at + size
@@ -190,6 +194,8 @@ def _branch(reader: _Reader, count: int) -> tuple[Part, ...]:
 def _compare(reader: _Reader) -> Compare:
     target_code, relation_code = reader.numbers(_TWO_BYTES)
     target, relation = _TARGETS[target_code], _RELATIONS[relation_code]
+    if target in ("number", "digits"):
+        return Compare(reader.bytes(), target, relation, reader.signed())
     return Compare(reader.bytes(), target, relation, reader.bytes(4) if target == "value" else reader.number(8))
 
 
@@ -197,8 +203,7 @@ def _part(reader: _Reader, operation: Operation, owned: bool) -> Part:
     if operation is Operation.PUT:
         return Part(operation, reader.bytes(), value=reader.bytes(4), owned=owned)
     if operation is Operation.INCREMENT:
-        by = reader.number(8)
-        by -= (by >= 1 << 63) << 64  # it is signed
+        by = reader.signed()
         return Part(operation, reader.bytes(), by=by, owned=owned)
     if operation in (Operation.RANGE, Operation.DELETE_RANGE):
         limit = reader.number(4)

@@ -10,7 +10,7 @@ from typing import Final, final
 
 from quorate.backends.batch import merge_transactions, result_of_part
 from quorate.backends.command import Command, Operation, Part
-from quorate.backends.interpreter import creates_many_keys, decide, deletions, infer_claim_rows, needs_of
+from quorate.backends.interpreter import creates_many_keys, decide, deletions, infer_claim_rows, needs_of, rows_to_read
 from quorate.backends.layout import Layout
 from quorate.backends.permits import OPERATIONS, Permits
 from quorate.backends.service import DELETE_ROWS, Committed, Found, KeyRow, Write
@@ -62,7 +62,7 @@ class Executor:
             fetched = yield from self.transactions.get(unknown, until, fresh=attempt > 0)
             ranges: dict[Part, Found] = {}
             for part in needs.ranges:
-                ranges[part] = yield from self._rows_of(part, until)
+                ranges[part] = yield from self._rows_of(rows_to_read(command, part), until)
             plan = decide(command, guessed | {row.key: row for row in fetched.rows}, ranges)
             if command.fence is not None:
                 holder = yield from self.permits.holder(*command.fence, until)

@@ -7,17 +7,28 @@ as in `store/keys.pxi`.
 
 from __future__ import annotations
 
+import operator
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from quorate.backends.command import Command, Compare, Operation, Part, body_of
 from quorate.backends.service import MANY_KEYS, Committed, Found, KeyRow, Write
 from quorate.store.views import Result, ResultFlag, Status
 
-__all__ = ["Needs", "Plan", "creates_many_keys", "decide", "deletions", "infer_claim_rows", "needs_of"]
+__all__ = ["Needs", "Plan", "creates_many_keys", "decide", "deletions", "infer_claim_rows", "needs_of", "rows_to_read"]
 
 INT64_END = 1 << 63
+NUMBER_BYTES = 20
+RELATIONS: dict[str, Callable[[Any, Any], bool]] = {
+    "==": operator.eq,
+    "!=": operator.ne,
+    "<": operator.lt,
+    ">": operator.gt,
+    "<=": operator.le,
+    ">=": operator.ge,
+}
 CLAIM_KEY = re.compile(rb"\.quorate/app/[^/]+/live/claims/")
 ANOTHER_SESSION = -1
 
@@ -28,6 +39,14 @@ class Needs:
 
     keys: tuple[bytes, ...]
     ranges: tuple[Part, ...] = ()
+
+
+@dataclass(frozen=True)
+class _Listed:
+    """The result of a range. A write stands for the row that it will create."""
+
+    rows: list[KeyRow | Write]
+    more: bool
 
 
 @dataclass
@@ -44,10 +63,15 @@ class Plan:
     def result(self, done: Committed) -> Result:
         """Return the result of the command after its commit."""
         written = {row.key: row for row in done.rows}
-        body = b"".join(
-            body_of(operation, written.get(result.key, result) if isinstance(result, Write) else result)
-            for operation, result in self.parts
-        )
+
+        def resolved(result: object) -> object:
+            if isinstance(result, Write):
+                return written[result.key]
+            if isinstance(result, _Listed):
+                return [resolved(row) for row in result.rows], result.more
+            return result
+
+        body = b"".join(body_of(operation, resolved(result)) for operation, result in self.parts)
         return Result(self.status, self.flags, done.revision, self.number, body)
 
 
@@ -104,9 +128,12 @@ def decide(command: Command, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part,
     if command.part is not None:
         return _decide_single(command, command.part, rows, ranges, plan)
     read: dict[bytes, KeyRow] = {}
-    for compare in command.compares:
+    for position, compare in enumerate(command.compares, 1):
         row = read[compare.key] = rows[compare.key]
-        if not holds(compare, row):
+        verdict = holds(compare, row)
+        if verdict is None:
+            return Plan(Status.NOT_A_NUMBER, number=position, expected=list(read.values()))
+        if not verdict:
             # Only this row decides, so the others may change.
             read = {compare.key: row}
             branch = command.otherwise
@@ -151,7 +178,7 @@ def _apply(part: Part, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found
         fetched = ranges[part]
         if part.operation is Operation.RANGE:
             plan.expected += fetched.rows
-            return fetched.rows, fetched.more
+            return _after_writes(part, fetched, plan.writes)
         plan.writes += deletions(part, fetched)
         return len(fetched.rows)
     assert row is not None, "the rows of all operations except puts were read"
@@ -167,7 +194,7 @@ def _apply(part: Part, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found
         if row.exists:
             plan.writes.append(Write(part.key, None, before=row))
         return row.exists
-    total = _number(row) if row.exists else 0
+    total = _number(row)
     if total is None:
         plan.status = Status.NOT_A_NUMBER
         return None
@@ -179,6 +206,28 @@ def _apply(part: Part, rows: Mapping[bytes, KeyRow], ranges: Mapping[Part, Found
     return total
 
 
+def rows_to_read(command: Command, part: Part) -> Part:
+    """Return a range of a transaction with a limit that leaves enough rows after the transaction's deletions."""
+    operations = [other.operation for other in (*command.then, *command.otherwise)]
+    if part.operation is not Operation.RANGE or not part.limit:
+        return part
+    if Operation.DELETE_RANGE in operations:
+        return part._replace(limit=0)
+    return part._replace(limit=part.limit + operations.count(Operation.DELETE))
+
+
+def _after_writes(part: Part, fetched: Found, writes: list[Write]) -> _Listed:
+    """Return the rows of a range as the earlier operations of its transaction have left them."""
+    rows: dict[bytes, KeyRow | Write] = {row.key: row for row in fetched.rows}
+    for write in writes:
+        if write.value is None:
+            rows.pop(write.key, None)
+        elif part.key <= write.key and (not part.end or write.key < part.end):
+            rows[write.key] = write
+    keys = sorted(rows)[: part.limit or None]
+    return _Listed([rows[key] for key in keys], fetched.more or len(keys) < len(rows))
+
+
 def deletions(part: Part, fetched: Found) -> list[Write]:
     """Return the writes that delete the rows of a range."""
     span = (part.key, fetched.rows[-1].key + b"\0" if fetched.more and fetched.rows else part.end)
@@ -186,24 +235,25 @@ def deletions(part: Part, fetched: Found) -> list[Write]:
 
 
 def _number(row: KeyRow) -> int | None:
-    digits = row.value.removeprefix(b"-")
-    if not digits.isdigit() or len(digits) > 19:
+    """Return the 64-bit decimal integer of a row, or None if it has another value. A missing key counts as 0."""
+    if not row.exists:
+        return 0
+    if len(row.value) > NUMBER_BYTES or not row.value.removeprefix(b"-").isdigit():
         return None
     number = int(row.value)
     return number if -INT64_END <= number < INT64_END else None
 
 
-def holds(compare: Compare, row: KeyRow) -> bool:
-    """Return whether a condition holds. For an absent key all numbers are 0, and it equals no value."""
-    if isinstance(compare.operand, bytes):
-        if not row.exists:
-            return compare.relation == "!="
-        order = (row.value > compare.operand) - (row.value < compare.operand)
-    else:
-        number: int = getattr(row, compare.target)
-        order = (number > compare.operand) - (number < compare.operand)
-    if compare.relation == "==":
-        return order == 0
-    if compare.relation == "!=":
-        return order != 0
-    return order < 0 if compare.relation == "<" else order > 0
+def holds(compare: Compare, row: KeyRow) -> bool | None:
+    """Return whether a condition holds, or None if it needs a number and the value is not one.
+
+    For an absent key all numbers are 0, and it equals no value.
+    """
+    relation = RELATIONS[compare.relation]
+    if compare.target in ("value", "digits") and not row.exists:
+        return compare.relation == "!="
+    if compare.target not in ("number", "digits"):
+        return relation(getattr(row, compare.target), compare.operand)
+    if (number := _number(row)) is not None:
+        return relation(number, compare.operand)
+    return relation(row.value, str(compare.operand).encode()) if compare.target == "digits" else None

@@ -100,8 +100,9 @@ def error_of(result: Result) -> QuorateError | None:
     if status is Status.LIMIT:
         return _limit(result)
     if status is Status.NOT_A_NUMBER:
+        action = f"check condition {result.number}" if result.number else "increment"
         return Rejected(
-            "cannot increment: the value is not a 64-bit decimal integer; store only digits, without a trailing newline"
+            f"cannot {action}: the value is not a 64-bit decimal integer; store only digits, without a trailing newline"
         )
     if status is Status.OVERFLOW:
         return Rejected("cannot increment: the sum does not fit into a signed 64-bit integer")

@@ -129,6 +129,7 @@ cdef extern from "command.h" nogil:
         STORE_VERSION_AUTOMATIC
         STORE_VERSION_TTL
         STORE_VERSION_KEPT_TTL
+        STORE_VERSION_COUNTERS
         COHORT_BYTES
         EXPIRY_COHORTS_MAX
         COMMAND_HEAD
@@ -160,16 +161,20 @@ cdef extern from "command.h" nogil:
         COMMAND_RESERVE
         COMMAND_TTL
         COMMAND_KEPT_TTL
+        COMMAND_NUMBERS
         PART_TTL
         COMPARE_VALUE
         COMPARE_MOD_REVISION
         COMPARE_CREATE_REVISION
         COMPARE_VERSION
         COMPARE_SESSION
+        COMPARE_NUMBER
+        COMPARE_DIGITS
         RELATION_EQUAL
         RELATION_NOT_EQUAL
         RELATION_LESS
         RELATION_GREATER
+        RELATION_AT_MOST
         PERMIT_MUTEX
         PERMIT_SEMAPHORE
         PERMIT_RWLOCK
@@ -236,5 +241,7 @@ cdef extern from "command.h" nogil:
     uint32_t command_parts(const uint8_t *bytes, size_t length)
     uint8_t command_ttl_version(const uint8_t *bytes, size_t length)
     bint command_has_ttl(const uint8_t *bytes, size_t length)
+    bint command_has_numbers(const uint8_t *bytes, size_t length)
+    bint compare_needs_numbers(uint8_t target, uint8_t relation)
     int command_frees(const uint8_t *bytes, size_t length)
     void command_number(uint8_t *bytes, uint64_t session, uint64_t number, uint32_t window)

@@ -107,6 +107,8 @@ cdef int write_result(StoreState *store, const Outcome *out, sink *results) exce
 
 cdef inline const char *check_store_version(const StoreState *store, const command *cmd) noexcept nogil:
     """Refuse what a later store version has added, as those members do that do not know it."""
+    if cmd.flags & COMMAND_NUMBERS and store.cluster_version < STORE_VERSION_COUNTERS:
+        return b"unknown flags"
     if cmd.flags & COMMAND_KEPT_TTL and store.cluster_version < STORE_VERSION_KEPT_TTL:
         return b"unknown flags"
     if store.cluster_version >= STORE_VERSION_TTL:

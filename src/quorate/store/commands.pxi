@@ -218,7 +218,8 @@ def increment(
 ) -> bytes:
     """Add to a key whose value is a decimal integer of 64 bits. A key that does not exist counts as 0.
 
-    With ``ttl_ms``, a new key gets that time to live, and an existing key keeps its deadline.
+    With ``ttl_ms``, a new key gets that time to live. An existing key keeps its deadline; before store version 7 only with
+    ``ttl_ms``.
     """
     cdef uint32_t flags = key_flags(owned, ttl_ms) | (COMMAND_KEPT_TTL if ttl_ms else 0)
     cdef _Draft out = _Draft.__new__(_Draft)
@@ -242,8 +243,8 @@ def expire_keys(list cohorts not None) -> bytes:
 
 # ---- transactions: the functions below return their parts as bytes -----------------------------------------------------
 
-_TARGETS = {"value": 0, "mod_revision": 1, "create_revision": 2, "version": 3, "session": 4}
-_RELATIONS = {"==": 0, "!=": 1, "<": 2, ">": 3}
+_TARGETS = {"value": 0, "mod_revision": 1, "create_revision": 2, "version": 3, "session": 4, "number": 5, "digits": 6}
+_RELATIONS = {"==": 0, "!=": 1, "<": 2, ">": 3, "<=": 4, ">=": 5}
 
 
 cdef bytes part_bytes(sink *out):
@@ -260,6 +261,9 @@ def compare(object key, str target not None, str relation not None, object opera
 
     Targets: value, mod_revision, create_revision, version, session. Relations: == != < >. For a key that does not exist, all
     numbers are 0, and no value is equal.
+
+    Store version 7 adds <= and >=, and two targets that compare the value with a signed integer. With ``number``, a value that is
+    not a decimal integer refuses the transaction. With ``digits``, it is compared as bytes, and a missing key has no value.
     """
     cdef _Draft out = _Draft.__new__(_Draft)
     if target not in _TARGETS or relation not in _RELATIONS:
@@ -269,6 +273,8 @@ def compare(object key, str target not None, str relation not None, object opera
     name_of(&out.to, key)
     if target == "value":
         value_of(&out.to, operand)
+    elif target in ("number", "digits"):
+        sink_u64(&out.to, <uint64_t> <int64_t> operand)
     else:
         sink_u64(&out.to, operand)
     return part_bytes(&out.to)
@@ -351,6 +357,8 @@ def transaction(
     sink_u16(&out.to, <uint16_t> len(otherwise))
     for position, part in enumerate((*compares, *then, *otherwise)):
         view_of(part, &bytes_)
+        if position < len(compares) and bytes_.length > 1 and compare_needs_numbers(bytes_.bytes[0], bytes_.bytes[1]):
+            out.to.bytes[2] |= COMMAND_NUMBERS
         if position >= len(compares) and bytes_.length > 1 and bytes_.bytes[1] == PART_TTL:
             out.to.bytes[2] |= COMMAND_TTL | (COMMAND_KEPT_TTL if bytes_.bytes[0] == OPERATION_INCREMENT else 0)
         if sink_put(&out.to, bytes_.bytes, bytes_.length) < 0:

@@ -5,7 +5,8 @@ measures the time (`key_deadlines.pxi`), and proposes an entry that deletes the 
 
 That entry names *cohorts* instead of keys: all keys that one entry wrote with the same time to live. A key that is written again
 leaves its cohort. So it is spared, even if the leader had already proposed its expiry. From version 6 on, an increment with
-a time to live is the exception: the key stays in its cohort, and so keeps its deadline.
+a time to live is the exception: the key stays in its cohort, and so keeps its deadline. From version 7 on, that holds for
+every increment that does not give the key to a session.
 
     EXPIRING  revision, time to live, user key -> nothing
 """
@@ -27,13 +28,14 @@ cdef inline Lifetime put_lifetime(uint64_t ttl_ms) noexcept nogil:
     return lifetime
 
 
-cdef inline Lifetime increment_lifetime(const StoreState *store, const item *before, uint64_t ttl_ms) noexcept nogil:
-    """Return `ttl_ms` for a new key, and for another key the lifetime that it has. An increment without `ttl_ms` removes it."""
+cdef inline Lifetime increment_lifetime(const StoreState *store, const item *before, uint64_t ttl_ms, uint64_t owner) noexcept nogil:
+    """Return `ttl_ms` for a new key, and for another key the lifetime that it keeps."""
     cdef Lifetime lifetime = put_lifetime(0)
+    cdef bint keeps = ttl_ms != 0 or (store.cluster_version >= STORE_VERSION_COUNTERS and not owner)
     if ttl_ms and before == NULL:
         lifetime.ttl_ms = ttl_ms
         lifetime.since = store.writing  # stored from the start, so that a full store accepts the next increment
-    elif ttl_ms and item_has_ttl(before):
+    elif keeps and before != NULL and item_has_ttl(before):
         lifetime.ttl_ms = item_ttl_ms(before)
         lifetime.since = item_ttl_since(before)
     return lifetime

@@ -255,30 +255,50 @@ cdef uint32_t check_increment(const tree_place *at, int64_t by, int64_t *out) no
 # ---- transactions ---------------------------------------------------------------------------------------------------
 
 
-cdef bint comparison_holds(StoreState *store, const command_part *compare) noexcept nogil:
-    cdef const item *row = forest_get(store.trees, KEYS, compare.key.bytes, compare.key.length)
-    cdef uint64_t number = 0
-    cdef int order
-    if compare.target == COMPARE_VALUE:
-        if row == NULL:
-            return compare.relation == RELATION_NOT_EQUAL
-        order = tree_compare(item_value(row), row.value_length, compare.value.bytes, compare.value.length)
-    else:
-        if row != NULL:
-            if compare.target == COMPARE_MOD_REVISION:
-                number = row.mod_revision
-            elif compare.target == COMPARE_CREATE_REVISION:
-                number = row.create_revision
-            elif compare.target == COMPARE_VERSION:
-                number = row.version
-            else:
-                number = row.session
-        order = <int> (number > compare.operand) - <int> (number < compare.operand)
-    if compare.relation == RELATION_EQUAL:
+cdef inline bint relation_holds(uint8_t relation, int order) noexcept nogil:
+    if relation == RELATION_EQUAL:
         return order == 0
-    if compare.relation == RELATION_NOT_EQUAL:
+    if relation == RELATION_NOT_EQUAL:
         return order != 0
-    return order < 0 if compare.relation == RELATION_LESS else order > 0
+    if relation == RELATION_LESS:
+        return order < 0
+    if relation == RELATION_GREATER:
+        return order > 0
+    return order <= 0 if relation == RELATION_AT_MOST else order >= 0
+
+
+cdef inline uint64_t field_of(const item *row, uint8_t target) noexcept nogil:
+    if row == NULL:
+        return 0
+    if target == COMPARE_MOD_REVISION:
+        return row.mod_revision
+    if target == COMPARE_CREATE_REVISION:
+        return row.create_revision
+    return row.version if target == COMPARE_VERSION else row.session
+
+
+cdef uint32_t check_comparison(StoreState *store, const command_part *compare) noexcept nogil:
+    """Return OK if a condition holds, COMPARE_FAILED if it does not, or NOT_A_NUMBER."""
+    cdef const item *row = forest_get(store.trees, KEYS, compare.key.bytes, compare.key.length)
+    cdef uint8_t digits[NUMBER_BYTES]
+    cdef int64_t operand = <int64_t> compare.operand
+    cdef int64_t number = 0
+    cdef uint64_t field
+    cdef int order
+    if row == NULL and compare.target in (COMPARE_VALUE, COMPARE_DIGITS):
+        return OK if compare.relation == RELATION_NOT_EQUAL else COMPARE_FAILED
+    if compare.target == COMPARE_VALUE:
+        order = tree_compare(item_value(row), row.value_length, compare.value.bytes, compare.value.length)
+    elif compare.target < COMPARE_NUMBER:
+        field = field_of(row, compare.target)
+        order = <int> (field > compare.operand) - <int> (field < compare.operand)
+    elif row == NULL or parse_number(row, &number):
+        order = <int> (number > operand) - <int> (number < operand)
+    elif compare.target == COMPARE_DIGITS:
+        order = tree_compare(item_value(row), row.value_length, digits, format_number(digits, operand))
+    else:
+        return NOT_A_NUMBER
+    return OK if relation_holds(compare.relation, order) else COMPARE_FAILED
 
 
 cdef uint32_t check_operation(
@@ -300,7 +320,7 @@ cdef uint32_t check_operation(
         status = check_increment(&at, part.by, &total)
         if status:
             return status
-        lifetime = increment_lifetime(store, at.found, part.ttl_ms)
+        lifetime = increment_lifetime(store, at.found, part.ttl_ms, owner)
         number[0] = check_put(store, &at, part.key.length, format_number(text, total), owner, lifetime, growth)
     return LIMIT if number[0] else OK
 
@@ -368,7 +388,7 @@ cdef int execute_operation(
         check_increment(&at, part.by, &total)
         if sink_u64(&store.body, <uint64_t> total) < 0:
             no_memory()
-        lifetime = increment_lifetime(store, at.found, part.ttl_ms)
+        lifetime = increment_lifetime(store, at.found, part.ttl_ms, owner)
         return apply_put(store, &at, part.key, text, format_number(text, total), owner, lifetime)
     # A get writes 0 if the key does not exist, 1 and the row, or 2 if the row would make the result too long.
     if at.found == NULL or not fits_into_result(store, at.found):
@@ -389,6 +409,7 @@ cdef int apply_transaction(StoreState *store, const command *cmd, Outcome *out) 
     cdef uint32_t i
     cdef uint32_t first
     cdef uint32_t last
+    cdef uint32_t status
     cdef bint succeeded = True
     cdef uint64_t most = store.limits[<int> LIMIT_TRANSACTION_OPERATIONS]
     cdef uint64_t deletes_left = store.limits[<int> LIMIT_DELETE_RANGE_KEYS]
@@ -398,7 +419,12 @@ cdef int apply_transaction(StoreState *store, const command *cmd, Outcome *out) 
         return 0
     for i in range(cmd.compares):
         command_compare_next(cmd, &at, &part)
-        if not comparison_holds(store, &part):
+        status = check_comparison(store, &part)
+        if status == NOT_A_NUMBER:
+            out.status = status
+            out.number = i + 1
+            return 0
+        if status != OK:
             succeeded = False
             break
     first = 0 if succeeded else cmd.thens
@@ -454,7 +480,7 @@ cdef int keys_apply(StoreState *store, const command *cmd, Outcome *out) except 
         out.status = check_increment(&at, cmd.by, &total)
         if out.status:
             return 0
-        lifetime = increment_lifetime(store, at.found, cmd.key_ttl_ms)
+        lifetime = increment_lifetime(store, at.found, cmd.key_ttl_ms, owner)
         out.number = check_put(store, &at, cmd.key.length, format_number(text, total), owner, lifetime, &growth)
         if out.number:
             out.status = LIMIT

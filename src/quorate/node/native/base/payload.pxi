@@ -1,6 +1,6 @@
 """Answers and frames about members: their kinds, and appending numbers and texts to them."""
 
-# Bodies of REQUEST_MEMBERS. Only members send 2 to 7, and only the node's own process sends 33.
+# Bodies of REQUEST_MEMBERS. Only members send 2 to 8, and only the node's own process sends 33.
 cdef enum:
     MEMBERS_LOCAL = 1     # the list as this node knows it, which may be old
     MEMBERS_VERSIONS = 2  # which store version does your program support?
@@ -9,6 +9,7 @@ cdef enum:
     MEMBERS_NEEDS_6 = 5   # or version 6
     MEMBERS_AGES = 6      # how long ago were the revisions written?
     MEMBERS_SPEED = 7     # how fast are your process, your disk and your links?
+    MEMBERS_NEEDS_7 = 8   # like MEMBERS_NEEDS_5
     MEMBERS_BULLETIN = 32 # the bulletin; a message may follow
     MEMBERS_HINTS = 33    # followed by where members were found, each as u64 id, u8 + name, u8 + address
 

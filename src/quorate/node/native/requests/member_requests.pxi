@@ -78,11 +78,11 @@ cdef int take_member_request(Loop *loop, Request *request) except -1 nogil:
         if request.callback != member_request_answered:
             return refuse_query(loop, request, OUTCOME_MALFORMED)
         return answer_ages(loop, request)
-    if request.kind == REQUEST_MEMBERS and length == 1 and body[0] in (MEMBERS_NEEDS_5, MEMBERS_NEEDS_6):
+    if request.kind == REQUEST_MEMBERS and length == 1 and version_in_question(body[0]):
         if request.callback != member_request_answered:  # a client needs the right to write
             return refuse_query(loop, request, OUTCOME_MALFORMED)
         if loop.raft.role == LEADER:
-            return want_version(loop, request, 5 if body[0] == MEMBERS_NEEDS_5 else 6)
+            return want_version(loop, request, version_in_question(body[0]))
     if loop.raft.role == LEADER:
         if request.kind == REQUEST_MEMBERS:
             return answer_members(loop, request)

@@ -1,30 +1,104 @@
-"""The first write with a time to live, which raises the store version.
+"""The first write that needs a later store version, such as one with a time to live, raises that version.
 
-A release cannot read the data of a later store version. So versions 5 and 6 each wait until they are needed, and until then a
+A release cannot read the data of a later store version. So versions 5 to 7 each wait until they are needed, and until then a
 node can be rolled back.
 
 Before that version is applied, a node appends no such write. It refuses the write for now, and tells the leader, which raises the
 version. The client's session sends the write again, as it does during an election, so its commands keep their order. If a member
 prevents the upgrade, the refusal is final. Its outcome is then that of earlier releases, which cannot read the command.
+
+An increment without a time to live looks the same in all versions, but only from version 7 on does it keep its key's deadline. So
+it needs that version if the key has a time to live in this node's store, or is about to get one through this node. Any other
+increment leaves the version alone.
 """
+
+from quorate.store._csrc cimport (
+    COMMAND_OWNED,
+    OPERATION_INCREMENT,
+    OPERATION_TRANSACTION,
+    STORE_VERSION_COUNTERS,
+    STORE_VERSION_KEPT_TTL,
+    command_decode,
+    command_has_numbers,
+    command_part,
+    command_part_next,
+    item_has_ttl,
+)
 
 cdef uint64_t OBSTACLE_VALID_US = 500000  # how long a follower repeats what the leader said; sessions retry much sooner
 
 
-cdef inline uint8_t needed_version(const Request *request) noexcept nogil:
-    return command_ttl_version(<const uint8_t *>request.command.bytes, request.command.length)
+cdef bint write_keeps_deadline(Loop *loop, uint8_t operation, view key, uint64_t ttl_ms, bint is_owned) noexcept nogil:
+    """Return whether a write has a deadline to keep that versions before 7 would remove. Remember keys that get one."""
+    cdef uint64_t key_hash
+    cdef uint64_t *recent
+    cdef const item *row
+    if not ttl_ms and (operation != OPERATION_INCREMENT or is_owned):
+        return False
+    key_hash = xxh3_64(key.bytes, key.length, 0)
+    recent = &loop.first_use.expiring[key_hash % (sizeof(loop.first_use.expiring) // sizeof(uint64_t))]
+    if ttl_ms:
+        recent[0] = key_hash
+        return False
+    row = forest_get(loop.store.trees, KEYS, key.bytes, key.length)
+    return recent[0] == key_hash or (row != NULL and item_has_ttl(row))
+
+
+cdef bint command_keeps_deadline(Loop *loop, const uint8_t *bytes, size_t length) noexcept nogil:
+    cdef command decoded
+    cdef command_part part
+    cdef uint32_t at = 0
+    cdef int newer
+    if command_decode(bytes, length, COMMAND_VERSION, &decoded, &newer) != NULL:
+        return False
+    if decoded.operation != OPERATION_TRANSACTION:
+        return write_keeps_deadline(loop, decoded.operation, decoded.key, decoded.key_ttl_ms, decoded.flags & COMMAND_OWNED)
+    while command_part_next(&decoded, &at, &part):
+        if write_keeps_deadline(loop, part.operation, part.key, part.ttl_ms, part.owned):
+            return True
+    return False
+
+
+cdef inline uint8_t needed_version(Loop *loop, const Request *request) noexcept nogil:
+    cdef const uint8_t *bytes = <const uint8_t *>request.command.bytes
+    cdef size_t length = request.command.length
+    cdef uint8_t for_ttl = command_ttl_version(bytes, length)
+    if command_has_numbers(bytes, length):
+        return STORE_VERSION_COUNTERS
+    if STORE_VERSION_TTL <= loop.store.cluster_version < STORE_VERSION_COUNTERS and length >= COMMAND_HEAD and (
+        for_ttl or bytes[1] in (OPERATION_INCREMENT, OPERATION_TRANSACTION)
+    ) and command_keeps_deadline(loop, bytes, length):
+        return STORE_VERSION_COUNTERS
+    return for_ttl
+
+
+cdef inline uint8_t question_for_version(uint8_t version) noexcept nogil:
+    if version == STORE_VERSION_TTL:
+        return MEMBERS_NEEDS_5
+    return MEMBERS_NEEDS_6 if version == STORE_VERSION_KEPT_TTL else MEMBERS_NEEDS_7
+
+
+cdef inline uint8_t version_in_question(uint8_t question) noexcept nogil:
+    """Return the version for which a follower asks with this body of REQUEST_MEMBERS, or 0."""
+    cdef uint8_t version
+    for version in range(<uint8_t>STORE_VERSION_TTL, <uint8_t>STORE_VERSION + 1):
+        if question_for_version(version) == question:
+            return version
+    return 0
 
 
 cdef inline bint is_first_use(Loop *loop, const Request *request) noexcept nogil:
     """Return whether a proposal needs a store version that this node has not applied."""
-    return loop.store.cluster_version < needed_version(request)
+    return loop.store.cluster_version < needed_version(loop, request)
 
 
 cdef int describe_obstacle(const Peer *peer, uint8_t version, bint is_silent, string *why) except -1 nogil:
     if version == STORE_VERSION_TTL:
         why.assign(b"cannot write a key with a ttl before all members support it: member ")
-    else:
+    elif version == STORE_VERSION_KEPT_TTL:
         why.assign(b"cannot increment a key with a ttl before all members support it: member ")
+    else:
+        why.assign(b"cannot compare numbers, or keep a key's deadline without ttl=, before all members support it: member ")
     why.append(peer.name)
     if is_silent:
         why.append(b" does not answer; start it, or remove it")
@@ -63,7 +137,7 @@ cdef int want_version(Loop *loop, Request *request, uint8_t version) except -1 n
 
 
 cdef int take_first_use(Loop *loop, Request *request) except -1 nogil:
-    return want_version(loop, request, needed_version(request))
+    return want_version(loop, request, needed_version(loop, request))
 
 
 cdef void first_use_answered(Request *request) noexcept nogil:
@@ -86,7 +160,7 @@ cdef int first_use_tick(Loop *loop, uint64_t now) except -1 nogil:
     """Take one step toward the new version if a write needed it in this turn. A write that gives up leaves no trace."""
     cdef FirstUse *first_use = &loop.first_use
     cdef uint8_t wanted = first_use.wanted
-    cdef uint8_t question = MEMBERS_NEEDS_5 if wanted == 5 else MEMBERS_NEEDS_6
+    cdef uint8_t question = question_for_version(wanted)
     if not wanted:
         return 0
     first_use.wanted = 0
