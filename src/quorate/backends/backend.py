@@ -48,7 +48,7 @@ class ServiceBackend:
         self.open_session = sessions.open_session
         self.pooled_full_lease = sessions.pooled_full_lease
         self.open_full_lease = sessions.open_full_lease
-        self.close_session = sessions.close_session
+        self.close_session = self.end_lost_session = sessions.close_session
         self.refusal = sessions.refusal
         self.acquisition = sessions.acquisition
         self.granted = sessions.granted

@@ -228,6 +228,9 @@ class Backend(Protocol):
     def close_session(self, client_session: ClientSession, timeout: float) -> Flow[None]:
         """End a session, with everything that belongs to it."""
 
+    def end_lost_session(self, client_session: ClientSession, timeout: float) -> Flow[None]:
+        """End a session that is lost here, and that the cluster could keep for up to its ttl. It may be repeated."""
+
     def status(self, timeout: float) -> Flow[dict[str, Any]]:
         """Return the status of the node that answers."""
 

@@ -128,7 +128,7 @@ class NativeBackend(BaseBackend):
         self._client_sessions: weakref.WeakValueDictionary[int, ClientSession] = weakref.WeakValueDictionary()
         # Sessions with callbacks for their events, by the same ids.
         self._watched: dict[int, tuple[ClientSession, list[Callable[[str], None]]]] = {}
-        # The value of `rollbacks` when each session of open_session() was opened.
+        # The value of `rollbacks` when each session was opened.
         self._opened_after: weakref.WeakKeyDictionary[ClientSession, int] = weakref.WeakKeyDictionary()
         self._reported_state: State | None = None
         self._value_limit = 0  # bytes, as the cluster reported last
@@ -174,6 +174,7 @@ class NativeBackend(BaseBackend):
             open_session = self._new_full_lease if key < 0 else engine.client_session
             client_session: ClientSession = open_session(ttl, label=self._label.encode()[:255])
             self._client_sessions[client_session.id] = client_session
+            self._opened_after[client_session] = self.rollbacks
             self._pools[key] = (engine, client_session)
             if not key:
                 self._remember_default_session(client_session)
@@ -476,20 +477,22 @@ class NativeBackend(BaseBackend):
         """See :class:`~quorate.client.backend.Backend`."""
         self._client_sessions.pop(client_session.id, None)
         self._watched.pop(client_session.id, None)
-        rollbacks = self._opened_after.pop(client_session, 0)
         is_lost = client_session.state == "lost"
         with contextlib.suppress(SessionLost):  # it has ended, as the caller wants
             yield client_session.close(timeout)
-        if is_lost and client_session.session:
+        if is_lost:
             with contextlib.suppress(QuorateError):
-                yield from self._end_lost_session(client_session.session, rollbacks, min(timeout, GOODBYE_SECONDS))
+                yield from self.end_lost_session(client_session, min(timeout, GOODBYE_SECONDS))
+        self._opened_after.pop(client_session, None)
 
-    def _end_lost_session(self, session: int, rollbacks: int, timeout: float) -> Flow[None]:
-        """End a session that the local clock or a time limit has ended. The cluster could keep it for up to its ttl."""
+    def end_lost_session(self, client_session: ClientSession, timeout: float) -> Flow[None]:
+        """See :class:`~quorate.client.backend.Backend`."""
+        if not client_session.session:
+            return  # it was never open
         deadline = time.monotonic() + timeout
         yield from self.barrier(timeout)  # reveals a rollback, after which the id may belong to another client
-        if self.rollbacks == rollbacks:
-            end = commands.session_end(session, SessionEnd.GOODBYE)
+        if self.rollbacks == self._opened_after.get(client_session, 0):
+            end = commands.session_end(client_session.session, SessionEnd.GOODBYE)
             left = deadline - time.monotonic()
             yield from self._request(lambda engine, seconds: engine.propose(end, seconds), left, idempotent=True)
 
