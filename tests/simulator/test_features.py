@@ -62,7 +62,7 @@ SAME_NAME_AS_ANOTHER = (
     "wait",
 )
 """Names that count as unused even if the source has them, because it calls a method of that name on another class."""
-INTERNAL = {"WorkflowStatus": ("of", "for_any_caller"), "Retry": ("pause_after", "covers"), "Running": ("provide",)}
+INTERNAL = {"WorkflowStatus": ("of",), "Retry": ("pause_after", "covers"), "Running": ("provide",)}
 """Methods without an underscore that only Quorate itself calls."""
 
 

@@ -11,7 +11,6 @@ from app.support.fault_rig import PATIENCE, until
 from app.workflows.test_repair import fail
 from quorate import InvalidArgument
 from quorate.app.placement.formats import FormatGuard
-from quorate.errors import Unsupported
 
 pytestmark = pytest.mark.portable
 
@@ -237,15 +236,3 @@ async def test_stuck_run_is_resumed_after_its_deadline_and_gets_its_cancel(world
     await run.resume(deadline=deadline)
     with pytest.raises(q.Canceled):
         await run.result(timeout=PATIENCE)
-
-
-@in_world
-async def test_new_deadline_needs_the_newest_format(world, monkeypatch):
-    async def refuse(self, feature, format):
-        raise Unsupported(f"{feature} needs `quorate app finalize`")
-
-    run = await fail_before_deadline(world)
-    monkeypatch.setattr(FormatGuard, "require_format", refuse)
-    with pytest.raises(Unsupported, match=r"resume\(deadline=\) needs"):
-        await run.resume(deadline=DAY)
-    assert await world.status_of(run) == "failed"

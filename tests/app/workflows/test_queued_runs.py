@@ -4,17 +4,13 @@ import asyncio
 import os
 import subprocess
 from datetime import timedelta
-from typing import Literal
 
-import msgspec
 import pytest
 
 import quorate.app as q
 from app.support.apps.limited_app import Limited, limited, results, wait_for_go
 from app.support.fault_rig import PATIENCE, until
-from quorate import InvalidArgument, RequestTimeout, Unsupported
-from quorate.app.placement.formats import FormatGuard
-from quorate.testing import run_app
+from quorate import InvalidArgument, RequestTimeout
 
 pytestmark = pytest.mark.portable
 
@@ -244,36 +240,6 @@ def test_program_of_the_last_release_reads_a_queued_run(url):
             return await asyncio.to_thread(subprocess.check_output, command, text=True)
 
     assert asyncio.run(main()).split() == ["running"]
-
-
-@limited(None, ONE)
-async def test_old_callers_see_a_queued_run_as_running(world):
-    class OldStatus(msgspec.Struct):
-        status: Literal["running", "stuck", "completed", "failed", "canceled"]
-
-    run = await world.start(world.Job, "run", after=10)
-    assert (status := await run.status()).status == "queued"
-    (key,) = [key for key in world.rig.running.host.activations() if key.key == b"run"]
-    assert (
-        msgspec.msgpack.decode(msgspec.msgpack.encode(await key.component.status()), type=OldStatus).status == "running"
-    )
-    assert msgspec.msgpack.decode(key.state.key.latest.value[0], type=OldStatus).status == "running"
-    assert status.waits[0].startswith("its start at 20")
-
-
-@pytest.mark.own_store
-@pytest.mark.usefixtures("not_finalized")
-def test_options_need_a_finalized_app_and_declaring_a_limit_finalizes_it():
-    async def main():
-        async with run_app((world := Limited()).app) as rig:
-            with pytest.raises(Unsupported, match="quorate app finalize limited"):
-                await world.start(world.Flow, "run", group="a")
-            await FormatGuard("limited", rig.running.client, rig.running.watcher).finalize()
-            await world.start(world.Flow, "run", group="a")
-        async with run_app(Limited(ONE).app) as rig:
-            assert rig.running.watcher.table.is_finalized
-
-    asyncio.run(main())
 
 
 @pytest.mark.parametrize("options", [{"deadline": -5}, {"deadline": 0}, {"after": 5, "deadline": 5}], ids=str)

@@ -4,14 +4,13 @@ import asyncio
 import sys
 from datetime import timedelta
 
-import msgspec
 import pytest
 
 import quorate.app as q
 from app.support.apps.scripted_workflow_app import DAY, Declined, World, count_rows, in_world, running, wait_for_payment
 from app.support.event_loop import in_event_loop
 from app.support.fault_rig import PATIENCE, Gate, until
-from quorate import InvalidArgument, NoQuorum, RequestTimeout, Unsupported
+from quorate import InvalidArgument, NoQuorum, RequestTimeout
 from quorate.app.workflows.attempts import engine
 
 pytestmark = pytest.mark.portable
@@ -310,16 +309,6 @@ async def test_takeover_replays_a_bounded_number_of_runs_at_a_time(world, monkey
     gate.open()
     world.gates["gate"].open()
     assert {await run.result(timeout=PATIENCE) for run in runs} == {"GATE"}
-
-
-@in_world
-async def test_run_does_not_start_beside_a_worker_of_an_earlier_release(world):
-    table = world.rig.running.watcher.table
-    table.workers["old"] = msgspec.structs.replace(table.workers["test"], name="old", format=2, offers={})
-    table.worker_changes += 1
-    with pytest.raises(Unsupported, match=r"a workflow needs Quorate 0\.3 in all workers"):
-        await world.start(wait_for_payment)
-    del table.workers["old"]
 
 
 @in_world

@@ -144,7 +144,6 @@ class TaskApp:
                 min_retention=own.min_retention,
                 where=[name],
             )
-            # Unlike app.queue(), this does not finalize the app, so a project can still roll back after an upgrade.
             shared = self.app.queues[queue] = q.TaskQueue(self.app.name, queue, lambda: self.app.running)
             shared.behind = parse_behind(own.behind)
             child = self.children[queue] = ChildQueue(caller, queue)

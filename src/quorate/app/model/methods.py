@@ -249,10 +249,7 @@ def _restoring_defaults(function: Callable[..., Any], types: FunctionTypes) -> C
 
 
 class _GeneratedFields(msgspec.Struct):
-    """The paths of the fields that default factories have filled. It is sent after the arguments that start a run.
-
-    Earlier versions of Quorate ignore it.
-    """
+    """The paths of the fields that default factories have filled. It is sent after the arguments that start a run."""
 
     generated: list[str]
 
@@ -458,7 +455,7 @@ class Method(BaseMethod):
     def receive_arguments(self, data: bytes, signature: bytes) -> tuple[Any, ...]:
         """Decode the arguments of a call or a message. Raises Unsupported if this version would drop a part of them."""
         arguments = self.decode_arguments(data)
-        if signature in (self.signature, b""):  # Quorate 0.2 sends none
+        if signature in (self.signature, b""):  # a stored message may have none
             return arguments
         if dropped := dropped_arguments(self._names, arguments, data, signature):
             raise Unsupported(

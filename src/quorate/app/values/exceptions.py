@@ -313,7 +313,7 @@ class Exceptions:
 
         ``source`` says where to find the type. It is the name of another annotated attribute or constructor parameter,
         or ``module:class``, or empty for plain data. Hints are appended to the encoded list of the exception's class
-        names, because callers that run Quorate 0.2 ignore unknown names in that list.
+        names.
         """
         types = self.types_of(cls)
         for name, value in (*attributes.items(), *((str(number), value) for number, value in enumerate(args))):

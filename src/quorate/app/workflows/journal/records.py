@@ -51,9 +51,6 @@ _SUBSCRIPTION: Final = re.compile(r"""(.+?) ('.*'|".*")\.(?:start|follow)""")
 """Matches the name of a call that subscribes to a child, such as ``Bill 'order-17'.start``."""
 
 _UNKNOWN_TIME: Final = datetime.fromtimestamp(0, timezone.utc)
-_QUEUED_PREFIXES: Final = ("admission to the limit", "its start at")
-"""The two prefixes that :func:`describe_queue` uses. No name of a step or wait begins with either, so they identify
-a queued run in ``WorkflowStatus.waits``."""
 
 
 def shorten(text: str, length_max: int = ERROR_TEXT_MAX) -> str:
@@ -70,7 +67,7 @@ def to_datetime(seconds: float) -> datetime:
 def enqueue_time(record: RunRecord) -> float:
     """Return the time from which the age of a run counts. It is never after ``started``, whatever the sender's clock.
 
-    Records of Quorate 0.6.0 lack ``enqueued``. For those, a task's due time is the best available estimate.
+    A record may lack ``enqueued``. Then a task's due time is the best available estimate.
     """
     return min(record.enqueued or record.due or record.started, record.started)
 
@@ -282,21 +279,8 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
     enqueued: datetime = _UNKNOWN_TIME
 
     def __post_init__(self) -> None:
-        if self.enqueued is _UNKNOWN_TIME:  # the status comes from Quorate 0.6.0 or earlier
+        if self.enqueued is _UNKNOWN_TIME:
             msgspec.structs.force_setattr(self, "enqueued", self.started)
-        if self.status == "running" and self.waits[:1] and self.waits[0].startswith(_QUEUED_PREFIXES):
-            msgspec.structs.force_setattr(self, "status", "queued")
-
-    def for_any_caller(self) -> WorkflowStatus:
-        """Return a copy with the status "running" in place of "queued", because Quorate 0.3 cannot decode "queued".
-
-        In a newer caller, ``__post_init__`` restores "queued" from ``waits``.
-
-        :meta private:
-        """
-        copy = msgspec.structs.replace(self)
-        msgspec.structs.force_setattr(copy, "status", "running" if self.status == "queued" else self.status)
-        return copy
 
     @classmethod
     def of(cls, workflow: str, id: str, record: RunRecord) -> WorkflowStatus:
@@ -308,8 +292,9 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
         waits = tuple(entry.name for entry in record.waits)
         if record.is_queued:
             waits = (describe_queue(record.limit, record.begins),)
+        status: Status = "queued" if record.is_queued and record.status == "running" else record.status
         return cls(
-            workflow, id, record.status, to_datetime(record.started), ended, record.steps,
+            workflow, id, status, to_datetime(record.started), ended, record.steps,
             bool(record.cancel) and ended is None, waits, record.reason, record.line, record.group or None,
             record.priority, record.stage if record.status == "running" else None, to_datetime(enqueue_time(record)),
         )  # fmt: skip
@@ -318,7 +303,7 @@ class WorkflowStatus(msgspec.Struct, frozen=True):
 def describe_queue(limit: str, begins: float | None) -> str:
     """Return what a queued run waits for."""
     return (
-        f"{_QUEUED_PREFIXES[0]} {limit}"
+        f"admission to the limit {limit}"
         if limit
-        else f"{_QUEUED_PREFIXES[1]} {to_datetime(begins or 0.0):%Y-%m-%d %H:%M:%S} UTC"
+        else f"its start at {to_datetime(begins or 0.0):%Y-%m-%d %H:%M:%S} UTC"
     )

@@ -11,7 +11,6 @@ from typing import Any, ClassVar, Final
 
 import msgspec
 
-from quorate.app.core import rules
 from quorate.app.core.records.runs import INPUT, SCHEMA, Holder, JournalEntry, RunRecord
 from quorate.app.core.transient import is_transient
 from quorate.app.delivery.row_starts import ENQUEUE_SOURCE, ROW_HEADER, RowStart
@@ -75,8 +74,6 @@ __all__ = ["JournalPage", "Runs"]
 
 PAGE_BYTES: Final = 1 << 20
 """The size limit of a :class:`JournalPage`. A page with a single entry may exceed it."""
-_START_OPTIONS_FEATURE: Final = "a start with group=, priority=, after= or deadline="
-"""Names the start options in the Unsupported error that they raise until the upgrade from Quorate 0.3 is final."""
 _REFUSALS: Final = (InvalidArgument, LimitExceeded, Moved, Overloaded, Rejected, Unsupported)
 """The errors that reach the caller unchanged, and not wrapped in CallFailed."""
 
@@ -192,11 +189,6 @@ class Runs(Component[str]):
             data = program.encode(input, program.input_type, "the input", is_received=True)
             if program.must_conceal_input:
                 data = _copy_secret_flags(data)
-            if options is not None or program.limit is not None:  # Quorate 0.3 would ignore options and limit
-                feature = f"the limit of {program.name}" if program.limit else _START_OPTIONS_FEATURE
-                await stored.state.key.slot.storage.formats.require_finalized(feature)
-            if not rules.FINALIZING.holds_in(engine.format):
-                await stored.state.prepare("a workflow", rules.WORKFLOWS)
             queues = engine.queues if program.queued is not None and engine.has_queues else None
             if (
                 queues is not None
@@ -299,7 +291,7 @@ class Runs(Component[str]):
         status = WorkflowStatus.of(self.__quorate_program__.name, self.key, record := await self._require_record())
         if record.is_queued:
             reason = record.limit and await find_deadlock(self.engine, record.limit, record.group)
-            return msgspec.structs.replace(status, reason=reason).for_any_caller()
+            return msgspec.structs.replace(status, reason=reason)
         if record.ended:
             return status
         reason = record.reason or self._explain_wait(record) or self._describe_overdue_thread()
@@ -598,21 +590,18 @@ class Runs(Component[str]):
     async def repair(self, from_step: int) -> None:
         """Remove the outcomes at position ``from_step`` and later from the journal, and resume the run.
 
-        This serves ``resume(from_step=)``. Added in Quorate 0.4.
+        This serves ``resume(from_step=)``.
         """
         await self._resume(from_step)
 
     @call(idempotent=True)
     async def resume_with(self, from_step: int | None, deadline: float) -> None:
-        """Resume a run with a new deadline, in seconds from now. Added in Quorate 0.5."""
-        formats = (await self._load()).stored.state.key.slot.storage.formats
-        with _forward_refusals():
-            await formats.require_format("resume(deadline=)", rules.RESUME_WITH_DEADLINE)
+        """Resume a run with a new deadline, in seconds from now."""
         await self._resume(from_step, deadline)
 
     @read
     async def preview(self, from_step: int | None) -> family.RepairPreview:
-        """Return what ``resume()`` would do, without changing anything. Added in Quorate 0.5."""
+        """Return what ``resume()`` would do, without changing anything."""
         await self._require_record()
         with _forward_refusals():
             return await family.preview_repair(self._driver, self.engine, from_step)
