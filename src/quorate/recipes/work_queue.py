@@ -34,7 +34,7 @@ import os
 import time
 import weakref
 from collections.abc import Iterable
-from typing import Any, Final, final
+from typing import Final, final
 
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
@@ -47,6 +47,7 @@ from quorate.errors import (
     Rejected,
     RequestTimeout,
     SessionLost,
+    batch_error,
 )
 from quorate.limits import ONCE_NAME_MAX
 from quorate.recipes.consumer_line import Place
@@ -208,11 +209,11 @@ class WorkQueue:
             try:
                 yield from self.name.write([], parts, query_seconds(self.context, deadline))
             except QuorateError as error:
-                if len(values) > 1:
-                    outcomes: Any = [item.decode() for item in items[:done]] + [error] * (len(values) - done)
-                    error.outcomes = outcomes
-                    error.args = (f"{error} (put_many: {done} of {len(values)} items were put before)",)
-                raise
+                if len(values) == 1:
+                    raise
+                outcomes = [*(item.decode() for item in items[:done]), *[error] * (len(values) - done)]
+                failure = batch_error(error, outcomes, f"put_many: {done} of {len(values)} items were put before")
+                raise failure from failure.__cause__
             done = end
         return [item.decode() for item in items]
 
