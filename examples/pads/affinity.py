@@ -11,6 +11,7 @@ A connection cannot follow its key to another process. It is closed instead, and
 
 import asyncio
 import contextvars
+import hashlib
 import logging
 import traceback
 import uuid
@@ -27,6 +28,7 @@ import quorate.app as q
 BUFFERED_MESSAGES = 16  # for each connection and direction; beyond that, the sender waits
 CHUNK_BYTES = 1 << 20  # a larger body of a response travels in parts
 HEARTBEAT_SECONDS = 5.0  # keeps the stream of a quiet connection from timing out
+KEY_BYTES = 1000  # a component's key is limited, so a longer one is hashed
 TIMEOUT_SECONDS = 30.0
 SERVICE_RESTART = 1012  # the close code that asks a client to connect again
 SCOPE_FIELDS = {"type", "asgi", "http_version", "method", "scheme", "client", "server", "headers", "subprotocols"}
@@ -56,7 +58,7 @@ class Connection:
         self.always_raises = scope["type"] == "websocket" or version >= (2, 4)
 
     async def receive(self) -> Message:
-        return await anext(self.incoming, dict(self.disconnect))
+        return await anext(self.incoming, None) or dict(self.disconnect)  # which may have changed during the wait
 
     async def send(self, message: Message) -> None:
         if self.is_connected:
@@ -150,6 +152,8 @@ class Affinity:
         elif scope["type"] not in ("http", "websocket") or (key := self.key(scope)) is None:
             await self.inner(scope, receive, send)
         else:
+            if len(data := key.encode()) > KEY_BYTES:
+                key = hashlib.sha256(data).hexdigest()
             await forward(Connections.at(key, timeout=TIMEOUT_SECONDS), scope, receive, send)
 
     async def run_worker(self, lifespan: Scope, receive: Receive, send: Send) -> None:

@@ -9,12 +9,14 @@ Files in the working directory take the place of a database.
 """
 
 import asyncio
+import hashlib
 import json
 import os
 from contextlib import suppress
 from pathlib import Path
 
 from affinity import Affinity
+from starlette import status
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse
@@ -25,7 +27,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
 class Pad:
     def __init__(self, name: str) -> None:
-        self.file = Path(f"pad-{name.encode().hex()}.jsonl")
+        self.file = Path(f"pad-{hashlib.sha256(name.encode()).hexdigest()}.jsonl")
         self.file.touch()
         self.lines = [json.loads(line) for line in self.file.read_bytes().splitlines()]
         self.editors: dict[WebSocket, int] = {}  # how many lines each has received
@@ -61,6 +63,9 @@ async def edit(editor: WebSocket) -> None:
     try:
         await pad.update_editors()
         while (message := await editor.receive())["type"] == "websocket.receive":  # also after a send has failed
+            if message.get("text") is None:
+                await editor.close(status.WS_1003_UNSUPPORTED_DATA)
+                break
             pad.append(message["text"])
             await pad.update_editors()
     finally:

@@ -144,6 +144,22 @@ async def test_handler_gets_the_last_messages_and_the_disconnect_and_its_late_er
 
 
 @in_event_loop
+async def test_handler_that_already_waits_gets_the_close_code_of_its_client(affinity):
+    received, disconnect = [], {"type": "websocket.disconnect", "code": 4001}
+
+    async def handler(scope, receive, send):
+        await send({"type": "websocket.accept"})
+        received.append(await receive())
+
+    async with serving(affinity, handler) as application:
+        server = Server(application, "websocket")
+        await server.next()
+        server.events.put_nowait(disconnect)
+        await server.end()
+        await until(lambda: received, [disconnect])
+
+
+@in_event_loop
 async def test_app_of_an_older_server_goes_on_after_a_response_that_nobody_reads(affinity):
     background = []
 

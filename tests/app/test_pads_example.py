@@ -150,6 +150,16 @@ def test_editors_of_two_processes_share_a_pad_that_survives_a_kill(site):
     assert read(ben, 41) == [*lines, "back"]
 
 
+def test_pad_may_have_a_long_name_and_takes_only_text(site):
+    site.start(1)
+    [server] = site.ports
+    anna, ben = (site.connect(server, "/pads/" + 2000 * "x") for _ in range(2))
+    ben.send(b"binary")
+    assert close_code(ben) == 1003
+    anna.send("text")
+    assert read(anna, 1) == ["text"]
+
+
 def test_handlers_that_only_send_or_deny_work_as_without_the_middleware(site, tmp_path):
     (tmp_path / "ticker.py").write_text(TICKER_APP, encoding="utf-8")
     site.start(1, "ticker:application")
