@@ -35,6 +35,7 @@ __all__ = [
     "TCP_KEEPIDLE",
     "USES_LINUX",
     "ChildGuard",
+    "GroupTie",
     "count_cores",
     "die_with_parent",
     "exchange_names",
@@ -279,6 +280,37 @@ def die_with_parent(parent: int) -> None:
         _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+@final
+class GroupTie:
+    """Lets Linux kill a process group as a part of this process's exit, before anyone else can learn of that exit.
+
+    This process has both ends of a pipe. When the kernel closes one of them, it sends SIGKILL to the owner of the
+    other. So a forked child has to :meth:`close` its copies.
+    """
+
+    def __init__(self) -> None:
+        self._ends = list(os.pipe())
+
+    def attach(self, group: int) -> None:
+        """Choose the group. A forked child may do so."""
+        if sys.platform == "linux":
+            for end in self._ends:
+                fcntl.fcntl(end, fcntl.F_SETOWN, -group)
+                fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+                fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+
+    def release(self) -> None:
+        """End the tie, and leave the group alone."""
+        for end in self._ends:
+            fcntl.fcntl(end, fcntl.F_SETFL, 0)
+        self.close()
+
+    def close(self) -> None:
+        """Close this process's ends of the pipe. May be called again."""
+        while self._ends:
+            os.close(self._ends.pop())
 
 
 @final

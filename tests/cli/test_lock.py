@@ -229,6 +229,26 @@ def test_command_ends_with_its_supervisor(cluster: ProcessCluster, tmp_path: Pat
         until(lambda: have_ended([process]))
 
 
+def test_whole_group_ends_with_its_holder_without_help_from_the_supervisor(
+    cluster: ProcessCluster, tmp_path: Path
+) -> None:
+    command = ("sh", "-c", "trap '' HUP; sleep 1000 & echo $PPID $!; wait")
+    with Command("lock", "both", "--", *command, cwd=tmp_path, QUORATE_URL=cluster.url) as holder:
+        supervisor, child = process_ids(holder)
+        holder.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, holder.process.pid, os.WSTOPPED)
+        os.kill(supervisor, signal.SIGKILL)
+        holder.process.kill()
+        until(lambda: have_ended([child]))
+
+
+def test_background_process_survives_an_ordinary_end(cluster: ProcessCluster, tmp_path: Path) -> None:
+    script = f"cd '{tmp_path}'; (until [ -e ended ]; do sleep 0.05; done; touch survived) >/dev/null 2>&1 &"
+    run(cluster.url, "lock", "background", "--", "sh", "-c", script)
+    (tmp_path / "ended").touch()
+    until((tmp_path / "survived").exists)
+
+
 def test_elected_command_publishes_its_value(cluster: ProcessCluster, client: quorate.Client, tmp_path: Path) -> None:
     with Command(
         "elect", "boss", "--json", "--value", "me", "--", *SLEEP, cwd=tmp_path, QUORATE_URL=cluster.url

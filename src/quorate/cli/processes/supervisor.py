@@ -2,7 +2,10 @@
 
 `quorate lock` holds the lock, and the supervisor runs the command. The holder repeatedly sends the time until which the
 lock is certainly held. Shortly before that deadline the supervisor sends SIGTERM to the group, and SIGKILL at the
-deadline. So the command ends in time even if the holder hangs or is stopped, and immediately if the holder is killed.
+deadline. So the command ends in time even if the holder hangs or is stopped.
+
+If the holder is killed, a node releases its lock at once. The supervisor could be too slow then, or killed too, so the
+kernel ends the group.
 
 The supervisor does not use locks itself. It has one thread, and is forked before the holder starts other threads.
 """
@@ -22,7 +25,7 @@ import traceback
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
-from quorate._system import ChildGuard, die_with_parent, lease_clock, poll_child
+from quorate._system import ChildGuard, GroupTie, die_with_parent, lease_clock, poll_child
 from quorate.cli.processes.children import start_errno
 from quorate.cli.processes.signals import do_nothing
 
@@ -43,13 +46,14 @@ class Supervisor:
     def __init__(self) -> None:
         self._connection, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
         self._received = b""
+        self._tie = GroupTie()
         parent = os.getpid()
         sys.stdout.flush()
         sys.stderr.flush()
         self._pid = os.fork()
         if not self._pid:
             self._connection.close()
-            _run_supervisor(child_end, parent)
+            _run_supervisor(child_end, parent, self._tie)
         child_end.close()
 
     def fileno(self) -> int:
@@ -94,18 +98,19 @@ class Supervisor:
         self._connection.close()
         with contextlib.suppress(ChildProcessError):
             os.waitpid(self._pid, 0)
+        self._tie.release()
 
 
 def _finite(until: float) -> float | None:
     return until if math.isfinite(until) else None
 
 
-def _run_supervisor(connection: socket.socket, parent: int) -> NoReturn:
+def _run_supervisor(connection: socket.socket, parent: int, tie: GroupTie) -> NoReturn:
     """Run the forked process."""
     code = 70
     try:
         os.setpgid(0, 0)  # it must not receive signals from the terminal
-        _Loop(connection, parent).run()
+        _Loop(connection, parent, tie).run()
         code = 0
     except BaseException:
         traceback.print_exc()
@@ -116,7 +121,8 @@ def _run_supervisor(connection: socket.socket, parent: int) -> NoReturn:
 class _Loop:
     """Watches the connection, the command and the clock until the command or the holder ends."""
 
-    def __init__(self, connection: socket.socket, parent: int) -> None:
+    def __init__(self, connection: socket.socket, parent: int, tie: GroupTie) -> None:
+        self.tie = tie
         self.connection = connection
         self.parent = parent
         self.received = b""
@@ -186,6 +192,7 @@ class _Loop:
 
         def before_exec() -> None:  # this process has one thread, so any code is safe after the fork
             os.setpgid(0, 0)
+            self.tie.attach(os.getpid())
             if has_terminal:
                 signal.signal(signal.SIGTTOU, signal.SIG_IGN)
                 os.tcsetpgrp(0, os.getpid())
@@ -199,6 +206,7 @@ class _Loop:
         except OSError as error:
             self._send(failed=start_errno(error, command[0], environment))
         else:
+            self.tie.close()
             self.guard = ChildGuard(self.process.pid)
             self._send(started=self.process.pid)
 
