@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+import quorate
 from cli.running import Command
 from quorate.cli import main
 
@@ -119,6 +120,8 @@ def test_refuse_line_in_a_grant_is_reported() -> None:
     secret("grant", "shop", "--secret", "cluster.key", "--operator", "-o", "shop.key")
     append("refuse shop\n", "shop.key")
     assert "not revoked: shop" in secret("show", "shop.key")
+    with pytest.raises(quorate.ConfigError, match="revokes nothing"):
+        quorate.connect("unix:no-node", secret="shop.key")
 
 
 def test_second_secret_is_not_appended_to_an_unfinished_line() -> None:

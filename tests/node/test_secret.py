@@ -349,7 +349,7 @@ def test_secret_that_every_user_can_read_causes_one_warning(
         with quorate.Node("a", listen="127.0.0.1:0", durability="memory", secret=key) as node:
             assert node.reload_secret() is False
         quorate.connect("quorate://127.0.0.1:1", secret=key).close()
-        assert warnings() == [f"every user of this machine can read the secret {key}; run: chmod 600 '{key}'"]
+        assert warnings() == [f"every user of this machine can read the secret {key}; run: chmod o= '{key}'"]
 
 
 def test_missing_openssl_error_names_the_package(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -39,7 +39,7 @@ def warn_of_readers(path: str) -> None:
     if is_open and path not in _warned:
         _warned.add(path)
         logging.getLogger("quorate").warning(
-            f"every user of this machine can read the secret {path}; run: chmod 600 {shlex.quote(path)}"
+            f"every user of this machine can read the secret {path}; run: chmod o= {shlex.quote(path)}"
         )
 
 
@@ -70,12 +70,12 @@ def read_secret(path: str | os.PathLike[str] | None, *, environ: Mapping[str, st
 
 
 def secret_of(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str] | None = None) -> Secret | None:
-    """Do the same as :func:`read_secret`, and log a warning for each mistake in the file or its mode."""
+    """Do the same as :func:`read_secret`, for a client. Log a warning if every user can read the file."""
     if (secret := read_secret(path, environ=environ)) is None:
         return None
     warn_of_readers(secret.path)
     if secret.refused and not secret.is_cluster:
-        logging.getLogger("quorate").warning(
+        raise ConfigError(
             f"`refuse` revokes nothing in the grant {secret.path}; move the line to the cluster's secret on each node"
         )
     return secret
