@@ -19,15 +19,4 @@ buffer *buffer_from(const void *bytes, uint32_t length) {
     return data;
 }
 
-buffer *buffer_mapped(uint32_t length) {
-    buffer *data = (buffer *)system_map(sizeof(buffer) + (size_t)length);
-    if (!data) return NULL;
-    data->references = BUFFER_FOREIGN | 1;
-    data->length = length;
-    return data;
-}
-
-void buffer_free(buffer *data) {
-    if (data->references & BUFFER_FOREIGN) munmap(data, sizeof(buffer) + (size_t)data->length);
-    else free(data);
-}
+void buffer_free(buffer *data) { free(data); }

@@ -28,10 +28,6 @@ buffer *buffer_new(uint32_t length);
 /* Return a buffer with a copy of `bytes` and one reference, which the caller owns. NULL if out of memory. */
 buffer *buffer_from(const void *bytes, uint32_t length);
 
-/* Do what buffer_new does, with memory that goes back to the system when it is freed. The allocator might keep it. For
- * large buffers that are needed once. */
-buffer *buffer_mapped(uint32_t length);
-
 /* Free the memory. Call it only after buffer_drop has returned true. */
 void buffer_free(buffer *data);
 

@@ -63,6 +63,7 @@ struct forest {
     forest_hold holds[TREE_HOLDS];
     pool *blocks;
     uint64_t large_surplus;
+    int has_large; /* whether an item has ever come from malloc */
     uint64_t restored_at; /* items up to this revision were allocated by another thread, so malloc would not reuse them */
     uint32_t next_length; /* of next_key, at which forest_move_rows continues */
     uint8_t next_key[TREE_KEY_MAX];
@@ -133,6 +134,7 @@ static void node_free(forest *trees, tree_node *node) {
 item *forest_item(forest *trees, const void *key, uint16_t key_length, uint32_t value_length) {
     size_t size = sizeof(item) + key_length + value_length;
     if (size > POOL_BLOCK_MAX) {
+        trees->has_large = 1;
         trees->large_surplus -= size < trees->large_surplus ? size : trees->large_surplus;
         return item_new(key, key_length, value_length);
     }
@@ -703,6 +705,7 @@ int forest_adopt(forest *trees, forest *from, uint64_t index) {
         if (trees->working.roots[i] && retire(trees, trees->working.roots[i], RETIRED_TREE, 0) < 0) return -1;
     }
     trees->working = from->working;
+    trees->has_large |= from->has_large;
     trees->live_nodes += from->live_nodes;
     trees->live_bytes += from->live_bytes;
     memset(&from->working, 0, sizeof from->working);
@@ -712,6 +715,21 @@ int forest_adopt(forest *trees, forest *from, uint64_t index) {
     pool_free(trees->blocks, from->published);
     from->published = NULL;
     return forest_publish(trees, index);
+}
+
+static void discard_large_items(const tree_node *node) {
+    for (uint32_t i = 0; i < node->count; i++) {
+        if (node->level) discard_large_items(node->slots[i].child);
+        else if (!item_is_pooled(node->slots[i].item))
+            system_discard(node->slots[i].item->bytes, item_bytes(node->slots[i].item) - sizeof(item));
+    }
+}
+
+void forest_discard(const forest *trees) {
+    /* The writer never changes the published version, so it is whole at any instant. */
+    for (uint32_t i = 0; trees->has_large && i < TREE_TABLES; i++)
+        if (trees->published->roots[i]) discard_large_items(trees->published->roots[i]);
+    pool_discard(trees->blocks);
 }
 
 forest_hold *forest_keep(forest *trees) {

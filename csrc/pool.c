@@ -40,7 +40,7 @@ struct pool {
     void *collected; /* taken from `returned`, and not freed yet */
     slab *open[SIZES], *empty;
     uint64_t freed[SIZES]; /* blocks that make up the surplus */
-    slab **slabs;
+    slab **slabs; /* the first `count` are mapped at every instant, because a fork may copy the pool at any */
     uint32_t count, room;
     uint32_t unswept; /* the sweep has yet to look at so many of the first slabs */
     uint64_t used, surplus, least_surplus;
@@ -89,9 +89,11 @@ static void change_state(pool *blocks, slab *one, uint8_t state) {
 static int make_room(pool *blocks, uint32_t more) {
     if (blocks->count + more <= blocks->room) return 0;
     uint32_t room = 2 * (blocks->count + more);
-    slab **slabs = (slab **)realloc(blocks->slabs, room * sizeof *slabs);
+    slab **slabs = (slab **)malloc(room * sizeof *slabs), **old = blocks->slabs;
     if (!slabs) return -1;
-    blocks->slabs = slabs;
+    if (old) memcpy(slabs, old, blocks->count * sizeof *slabs);
+    __atomic_store_n(&blocks->slabs, slabs, __ATOMIC_SEQ_CST);
+    free(old);
     blocks->room = room;
     return 0;
 }
@@ -99,7 +101,8 @@ static int make_room(pool *blocks, uint32_t more) {
 static void add_slab(pool *blocks, slab *one) {
     one->owner = blocks;
     one->position = blocks->count;
-    blocks->slabs[blocks->count++] = one;
+    blocks->slabs[blocks->count] = one;
+    __atomic_store_n(&blocks->count, blocks->count + 1, __ATOMIC_RELEASE);
     enter_list(blocks, one);
 }
 
@@ -260,6 +263,10 @@ int pool_is_draining(const void *block) { return slab_of(block)->state == SLAB_D
 void pool_end_draining(pool *blocks) {
     for (uint32_t i = 0; i < blocks->count; i++)
         if (blocks->slabs[i]->state == SLAB_DRAINING) change_state(blocks, blocks->slabs[i], SLAB_OPEN);
+}
+
+void pool_discard(const pool *blocks) {
+    for (uint32_t i = 0; i < blocks->count; i++) system_discard(blocks->slabs[i], POOL_SLAB_BYTES);
 }
 
 /* ---- Creation and destruction ------------------------------------------------------------------------------------ */

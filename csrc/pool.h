@@ -59,6 +59,12 @@ int pool_begin_draining(pool *blocks, uint64_t least);
 int pool_is_draining(const void *block);
 void pool_end_draining(pool *blocks);
 
+/* ---- A forked child ---------------------------------------------------------------------------------------------- */
+
+/* Give up this process's copy of all blocks, whatever the owner was doing at the fork. Their content is lost, and the
+ * pool must not be used again. */
+void pool_discard(const pool *blocks);
+
 /* ---- Any thread -------------------------------------------------------------------------------------------------- */
 
 /* Return a block to its pool. */

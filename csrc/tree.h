@@ -165,6 +165,12 @@ const tree_version *forest_held(const forest_hold *hold);
 /* Drop a hold, from any thread. The version must not be used afterwards. */
 void forest_drop(forest_hold *hold);
 
+/* ---- A forked child ---------------------------------------------------------------------------------------------- */
+
+/* Give up this process's copy of the items and nodes, whatever the writer was doing at the fork. Afterwards nothing may
+ * read the forest or its items, or free the forest. Releasing an item is still safe. Call it once. */
+void forest_discard(const forest *trees);
+
 /* ---- Readers. Any thread may call these functions. --------------------------------------------------------------- */
 
 /* Pin the published version. It stays valid until forest_unpin is called with the same ticket. Waits only while

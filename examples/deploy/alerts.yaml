@@ -37,6 +37,20 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full. The node continues when there is room."
 
+      - alert: QuorateSnapshotsFailing
+        expr: quorate_snapshot_failing == 1 or increase(quorate_snapshot_failures_total[10m]) > 2
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Snapshots of {{ $labels.instance }} fail, so it will soon refuse writes. See its log."
+
+      - alert: QuorateLogFull
+        expr: quorate_log_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} takes no writes until a snapshot succeeds. See `quorate status`."
+
       - alert: QuorateFilesLost
         expr: quorate_files_lost == 1
         labels: {severity: critical}

@@ -22,7 +22,6 @@ cdef extern from "buffer.h" nogil:
         uint8_t *bytes
     buffer *buffer_new(uint32_t length)
     buffer *buffer_from(const void *bytes, uint32_t length)
-    buffer *buffer_mapped(uint32_t length)
     buffer *buffer_retain(buffer *data)
     void buffer_release(buffer *data)
     uint32_t buffer_references(const buffer *data)

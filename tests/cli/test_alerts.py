@@ -7,6 +7,7 @@ import re
 import shutil
 import socket
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ from app.support.apps.health_app import Refusal, breakable_app, eventually, heal
 from app.support.event_loop import in_event_loop
 from cli.alerts import RULES, check_alerts, needs_promtool, value
 from cli.running import Command, fetch, is_listening, until
-from node.clusters import Cluster
+from node.clusters import PATIENT, Cluster
 from node.test_unknown_peers import hello
 from postgres.conftest import cluster
 from quorate import CallFailed, Indeterminate, Overloaded, RequestTimeout
@@ -101,6 +102,23 @@ def test_slow_and_full_disks_raise_alerts(tmp_path):
         until(lambda: has_written_until("quorate_disk_full", 1))
         check_alerts("quorate", before, scrape(nodes), "QuorateDiskFull")
         faults.clear()
+
+
+@needs_promtool
+def test_failing_snapshots_raise_alerts(tmp_path):
+    with Cluster(1, tmp_path, faults=True, config=replace(PATIENT, snapshot_log_bytes=1 << 20)) as nodes:
+        node, before = nodes.leader(), scrape(nodes)
+        nodes.faults["a"].fail("write", path=".part")
+
+        def has_written_until(name):
+            with contextlib.suppress(Indeterminate, Overloaded):
+                node.execute(commands.put("k", bytes(500_000)))
+            return value(scrape(nodes)[0], name)
+
+        until(lambda: has_written_until("quorate_snapshot_failing"))
+        check_alerts("quorate", before, scrape(nodes), "QuorateSnapshotsFailing")
+        until(lambda: has_written_until("quorate_log_full"))
+        check_alerts("quorate", before, scrape(nodes), "QuorateSnapshotsFailing", "QuorateLogFull")
 
 
 @needs_promtool

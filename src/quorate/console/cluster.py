@@ -17,6 +17,7 @@ from quorate.errors import AccessDenied, QuorateError
 from quorate.node.cluster.split_brain import WAITING, second_cluster_reports
 from quorate.node.reports.lost_files import describe_loss
 from quorate.node.reports.rollbacks import history_alarms
+from quorate.node.reports.snapshots import describe_snapshots
 from quorate.node.reports.standing import describe_role, describe_waits, needed_members
 from quorate.store.views import Limit
 
@@ -158,6 +159,8 @@ class Monitor:
                 continue
             if member["disk"].get("full"):
                 yield f"The disk of {name} is full. It cannot write until you free some space."
+            if trouble := describe_snapshots(member):
+                yield f"Member {name}: {trouble}."
             if member.get("sync", 0) > SLOW_DISK_SECONDS:
                 yield f"The disk of {name} takes {duration(member['sync'])} for a sync. Check what else uses it."
             if member["lag"] > LAG_ENTRIES:

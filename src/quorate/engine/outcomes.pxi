@@ -14,7 +14,10 @@ cdef object outcome_error(uint8_t outcome, object leader):
     if outcome == OUTCOME_OVERLOADED:
         return Overloaded("too many requests in flight, or the node is out of memory; try again after a pause")
     if outcome == OUTCOME_DISK_FULL:
-        return Overloaded("no space for the log: free disk space or file descriptors, and the node continues by itself")
+        return Overloaded(
+            "no space for the log: free disk space or file descriptors, and the node continues by itself; "
+            "`quorate status` shows if its snapshots fail"
+        )
     if outcome == OUTCOME_STALLED:
         return Overloaded("the leader's disk is stalled; try again after a pause")
     if outcome == OUTCOME_CONNECTION_LOST:

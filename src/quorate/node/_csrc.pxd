@@ -5,7 +5,7 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t, uint8_t
 from quorate.engine._csrc cimport Identity
 from quorate._csrc cimport sink
 from quorate.storage._csrc cimport histogram
-from quorate.store._csrc cimport command, item, tree_node, view
+from quorate.store._csrc cimport command, forest, item, tree_node, view
 
 cdef extern from "<time.h>" nogil:
     enum:
@@ -13,6 +13,9 @@ cdef extern from "<time.h>" nogil:
 
 cdef extern from "histogram.h" nogil:
     uint64_t histogram_below(const histogram *times, uint32_t power)
+
+cdef extern from "tree.h" nogil:
+    void forest_discard(const forest *trees)
 
 cdef extern from "tree_slice.h" nogil:
     const item *tree_slice_end(const tree_node *root, const void *key, uint32_t length)

@@ -340,7 +340,6 @@ cdef struct Durable:
     uint64_t ticket          # the newest of the core that became durable; 0: none did
     uint64_t index           # the last entry of the log as of that ticket
     uint64_t term
-    bint full_changed
 
 cdef cppclass Disk:
     # Constant after the start.
@@ -696,6 +695,9 @@ cdef cppclass SnapshotStats:
     uint64_t paced_reads          # of chunks and entries, that have yielded to the log
     uint64_t last_us              # how long the last own snapshot took
     cbool making
+    cbool overdue
+    cbool failing                 # the last own snapshot has failed
+    cbool log_full                # the log has reached its bound, because snapshots fail or do not end
     cbool receiving
 
 cdef cppclass Snapshots:
@@ -737,6 +739,9 @@ cdef cppclass Snapshots:
     uint64_t backoff
     uint64_t unreadable_index     # of an entry that could not be read for a member, which then needs a snapshot that has it
     cbool is_hurried              # as the log was told last
+    cbool was_due_at_start        # and none has ended since
+    cbool is_overdue
+    cbool is_log_at_bound         # because snapshots fail or do not end
     # The one that is arriving.
     uint8_t incoming              # SnapshotProgress
     uint64_t incoming_index

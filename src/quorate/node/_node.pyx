@@ -22,6 +22,7 @@ from libc.stdlib cimport free, malloc
 from libc.string cimport memcmp, memcpy, memset, strlen
 from libcpp.utility cimport move, pair
 from posix.fcntl cimport O_CREAT, O_RDWR, O_TRUNC, O_WRONLY
+from posix.unistd cimport usleep
 
 from quorate._csrc cimport *
 from quorate.engine._fingerprints cimport fingerprint_of, foundings_differ, is_far_younger, origin_part
@@ -45,7 +46,6 @@ from quorate.raft._raft cimport (
     log_append_configuration,
     log_at,
     log_configuration,
-    log_first,
     log_matches,
     log_term,
     message_decode,
@@ -109,7 +109,7 @@ from quorate.storage._storage cimport (
     Faults,
     HardState as LogHardState,
     Log,
-    Replay,
+    Pieces,
     SUBMIT_BASE,
     SUBMIT_NOTHING,
     SUBMIT_RESET,
@@ -136,7 +136,6 @@ from quorate.storage._storage cimport (
     reader_open,
     reader_prove,
     reader_read,
-    replay_drop_entries,
     snapshot_file,
     snapshot_remove,
     table_of,

@@ -57,8 +57,8 @@ class MemoryBudget(NamedTuple):
             capacity = (room - SEGMENTS_BYTES) // 9
         else:
             # A node needs most when it builds a received store beside its own. With the smallest keys, the two and
-            # their trees take 2.6 times the size, and the reserve adds a sixteenth. Writing a snapshot needs less, and
-            # so does a restart with a log of 1.5 times the size. In a small limit, the reserve weighs more.
+            # their trees take 2.6 times the size, and the reserve adds a sixteenth. Writing a snapshot needs less.
+            # In a small limit, the reserve weighs more.
             capacity = max((self.limit - max(self.limit // 8, 2 * PROCESS_BYTES)) * 5 // 14, room // 5)
         return max(capacity, CAPACITY_MIN)
 

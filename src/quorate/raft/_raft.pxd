@@ -80,12 +80,14 @@ cdef int log_check(Log *log, uint64_t index, bint with_snapshot) except -1
 cdef class RaftLog:
     cdef Log log
     cdef entry_slab slab
+    cdef vector[Span] evicted_spans  # the history of the entries that evict_applied() has freed
     cdef bint owned_by_raft
     cdef uint32_t busy
     cdef int enter(self) except -1
     cdef int check_change(self, uint64_t term) except -1
     cdef int append_one(self, uint64_t term, object data, unsigned int kind) except -1
     cdef int check_kind(self, entry *new_entry, unsigned int kind) except -1
+    cdef int evict_applied(self, uint64_t applied) except -1
     cdef int append_all(self, uint64_t term, list items) except -1
 
 # configuration.pxi: the members, changes of them, and their byte form in the log.

@@ -32,6 +32,11 @@ cdef int history_add(vector[Span] *spans, uint64_t index, const entry *added, ui
     span.first_index = index
     span.term = added.term
     span.mark = entry_mark(added)
+    return history_push(spans, span, commit_index)
+
+
+cdef int history_push(vector[Span] *spans, Span span, uint64_t commit_index) except -1 nogil:
+    """Append the span of a new term."""
     spans.push_back(span)
     # Only committed spans displace old ones. Members that differ may hold many elections that commit nothing, and must not
     # forget their difference by that.
@@ -156,12 +161,16 @@ cdef int history_for_snapshot(Core *core, uint64_t index, vector[uint8_t] *out) 
     return history_encode(&core.history.incoming if is_received else &core.history.own, index, out)
 
 
-cdef int load_history(Core *core, const uint8_t *stored, size_t length) except -1 nogil:
-    """Build the history at a start, from what was kept beside the snapshot and from the log."""
+cdef int load_history(Core *core, const uint8_t *stored, size_t length, vector[Span] *evicted) except -1 nogil:
+    """Build the history at a start, from what was kept beside the snapshot, the spans of evicted entries, and the log."""
+    cdef Span span
     cdef vector[Span] *spans = &core.history.own
     cdef uint64_t index
     history_decode(stored, length, core.log.snapshot_index, spans)
     history_end_at(spans, core.log.snapshot_index, core.log.snapshot_term)
-    for index in range(core.log.snapshot_index + 1, core.log.last_index + 1):
+    for span in evicted[0]:
+        if spans.empty() or spans.back().term != span.term:
+            history_push(spans, span, core.commit_index)
+    for index in range(log_first(&core.log), core.log.last_index + 1):
         history_add(spans, index, log_at(&core.log, index), core.commit_index)
     return 0

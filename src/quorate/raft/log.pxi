@@ -9,6 +9,8 @@ Nothing here depends on roles, quorums or files.
 cdef enum:
     RECLAIM_BYTES = 1048576  # payload that one call frees: the allocator returns large buffers to the kernel, which is slow
     SLAB_BYTES = 16384       # the small payloads that Python appends share buffers of this size
+    LOADED_TAIL = 16384      # applied entries that stay in memory at most while a log is loaded
+    LOADED_TAIL_BYTES = 4194304
 
 # Not a constant: if GCC knows this bound, it copies a payload with `rep movs`, which takes several times as long as memcpy.
 cdef Py_ssize_t SLAB_PAYLOAD_MAX = 2048
@@ -491,6 +493,14 @@ cdef class RaftLog:
                 raise InvalidArgument(f"invalid configuration entry of {new_entry.length} bytes: expected the result of "
                                       "encode_configuration()")
             log_append_configuration(&self.log, self.log.last_index + 1, &configuration)
+        return 0
+
+    cdef int evict_applied(self, uint64_t applied) except -1:
+        """Keep only a tail of the entries up to `applied` in memory, while a long log is loaded. They must be durable."""
+        cdef Log *log = &self.log
+        while log_first(log) < applied and (log.payload_bytes > LOADED_TAIL_BYTES or applied - log.evicted_index > LOADED_TAIL):
+            history_add(&self.evicted_spans, log_first(log), log_at(log, log_first(log)), applied)
+            log_evict_first(log)
         return 0
 
     def append_many(self, uint64_t term, data, /):

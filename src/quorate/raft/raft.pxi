@@ -62,8 +62,9 @@ cdef int move_log(Log *into, Log *source) except -1:
     into.payload_bytes = source.payload_bytes
     into.base = source.base
     into.blocks.swap(source.blocks)
+    into.evicted_terms.swap(source.evicted_terms)
     into.configurations = source.configurations
-    source.last_index = source.snapshot_index
+    source.last_index = source.evicted_index = source.snapshot_index
     source.last_term = source.snapshot_term
     source.payload_bytes = 0
     source.base = source.snapshot_index + 1
@@ -176,7 +177,7 @@ cdef class Raft:
         core.configuration_index = core.log.configurations.back().first
         core.history.is_compared = history is not None
         history = history or b""
-        load_history(core, history, len(history))
+        load_history(core, history, len(history), &log.evicted_spans)
         # With leases, this node may have promised before the restart not to vote. If it voted at once, a new leader could
         # commit writes while the old one still serves reads.
         core.last_leader_contact_us = now

@@ -8,7 +8,7 @@ from libcpp cimport bool as cbool
 from libcpp.string cimport string
 from libcpp.vector cimport vector
 from quorate._csrc cimport (
-    ENTRY_BYTES_MAX, ENTRY_KINDS, buffer, buffer_mapped, buffer_new, buffer_release, buffer_retain, entries_release,
+    ENTRY_BYTES_MAX, ENTRY_KINDS, buffer, buffer_new, buffer_release, buffer_retain, entries_release,
     entries_retain, entry, entry_bytes, entry_release, entry_slab, load_le32, load_le64, slab_close, slab_fill, slab_has_room,
     slab_open, store_le64,
 )
@@ -334,13 +334,21 @@ cdef string wal_loss(Wal *wal) noexcept nogil
 
 # replay.pxi: reading the segments at the start
 
+# Entries of one term in one segment. Their records follow each other, with none of other entries between them.
+cdef struct Extent:
+    uint64_t first_index
+    uint64_t last_index
+    uint64_t term
+    Bookmark first           # at the record of the first one
+    uint64_t end_offset      # none of their records reaches beyond it
+
 cdef cppclass Replay:
     HardState hard_state
     Position base            # a snapshot covers the entries up to here
     Position last            # the last entry; without any, the base
-    Position start           # the entry before entries[0]
-    vector[entry] entries    # from start.index + 1 on; each owns a reference to its buffer
-    entry_slab slab          # small payloads share buffers of SLAB_BYTES
+    Position start           # the entry before the first one
+    vector[Extent] extents   # in the order of their indexes; they cover the entries from start.index + 1 on
+    Bookmark current         # at the record that is being checked
     uint32_t group
     uint64_t records
     cbool began              # whether a segment was read
@@ -358,10 +366,17 @@ cdef class Replayed:
     cdef readonly object segment_bytes
     cdef record_cursor cursor        # of the active segment
     cdef uint32_t salt
+    cdef Faults faults
+
+cdef class Pieces:
+    cdef vector[entry] entries       # each owns a reference to its buffer
+    cdef uint64_t first_index        # of those
+    cdef Replayed replayed
+    cdef size_t extent               # that is being read
+    cdef Bookmark bookmark           # in it; with offset 0 before its first piece
+    cdef bint read(self) except -1
 
 cdef Replay *replay_new() except NULL
-cdef void replay_free(Replay *replay) noexcept nogil
-cdef void replay_drop_entries(Replay *replay) noexcept nogil
 cdef void replay_begin(Replay *replay, const segment_header *header) noexcept nogil
 cdef const char *replay_record(Replay *replay, const record *fields, const uint8_t *payload) noexcept nogil
 

@@ -17,6 +17,7 @@ cdef struct SegmentWindow:
     buffer *block    # one reference; the entries that are read share it
     uint64_t offset  # of the block in the file
     uint64_t length  # of the block; less than its size at the end of the file
+    uint64_t end_offset  # nothing is read ahead beyond this, because a single entry keeps its whole block
 
 
 cdef int load_window(SegmentWindow *window, uint64_t offset, uint64_t length) noexcept nogil:
@@ -25,7 +26,7 @@ cdef int load_window(SegmentWindow *window, uint64_t offset, uint64_t length) no
     if window.block != NULL and offset + length <= window.offset + window.length:
         return 0
     buffer_release(window.block)
-    window.block = buffer_new(<uint32_t>max(length, <uint64_t>FETCH_BLOCK))
+    window.block = buffer_new(<uint32_t>max(length, min(window.end_offset - offset, <uint64_t>FETCH_BLOCK)))
     if window.block == NULL:
         return -ENOMEM
     got = io_read(window.faults, window.fd, window.block.bytes, window.block.length, offset)
@@ -126,6 +127,7 @@ cdef int wal_fetch(Wal *wal, Bookmark *bookmark, EntryRange wanted, vector[entry
         bookmark.sequence = sequence
         bookmark.offset = bookmark.index = 0
     window.faults = wal.faults
+    window.end_offset = wal.identity.segment_bytes
     while result == 1:
         path = segment_path(wal, bookmark.sequence)
         result = window.fd = io_open(wal.faults, path.c_str(), O_RDONLY)

@@ -3,6 +3,9 @@
 A node does not write through this class: its loop calls wal_submit and wal_state (wal.pxi) with the `wal` of an open Log.
 """
 
+cdef enum:
+    SLAB_BYTES = 65536  # the small payloads that Python appends share buffers of this size
+
 SEGMENT_BYTES = 32 * 1024 * 1024
 """Default size of a segment, in bytes."""
 SEGMENT_BYTES_MIN = 4096
@@ -352,7 +355,7 @@ cdef int copy_entries(entries, vector[entry] *filled) except -1:
             filled.push_back(blank)
             length = <uint32_t>len(data)
             if length:
-                if not slab_has_room(&slab, length) and slab_open(&slab, buffer_new(max(length, <uint32_t>OWN_BUFFER))) < 0:
+                if not slab_has_room(&slab, length) and slab_open(&slab, buffer_new(max(length, <uint32_t>SLAB_BYTES))) < 0:
                     raise MemoryError
                 slab_fill(&slab, &filled.back(), blank.term, <uint32_t>kind, <const char *>data, length)
     finally:

@@ -7,6 +7,7 @@ that it reads: a recovery builds a new one beside it, and keeps the old one unde
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import secrets
 import shutil
@@ -283,8 +284,7 @@ def _fold_committed(snapshots: Snapshots, log: Replayed, fold: Fold) -> Snapshot
             return None
         if log.base[1] > start:
             raise StorageError(f"the log begins after entry {log.base[1]}, and no snapshot reaches that far")
-        entries = [entry for entry in log.entries() if start < entry[0] <= commit]
-        for index, _, kind, data in entries:
+        for index, _, kind, data in itertools.islice(log.entries_after(start), commit - start):
             if kind == _CONFIGURATION:
                 configuration, configuration_index = data, index
         folded = Snapshots(None, identity=snapshots.identity)
@@ -295,7 +295,7 @@ def _fold_committed(snapshots: Snapshots, log: Replayed, fold: Fold) -> Snapshot
             configuration_index=configuration_index,
             content_format=content_format,
         )
-        for part in fold(content, entries, commit):
+        for part in fold(content, itertools.islice(log.entries_after(start), commit - start), commit):
             writer.write(part)
         writer.finish()
     return folded
@@ -533,7 +533,6 @@ def recover(
         old_identity = storage.identity
         restart = storage.restart
         from_index = restart.snapshot.index if restart.snapshot else 0
-        entries = [entry for entry in storage.entries() if entry[0] > from_index]
         last_index = max(restart.last[1], from_index)
         term = max(restart.hard_state[0], restart.last[0]) + 1
         index = new_index(last_index, base, gap)
@@ -545,7 +544,7 @@ def recover(
             term=term,
             index=index,
             configuration=configuration(identity),
-            content=fold(storage.content(), entries, index),
+            content=fold(storage.content(), storage.entries_after(from_index), index),
             content_format=restart.snapshot.content_format if restart.snapshot else 0,
             segment_bytes=storage.log.recovered.segment_bytes if storage.log.recovered else None,
         )

@@ -9,11 +9,13 @@ This file only reads; log.pxi removes a torn tail. The rules of the log:
 
 Only the end of the last segment may be torn, because a crash interrupted the last write. Everything else that is wrong is
 damage, and raises StorageError with file, offset, reason and advice.
+
+A log may be much larger than the memory. So this check keeps no entries, only where they are, and :class:`Pieces` reads them
+afterwards.
 """
 
 cdef enum:
-    SLAB_BYTES = 1048568  # with the head of a buffer, it fills its pages
-    OWN_BUFFER = 65536    # larger payloads get their own buffer, so that one entry does not keep the memory of many others
+    PIECE_BYTES = 1048576  # of the records that are read at once
 
 ADVICE = (
     "Nothing was changed. Keep a copy of the directory; then restore this node from a snapshot, or remove it from "
@@ -26,27 +28,11 @@ cdef Replay *replay_new() except NULL:
     replay.hard_state.term = replay.hard_state.vote = replay.hard_state.commit = 0
     replay.base.term = replay.base.index = 0
     replay.last = replay.start = replay.base
-    replay.slab.data = NULL
     replay.group = 0
     replay.records = 0
     replay.began = False
     replay.batch_start = 0
     return replay
-
-
-cdef void replay_drop_entries(Replay *replay) noexcept nogil:
-    """Give up the entries, whose memory is then freed as soon as their other users are done with them."""
-    cdef vector[entry] dropped
-    dropped.swap(replay.entries)
-    entries_release(dropped.data(), dropped.size())
-    slab_close(&replay.slab)
-    replay.start = replay.last
-
-
-cdef void replay_free(Replay *replay) noexcept nogil:
-    if replay != NULL:
-        replay_drop_entries(replay)
-        del replay
 
 
 cdef void replay_begin(Replay *replay, const segment_header *header) noexcept nogil:
@@ -56,78 +42,73 @@ cdef void replay_begin(Replay *replay, const segment_header *header) noexcept no
     replay.began = True
 
 
+cdef uint64_t term_at(const Replay *replay, uint64_t index) noexcept nogil:
+    """Return the term of an entry from `start` to `last`."""
+    cdef size_t i = replay.extents.size()
+    if index == replay.start.index:
+        return replay.start.term
+    while replay.extents[i - 1].first_index > index:
+        i -= 1
+    return replay.extents[i - 1].term
+
+
 cdef void truncate_from(Replay *replay, uint64_t index) noexcept nogil:
     """Remove the entries from `index` on."""
-    while replay.entries.size() and replay.start.index + replay.entries.size() >= index:
-        entry_release(&replay.entries.back())
-        replay.entries.pop_back()
+    while not replay.extents.empty() and replay.extents.back().first_index >= index:
+        replay.extents.pop_back()
+    if not replay.extents.empty():
+        replay.extents.back().last_index = index - 1
     if replay.start.index >= index:
         # The replaced entries were in segments that are deleted, so the term before them is unknown: 0.
         replay.start.index = index - 1
         replay.start.term = 0
-    if replay.entries.size():
-        replay.last.term = replay.entries.back().term
-    else:
-        replay.last.term = replay.start.term
-    replay.last.index = replay.start.index + replay.entries.size()
+    replay.last.term = term_at(replay, index - 1)
+    replay.last.index = index - 1
 
 
-cdef int copy_entry(Replay *replay, const record *fields, const uint8_t *payload) noexcept nogil:
-    """Copy the entry, because the segment's memory is freed. Return -1 if there is no memory."""
-    cdef entry copy
-    copy.term = fields.term
-    copy.length = fields.length
-    copy.kind = fields.kind & 0x0F
-    copy.offset = 0
-    copy.data = NULL
-    # The memory is mapped, because the allocator would keep the size of the whole log long after the entries are applied.
-    if fields.length >= OWN_BUFFER:
-        copy.data = buffer_mapped(fields.length)
-        if copy.data == NULL:
-            return -1
-        memcpy(copy.data.bytes, payload, fields.length)
-    elif fields.length:
-        if not slab_has_room(&replay.slab, fields.length) and slab_open(&replay.slab, buffer_mapped(SLAB_BYTES)) < 0:
-            return -1
-        slab_fill(&replay.slab, &copy, fields.term, fields.kind & 0x0F, payload, fields.length)
-    replay.entries.push_back(copy)
-    return 0
+cdef void note_entry(Replay *replay, const record *fields, bint has_replaced) noexcept nogil:
+    """Note where the entry of the current record is."""
+    cdef Extent extent
+    if (
+        has_replaced or replay.extents.empty() or replay.extents.back().term != fields.term
+        or replay.extents.back().first.sequence != replay.current.sequence
+    ):
+        extent.first_index = fields.index
+        extent.term = fields.term
+        extent.first = replay.current
+        replay.extents.push_back(extent)
+    replay.extents.back().last_index = fields.index
+    replay.extents.back().end_offset = replay.current.offset + record_size(fields.length)
 
 
-cdef const char *replay_entry(Replay *replay, const record *fields, const uint8_t *payload) noexcept nogil:
+cdef const char *replay_entry(Replay *replay, const record *fields) noexcept nogil:
+    cdef bint replaces = fields.index <= replay.last.index
     if fields.kind & 0x0F >= ENTRY_KINDS:
         return b"unknown kind of entry: a newer version of Quorate wrote it"
     if fields.index == 0 or fields.index > replay.last.index + 1:
         return b"an entry leaves a gap after the last one"
     if fields.index <= replay.base.index:
         return b"an entry replaces one that a snapshot contains"
-    if fields.index <= replay.last.index:
+    if replaces:
         if fields.index <= replay.hard_state.commit:
             return b"an entry replaces a committed one"
         truncate_from(replay, fields.index)
     if fields.term < replay.last.term:
         return b"the term of an entry is lower than that of the entry before"
-    if copy_entry(replay, fields, payload) < 0:
-        return b"out of memory"
+    note_entry(replay, fields, replaces)
     replay.last.term = fields.term
     replay.last.index = fields.index
     return NULL
 
 
 cdef const char *replay_base(Replay *replay, const record *fields) noexcept nogil:
-    cdef uint64_t drop
-    cdef size_t i
     if fields.index < replay.base.index:
         return b"the base is lower than the one before"
     if fields.index > replay.last.index:
         return b"the base is after the last entry"
     if fields.index > replay.start.index:
-        drop = fields.index - replay.start.index
-        if replay.entries[drop - 1].term != fields.term:
+        if term_at(replay, fields.index) != fields.term:
             return b"a base contradicts the term of its entry"
-        for i in range(drop):
-            entry_release(&replay.entries[i])
-        replay.entries.erase(replay.entries.begin(), replay.entries.begin() + drop)
         replay.start.index = fields.index
         replay.start.term = fields.term
     if fields.index == replay.start.index:
@@ -135,7 +116,7 @@ cdef const char *replay_base(Replay *replay, const record *fields) noexcept nogi
             replay.start.term = fields.term
         if replay.start.term != fields.term:
             return b"a base contradicts the term of its entry"
-    if replay.entries.empty():
+    if replay.last.index == replay.start.index:
         replay.last.term = replay.start.term
     replay.base.term = fields.term
     replay.base.index = fields.index
@@ -148,7 +129,7 @@ cdef const char *replay_record(Replay *replay, const record *fields, const uint8
     if fields.group != replay.group:
         return b"a record of another Raft group: a newer version of Quorate wrote it"
     if (fields.kind & 0xF0) == RECORD_ENTRY:
-        return replay_entry(replay, fields, payload)
+        return replay_entry(replay, fields)
     if fields.kind == RECORD_HARD_STATE:
         if fields.length != 8:
             return b"the hard state has a wrong size"
@@ -165,9 +146,7 @@ cdef const char *replay_record(Replay *replay, const record *fields, const uint8
     if fields.kind == RECORD_BASE:
         return replay_base(replay, fields)
     if fields.kind == RECORD_RESET:
-        while replay.entries.size():
-            entry_release(&replay.entries.back())
-            replay.entries.pop_back()
+        replay.extents.clear()
         replay.base.term = replay.last.term = replay.start.term = fields.term
         replay.base.index = replay.last.index = replay.start.index = fields.index
         return NULL
@@ -190,6 +169,8 @@ cdef int scan_segment(Replay *replay, const uint8_t *bytes, uint64_t size, uint3
             return status
         if before.ended:
             replay.batch_start = before.offset
+        replay.current.offset = before.offset
+        replay.current.chain = before.chain
         reason[0] = replay_record(replay, &fields, payload)
         if reason[0] != NULL:
             cursor[0] = before
@@ -229,7 +210,7 @@ cdef class Replayed:
         self.last_batches = []
 
     def __dealloc__(self):
-        replay_free(self.replay)
+        del self.replay
 
     @property
     def hard_state(self):
@@ -255,14 +236,69 @@ cdef class Replayed:
         """Return the term of an entry after the base, or of the base."""
         if index == self.replay.base.index:
             return self.replay.base.term
-        if index <= self.replay.start.index or index > self.replay.start.index + self.replay.entries.size():
+        if index <= self.replay.start.index or index > self.replay.last.index:
             raise InvalidArgument(f"entry {index} is not in the log: it has {self.replay.start.index + 1} to "
                                   f"{self.replay.last.index}")
-        return self.replay.entries[index - self.replay.start.index - 1].term
+        return term_at(self.replay, index)
 
     def entries(self):
-        """Return the entries after the base: a list of (index, term, kind, bytes)."""
-        return entry_tuples(self.replay.start.index + 1, &self.replay.entries)
+        """Return the entries after the base: a list of (index, term, kind, bytes). See :meth:`entries_after`."""
+        return list(self.entries_after(0))
+
+    def entries_after(self, uint64_t index):
+        """Yield the entries after this index and after the base, as (index, term, kind, bytes).
+
+        They are read from the files, so a later snapshot must not have replaced them. Raises StorageError.
+        """
+        cdef Pieces pieces = Pieces(self, index)
+        while pieces.read():
+            yield from entry_tuples(pieces.first_index, &pieces.entries)
+
+
+@cython.final
+cdef class Pieces:
+    """Reads the entries of a replayed log that follow an index, about PIECE_BYTES at a time."""
+
+    def __cinit__(self, Replayed replayed not None, uint64_t after):
+        self.replayed = replayed
+        self.first_index = max(after, replayed.replay.start.index) + 1
+
+    def __dealloc__(self):
+        entries_release(self.entries.data(), self.entries.size())
+
+    cdef bint read(self) except -1:
+        """Replace `entries` by the next ones. Return False at the end of the log."""
+        cdef Replay *replay = self.replayed.replay
+        cdef const Extent *extent
+        cdef EntryRange wanted
+        cdef SegmentWindow window
+        cdef int result
+        self.first_index += self.entries.size()
+        entries_release(self.entries.data(), self.entries.size())
+        self.entries.clear()
+        if self.first_index > replay.last.index:
+            return False
+        while replay.extents[self.extent].last_index < self.first_index:
+            self.extent += 1
+            self.bookmark.offset = 0
+        extent = &replay.extents[self.extent]
+        if self.bookmark.offset == 0:
+            self.bookmark = extent.first
+        # The header of a record may be larger than its payload, so their number has a limit too.
+        last_index = min(extent.last_index, self.first_index + PIECE_BYTES // record_size(0))
+        wanted = EntryRange(self.first_index, last_index, extent.term, PIECE_BYTES)
+        segments = self.replayed.segments
+        path = segments[extent.first.sequence - segments[0][1]][0]
+        window.faults = table_of(self.replayed.faults)
+        window.fd = check(io_open(window.faults, os.fsencode(path), O_RDONLY), "opening the segment", path)
+        window.block = NULL
+        window.end_offset = extent.end_offset
+        with nogil:
+            result = fetch_from_segment(&window, &self.bookmark, &wanted, &self.entries)
+            buffer_release(window.block)
+            io_close(window.fd)
+        check(result if result <= 0 else -EBADMSG, f"reading entry {wanted.first_index}", path)
+        return True
 
 
 cdef read_segment(Replayed self, str path, uint64_t sequence, FaultTable *faults, uint32_t *chain, bytearray content):
@@ -320,6 +356,7 @@ cdef read_segment(Replayed self, str path, uint64_t sequence, FaultTable *faults
         elif header.last_index != self.replay.last.index or header.last_term != self.replay.last.term:
             raise StorageError("the segment does not continue the one before", file=path, offset=64, advice=ADVICE)
         self.replay.batch_start = SEGMENT_HEADER
+        self.replay.current = Bookmark(0, sequence, 0, header.salt, 0)
         with nogil:
             status = scan_segment(self.replay, data, size, header.salt, &cursor, &reason)
         if status == RECORD_CORRUPT or status == RECORD_NO_SPACE:
@@ -358,6 +395,7 @@ def replay(str directory, Faults faults=None, *, progress=None):
     cdef Replayed result = Replayed()
     cdef uint32_t chain = 0
     cdef uint64_t sequence
+    result.faults = faults
     files = segment_files(directory)
     content = bytearray()
     expected = None

@@ -177,7 +177,12 @@ class Storage:
 
     def entries(self) -> list[tuple[int, int, int, bytes]]:
         """Return the entries that the log had when it was opened: (index, term, kind, bytes)."""
-        return [] if self.log.recovered is None else self.log.recovered.entries()
+        return list(self.entries_after(0))
+
+    def entries_after(self, index: int) -> Iterator[tuple[int, int, int, bytes]]:
+        """Yield those of :meth:`entries` that follow an index. They are read from the files, a few at a time."""
+        if self.log.recovered is not None:
+            yield from self.log.recovered.entries_after(index)
 
     def content(self) -> Iterator[bytes]:
         """Yield the content of the snapshot in :attr:`restart`, one chunk at a time."""

@@ -27,6 +27,7 @@ from quorate.node.reports.lost_files import describe_loss
 from quorate.node.reports.metrics import metrics_text
 from quorate.node.reports.notices import describe_notices, has_alarm
 from quorate.node.reports.rollbacks import history_alarms, past_rollbacks
+from quorate.node.reports.snapshots import describe_snapshots
 from quorate.node.reports.standing import PAUSED, describe_role, describe_waits, is_policy_paused, needed_members
 
 __all__ = ["query_members", "status"]
@@ -96,6 +97,7 @@ def status(prometheus: bool, verify: bool, url: str | None, timeout: float, as_j
         raise SystemExit(DIFFERENT_EXIT_CODE if verify else 1)
     needed = needed_members(members)
     needs_person = cut_off(needed) or troubles(needed) or any(history_alarms(members)) or has_alarm(members)
+    needs_person = needs_person or any(map(describe_snapshots, needed))
     raise SystemExit(0 if find_leader(members) and all(map(is_healthy, needed)) and not needs_person else 1)
 
 
@@ -177,6 +179,8 @@ def _show(members: list[dict[str, Any]]) -> None:
             out.print(f"{visible(member['name'])}: no disk space")
         if member.get("disk", {}).get("lost"):
             click.echo(visible(f"{member['name']}: {describe_loss(member['disk']['loss'], member['address'])}"))
+        if trouble := describe_snapshots(member):
+            click.echo(visible(f"{member['name']}: {trouble}"))
     reports = *second_cluster_reports(members), *describe_notices(members)
     for line in (*history_alarms(members), *past_rollbacks(members), *reports):
         click.echo(visible(line))

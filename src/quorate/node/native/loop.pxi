@@ -48,7 +48,7 @@ cdef int loop_step(Loop *loop, Event *event) except -1 nogil:
         proposals_decided(loop, &update)
     if not update.apply.empty():
         apply_entries(loop, &update)
-        count_applied(loop, &update)
+        count_applied(loop, <const entry *>update.apply.data(), update.apply.size())
     if not update.reads.empty():
         reads_confirmed(loop, &update)
     if update.role != loop.raft.role or update.leader != loop.raft.leader or update.term != loop.raft.term:
@@ -111,6 +111,17 @@ cdef bint only_frees(const Message *message) noexcept nogil:
     return True
 
 
+cdef bint needs_room(const Message *message) noexcept nogil:
+    """Return whether a message has a command that frees nothing."""
+    cdef const EntryRef *sent
+    cdef size_t i
+    for i in range(message.entries.size()):
+        sent = &message.entries[i]
+        if sent.kind == ENTRY_COMMAND and not command_frees(entry_bytes(<const entry *>sent), sent.length):
+            return True
+    return False
+
+
 cdef int disarm_commands(Message *message) noexcept nogil:
     """Disarm forwarded commands that must not be proposed. Release 0.1 forwards them unchecked.
 
@@ -151,7 +162,7 @@ cdef int receive_messages(Loop *loop, uint32_t slot) except -1 nogil:
             continue
         if is_held_vote(loop, &message):
             continue
-        if loop.core.log_full and message.type == APPEND_ENTRIES:
+        if loop.core.log_full and message.type == APPEND_ENTRIES and needs_room(&message):
             continue  # as if it were lost: heartbeats go on, and the leader sends the entries again
         event.message = &message
         event.mode = 0

@@ -34,9 +34,15 @@ cdef class Replica:
     """Owns the replicated store, while the loop runs and as long as a reader uses it."""
 
     cdef StoreState *store
+    cdef long pid
+    cdef bint is_discarded
+
+    def __cinit__(self):
+        self.pid = getpid()
 
     def __dealloc__(self):
-        store_free(self.store)
+        if self.pid == getpid():  # a fork may have copied the store in the middle of a change
+            store_free(self.store)
 
 
 cdef Replica restore_replica(object storage):
@@ -62,44 +68,72 @@ cdef Replica restore_replica(object storage):
     return replica
 
 
-cdef RaftLog recover_log(object storage):
-    """Return the log that the files contain, and take its payloads over. It begins after the snapshot of the store."""
-    cdef RaftLog raft_log
-    cdef Log log = storage.log
-    cdef Replay *replay
-    cdef entry new_entry
-    cdef Configuration configuration
-    cdef uint64_t index
-    cdef size_t i
+cdef RaftLog empty_log(object storage):
+    """Return a log that begins where the one in the files does."""
     meta = storage.restart.snapshot
     if meta is None:
-        raft_log = RaftLog()
-    else:
-        term, index = storage.restart.base
-        if index > meta.index or index < meta.configuration_index:
-            # The configuration at the beginning of the log is not known, so the log begins at the snapshot.
-            term, index = meta.term, meta.index
-        raft_log = RaftLog(
-            snapshot_index=index, snapshot_term=term,
-            configuration=decode_configuration(meta.configuration, meta.configuration_index),
-        )
-    if log.recovered is None:
-        return raft_log
-    replay = log.recovered.replay
-    for i in range(replay.entries.size()):
-        index = replay.start.index + 1 + i
-        if index <= raft_log.log.snapshot_index:
-            continue
-        if index != raft_log.log.last_index + 1:
-            raise StorageError(f"the log continues at entry {index}, which does not follow entry {raft_log.log.last_index}",
-                               file=storage.directory.log_path)
-        new_entry = entry_retained(<const entry *>&replay.entries[i])
+        return RaftLog()
+    term, index = storage.restart.base
+    if index > meta.index or index < meta.configuration_index:
+        # The configuration at the beginning of the log is not known, so the log begins at the snapshot.
+        term, index = meta.term, meta.index
+    return RaftLog(
+        snapshot_index=index, snapshot_term=term,
+        configuration=decode_configuration(meta.configuration, meta.configuration_index),
+    )
+
+
+cdef int append_piece(RaftLog raft_log, Pieces piece, object storage) except -1:
+    cdef entry new_entry
+    cdef Configuration configuration
+    cdef uint64_t index = piece.first_index
+    if index != raft_log.log.last_index + 1:
+        raise StorageError(f"the log continues at entry {index}, which does not follow entry {raft_log.log.last_index}",
+                           file=storage.directory.log_path)
+    for index in range(piece.first_index, piece.first_index + piece.entries.size()):
+        new_entry = entry_retained(<const entry *>&piece.entries[index - piece.first_index])
         log_append(&raft_log.log, &new_entry)
         if new_entry.kind == ENTRY_CONFIGURATION:
             if configuration_decode(entry_bytes(&new_entry), new_entry.length, &configuration) != <Py_ssize_t>new_entry.length:
                 raise StorageError(f"entry {index} is not a valid configuration", file=storage.directory.log_path)
             log_append_configuration(&raft_log.log, index, &configuration)
-    replay_drop_entries(replay)
+    return 0
+
+
+cdef int apply_piece(Loop *loop, Pieces piece, uint64_t commit) except -1:
+    """Apply the entries of a piece that are committed, and that the snapshot does not have."""
+    cdef uint64_t first = loop.applied.index + 1
+    cdef uint64_t last = min(commit, piece.first_index + piece.entries.size() - 1)
+    cdef const entry *entries
+    if last < first:
+        return 0
+    entries = <const entry *>&piece.entries[first - piece.first_index]
+    loop.applied.results.length = 0
+    with nogil:
+        store_apply_batch(loop.store, first, entries, last + 1 - first, &loop.applied.results, &loop.applied.result_ends)
+        deadlines_take(loop.expiry.deadlines, loop.store, arrival_ms())
+        count_applied(loop, entries, last + 1 - first)
+    loop.applied.index = last
+    follow_size(loop)
+    return 0
+
+
+cdef RaftLog replay_log(Loop *loop, object storage):
+    """Bring the store from its snapshot up to the stored commit index, and return the log.
+
+    The log is read in pieces, and only its tail stays in memory. So a start needs no more memory than a running node.
+    """
+    cdef RaftLog raft_log = empty_log(storage)
+    cdef uint64_t commit = storage.restart.hard_state[2]
+    cdef Pieces piece
+    if storage.log.recovered is None:
+        return raft_log
+    piece = Pieces(storage.log.recovered, raft_log.log.snapshot_index)
+    while piece.read():
+        append_piece(raft_log, piece, storage)
+        apply_piece(loop, piece, commit)
+        raft_log.evict_applied(min(loop.applied.index, raft_log.log.last_index))
+        PyErr_CheckSignals()
     return raft_log
 
 
@@ -165,9 +199,14 @@ cdef class NodeRun:
         self.seen_names = (0, {})
         self.log = storage.log
         identity = storage.identity
-        recovered = recover_log(storage)
         self.replica = restore_replica(storage)
         self.reader = reader_new(self.replica.store.trees, self.replica)
+        loop.disk.wal = self.log.wal
+        loop.store = self.replica.store
+        loop.applied.index = self.replica.store.applied_index
+        open_snapshots(loop, storage, config, seed, log_growth_max)
+        recovered = replay_log(loop, storage)
+        note_start(loop)
         endpoints = endpoints_by_log(recovered, endpoints)
         self.raft = Raft(
             id, voters=voters, seed=seed, now=clock_microseconds(), config=config, hard_state=storage.restart.hard_state,
@@ -176,11 +215,7 @@ cdef class NodeRun:
             evict=self.log.durable,
         )
         loop.core = self.raft.core
-        loop.disk.wal = self.log.wal
-        loop.store = self.replica.store
-        loop.applied.index = self.replica.store.applied_index
         loop.speeds.is_enabled = self.raft.config.move_slow_leader
-        open_snapshots(loop, storage, config, seed, log_growth_max)
         # Late answers to requests of an earlier run must not match those of this one.
         loop.raft.last_id = secrets.randbits(62) | 1
         loop.disk.written_commit = storage.restart.hard_state[2]
@@ -216,7 +251,7 @@ cdef class NodeRun:
         prepare_peers(&loop.peers, 4 * MEMBERS_MAX + INCOMING_MAX + 8)
         new_origin = secrets.token_bytes(16)
         memcpy(loop.members.new_origin, <const char *>(<bytes>new_origin), 16)
-        load_origin(loop, storage.restart.hard_state[2])
+        memcpy(loop.peers.origin, loop.store.origin, 16)
         loop.peers.fingerprint = loop.clients.fingerprint = own_fingerprint(loop)
         follow_configuration(loop)
         check_not_outvoted(loop, storage)
@@ -359,6 +394,7 @@ cdef class NodeRun:
             self.closer = get_ident()
             try:
                 with nogil:
+                    wait_for_overdue_snapshot(self.loop)
                     loop_stop(self.loop)
                 self.find_failure()
                 close_peers(&self.loop.peers)
@@ -420,6 +456,16 @@ cdef class NodeRun:
         for i in range(self.loop.clients.slots.size()):
             if self.loop.clients.slots[i] != NULL and self.loop.clients.slots[i].connection.fd >= 0:
                 c_close(self.loop.clients.slots[i].connection.fd)
+
+    def discard_store(self):
+        """In a forked child: give up the copy of the store. Nothing may read it, or a row of it, afterwards.
+
+        The copy costs nothing at first. But each page that the parent changes then exists once more.
+        """
+        if self.replica.pid != getpid() and not self.replica.is_discarded:
+            self.replica.is_discarded = True
+            self.reader = None
+            forest_discard(self.replica.store.trees)
 
     @property
     def alive(self):

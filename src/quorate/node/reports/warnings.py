@@ -23,6 +23,7 @@ from quorate.node.cluster.membership import ASK_SECONDS, OWN_VIEW, REQUEST_MEMBE
 from quorate.node.memory import CAPACITY_MIN, describe_shortage, find_budget
 from quorate.node.reports.lost_files import LossReporter
 from quorate.node.reports.rollbacks import HistoryLog
+from quorate.node.reports.snapshots import SnapshotLog
 
 __all__ = ["WARNINGS", "CounterChanges", "WarningLog"]
 
@@ -136,6 +137,7 @@ class WarningLog:
         changes = CounterChanges()
         refused = False
         history_log = HistoryLog(self._name)
+        snapshot_log = SnapshotLog(self._name)
         hand_over = HandOver(self._name)
         while True:
             with contextlib.suppress(queue.Empty):
@@ -155,6 +157,7 @@ class WarningLog:
                 self._losses.check(run)
                 self._check_memory(status["store"]["bytes"], is_durable=status["disk"]["durable"])
                 history_log.check(status["history"], run.name_of)
+                snapshot_log.check(status, time.monotonic())
                 if (status["standing"] == "refused") != refused:
                     refused = not refused
                     if refused:

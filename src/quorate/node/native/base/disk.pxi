@@ -204,11 +204,19 @@ cdef int writes_completed(Loop *loop) except -1 nogil:
         event.index = durable.index
         event.term = durable.term
         loop_step(loop, &event)
-    if durable.full_changed:
-        event.type = DISK_STALLED
-        event.mode = 2 if loop.disk.full else 0
-        loop_step(loop, &event)
-    return 0
+    return report_room(loop)
+
+
+cdef int report_room(Loop *loop) except -1 nogil:
+    """Tell the core whether the log has room for commands that free nothing."""
+    cdef Event event
+    # A node without room does not campaign. If only its snapshots fail, it can still lead well enough for reads and releases.
+    cdef bint is_full = loop.disk.full or (loop.snapshots.is_log_at_bound and loop.raft.leader != 0)
+    if is_full == loop.core.disk_full:
+        return 0
+    event.type = DISK_STALLED
+    event.mode = 2 if is_full else 0
+    return loop_step(loop, &event)
 
 
 cdef int collect_durable(Loop *loop, Durable *out) except -1 nogil:
@@ -216,7 +224,6 @@ cdef int collect_durable(Loop *loop, Durable *out) except -1 nogil:
     cdef Completion completion
     cdef cbool full = False
     out.ticket = out.index = out.term = 0
-    out.full_changed = False
     if wal_state(loop.disk.wal, &completion, &full) != 0:
         return log_failed(loop)
     while not loop.disk.tickets.empty() and loop.disk.tickets.front().wal <= completion.ticket:
@@ -227,7 +234,6 @@ cdef int collect_durable(Loop *loop, Durable *out) except -1 nogil:
         loop.disk.durable_ticket = out.ticket
         out.index = completion.index
         out.term = completion.term
-    out.full_changed = full != loop.disk.full
     loop.disk.full = full
     return submit_writes(loop)
 

@@ -35,6 +35,11 @@ cdef int put_name(sink *out, const char *name) except -1 nogil:
     return 0
 
 
+cdef int put_text(sink *out, const string *text) except -1 nogil:
+    """Append at most 255 bytes of a text. Of a long path, the end says more."""
+    return put_name(out, text.c_str() + text.size() - min(text.size(), <size_t>255))
+
+
 cdef int put_number(sink *out, const char *name, uint64_t value) except -1 nogil:
     put_name(out, name)
     if sink_u64(out, value) < 0:
@@ -117,6 +122,8 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     cdef size_t start = out.length
     cdef LoopStats *seen = &loop.shared.stats
     cdef StoreState *store = loop.store
+    cdef Snapshots *snapshots = loop.snapshots
+    cdef bint has_trouble = not snapshots.last_error.empty()
     cdef WalStats disk
     cdef HistoryStats history = history_stats(loop.core)
     cdef string loss
@@ -149,6 +156,11 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
     count += put_number(out, b"memory.resident", system_resident_bytes())
     count += put_number(out, b"memory.log_bytes", loop.core.log.payload_bytes)
     count += put_number(out, b"memory.log_entries", loop.core.log.last_index - loop.core.log.evicted_index)
+    count += put_number(out, b"snapshot.made", snapshots.stats.made)
+    count += put_number(out, b"snapshot.failed", snapshots.stats.failed)
+    count += put_number(out, b"snapshot.failing", snapshots.backoff != 0)
+    count += put_number(out, b"snapshot.log_bytes", snapshots.log_since)
+    count += put_number(out, b"snapshot.log_full", snapshots.is_log_at_bound)
     count += put_followers(out, loop)
     count += put_latency(out, loop)
     count += put_number(out, b"history.differs", history.differs)
@@ -184,12 +196,15 @@ cdef int write_status(Loop *loop, sink *out) except -1 nogil:
         count += put_number(out, name, store.limits[i])
     out.bytes[start] = <uint8_t>(count & 255)
     out.bytes[start + 1] = <uint8_t>(count >> 8)
-    if sink_u16(out, <uint16_t>(loop.queries.texts_count + 1 + loop.disk.lost)) < 0:
+    if sink_u16(out, <uint16_t>(loop.queries.texts_count + 1 + loop.disk.lost + has_trouble)) < 0:
         raise_no_memory()
     if loop.disk.lost:
         loss = wal_loss(loop.disk.wal)
         put_name(out, b"disk.loss")
-        put_name(out, loss.c_str() + loss.size() - min(loss.size(), <size_t>255))  # of a long path, the end says more
+        put_text(out, &loss)
+    if has_trouble:
+        put_name(out, b"snapshot.trouble")
+        put_text(out, &snapshots.last_error)
     put_name(out, b"role")
     put_name(out, role_names[loop.raft.role])
     if loop.queries.texts != NULL and sink_put(out, loop.queries.texts.bytes, loop.queries.texts.length) < 0:

@@ -55,7 +55,7 @@ cdef int write_report(Loop *loop, const SpeedTotals *totals) except -1 nogil:
     append_u64(out, mean_between(speeds.round.lateness, totals.lateness))
     append_u64(out, mean_between(speeds.round.syncs, totals.syncs))
     append_u8(out, not loop.disk.wal.memory)
-    append_u8(out, not (loop.disk.full or loop.disk.lost or loop.core.log_full))
+    append_u8(out, not (loop.core.disk_full or loop.disk.lost or loop.core.log_full))
     append_u8(out, <uint8_t>moves)
     append_u64(out, max(totals.at, moved_at) - moved_at if moves else 0)
     append_u8(out, <uint8_t>speeds.trips.size())

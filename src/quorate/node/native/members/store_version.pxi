@@ -160,26 +160,6 @@ cdef int raise_version(Loop *loop, uint8_t wanted, uint64_t now) except -1 nogil
     return propose_command(loop, OPERATION_SET_VERSION, body, sizeof(body))
 
 
-cdef void load_origin(Loop *loop, uint64_t commit) noexcept nogil:
-    """Find the origin of the cluster before the first connection.
-
-    The entry that contains it may be committed but not applied yet.
-    """
-    cdef StoreState *store = loop.store
-    cdef uint64_t index
-    cdef const entry *logged
-    memcpy(loop.peers.origin, store.origin, 16)
-    for index in range(log_first(&loop.core.log), min(commit, loop.core.log.last_index) + 1):
-        if has_origin(loop.peers.origin):
-            return
-        logged = log_at(&loop.core.log, index)
-        if (
-            logged.kind == ENTRY_COMMAND and logged.length == COMMAND_HEAD + 17
-            and entry_bytes(logged)[1] == OPERATION_SET_VERSION
-        ):
-            memcpy(loop.peers.origin, entry_bytes(logged) + <int>COMMAND_HEAD + 1, 16)
-
-
 cdef int version_tick(Loop *loop, uint64_t now) except -1 nogil:
     """Propose what the store needs. Once a turn."""
     cdef StoreState *store = loop.store

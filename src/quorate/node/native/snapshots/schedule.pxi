@@ -7,6 +7,14 @@ when most of the store was deleted, or a restart or a new member would need the 
 While the snapshot is written, the log grows, and the rows that new entries replace stay in memory for it. The writer is paced by
 the log (storage/pacing.pxi). If either grows too far all the same, the pauses end. Under a memory limit, writes then wait at
 last. node/memory.py relies on these shares.
+
+Snapshots may also fail, or be cut short by the end of the process. The log since the last one then passes these marks:
+
+    2 intervals   the snapshot is *overdue*: it has no pauses, and a node that is told to stop finishes it first. So is one that
+                  was due already at the start, because the next run may be as short as the last one.
+    3 intervals   if snapshots fail, the node says that it has no room, as with a full disk. A leader hands over, and without a
+                  majority that has room, the cluster accepts only commands that free something.
+    4 intervals   it says so in any case, and takes no other commands even from a leader, until a snapshot has ended.
 """
 
 cdef enum:
@@ -15,6 +23,12 @@ cdef enum:
     KEPT_IDLE_US = 1000000
     LEVEL_US = 2000000           # a deletion counts as finished when the size of the store has hardly changed for so long
     STALL_US = 250000            # without a commit; then the leader may be waiting for a member that catches up
+
+cdef enum:
+    BOUND_INTERVAL_MIN = 8388608  # for the last two marks, which the writes that are in flight must not bridge
+    RETRY_AT_BOUND_US = 5000000
+    FINISH_US = 5000000           # that a stop waits for an overdue snapshot
+    FINISH_POLL_US = 5000
 
 
 cdef inline uint64_t snapshot_interval(Loop *loop) noexcept nogil:
@@ -28,11 +42,17 @@ cdef inline uint64_t snapshot_interval(Loop *loop) noexcept nogil:
     return max(loop.snapshots.log_bytes, last_size, grown_size)
 
 
+cdef inline uint64_t follow_size(Loop *loop) noexcept nogil:
+    """Return the size of the store, and keep its peak current."""
+    cdef uint64_t size = forest_bytes(loop.store.trees)
+    loop.snapshots.peak_bytes = max(loop.snapshots.peak_bytes, size)
+    return size
+
+
 cdef bint has_shrunk(Loop *loop) noexcept nogil:
     """Follow the size of the store. Return whether it has lost more than half since the newest snapshot, and is level again."""
     cdef Snapshots *snapshots = loop.snapshots
-    cdef uint64_t size = forest_bytes(loop.store.trees)
-    snapshots.peak_bytes = max(snapshots.peak_bytes, size)
+    cdef uint64_t size = follow_size(loop)
     if max(size, snapshots.level_bytes) - min(size, snapshots.level_bytes) > snapshots.peak_bytes // 32:
         snapshots.level_bytes = size
         snapshots.level_at = loop.core.now_us
@@ -63,24 +83,61 @@ cdef bint snapshot_may_begin(Loop *loop) noexcept nogil:
     return has_turn(loop.core) or snapshots.log_since >= interval + interval // 4
 
 
+cdef void note_start(Loop *loop) noexcept nogil:
+    """The log was replayed."""
+    loop.snapshots.was_due_at_start = loop.snapshots.log_since >= snapshot_interval(loop)
+
+
+cdef uint64_t log_bound(Loop *loop, uint64_t intervals) noexcept nogil:
+    """Return the size of the log at one of the last two marks."""
+    cdef Snapshots *snapshots = loop.snapshots
+    cdef uint64_t interval = max(snapshot_interval(loop), <uint64_t>BOUND_INTERVAL_MIN)
+    if snapshots.growth_max and (snapshots.in_memory or snapshots.kept_max):
+        return interval + intervals * min(interval // 2, snapshots.growth_max // 2)  # the memory limit counts the log
+    return intervals * interval
+
+
 cdef void limit_growth(Loop *loop) noexcept nogil:
-    """Hurry a snapshot for which too much is kept, and let writes wait for it if the memory limit demands that."""
+    """Hurry a snapshot for which too much is kept, and hold writes back if the log or the memory is at its bound."""
     cdef Snapshots *snapshots = loop.snapshots
     cdef uint64_t growth_max = snapshots.growth_max
     cdef uint64_t growth, held
-    cdef bint is_hurried = False, is_full = False
+    cdef bint is_hurried = False, is_full = False, is_overdue = False, is_at_bound = False
+    cdef bint is_failing = snapshots.backoff != 0
     if snapshots.own != PROGRESS_NONE:
         growth = snapshots.log_since - snapshots.log_covered
         # What only a backup holds must not stop writes, because its client may read slowly. limit_backups() ends it instead.
         held = forest_held_bytes(loop.store.trees, snapshots.held_index) if snapshots.own == PROGRESS_WORKING else 0
-        is_hurried = held > forest_bytes(loop.store.trees) // 3 + SMALL_STORE_BYTES
+        is_overdue = snapshots.was_due_at_start or snapshots.log_since >= 2 * snapshot_interval(loop)
+        is_hurried = is_overdue or held > forest_bytes(loop.store.trees) // 3 + SMALL_STORE_BYTES
         if growth_max:
             is_hurried = is_hurried or growth > growth_max // 4 or held > growth_max // 2
             is_full = growth > growth_max or held > 2 * growth_max
+    # Not otherwise: a node that joins can begin no snapshot until it has received the entry that names the voters.
+    if snapshots.own != PROGRESS_NONE or is_failing:
+        is_at_bound = snapshots.log_since >= log_bound(loop, 3 if is_failing else 4)
+        is_full = is_full or snapshots.log_since >= log_bound(loop, 4)
+    if is_at_bound and is_failing:  # writes wait for the next attempt
+        snapshots.retry_at = min(snapshots.retry_at, clock_microseconds() + RETRY_AT_BOUND_US)
+    snapshots.is_overdue = is_overdue
+    snapshots.is_log_at_bound = is_at_bound
     set_log_full(loop, is_full)
     if is_hurried != snapshots.is_hurried:
         snapshots.is_hurried = is_hurried
         wal_hurry(snapshots.wal, is_hurried)
+
+
+cdef void wait_for_overdue_snapshot(Loop *loop) noexcept nogil:
+    """In the thread that is about to stop the loop: give an overdue snapshot some time to end."""
+    cdef uint64_t deadline = clock_microseconds() + FINISH_US
+    cdef bint is_overdue
+    while loop.thread.running and not flag_get(&loop.thread.ended) and clock_microseconds() < deadline:
+        pthread_mutex_lock(&loop.shared.lock)
+        is_overdue = loop.snapshots.stats.overdue
+        pthread_mutex_unlock(&loop.shared.lock)
+        if not is_overdue:
+            return
+        usleep(FINISH_POLL_US)
 
 
 cdef inline void watch_commits(Loop *loop) noexcept nogil:

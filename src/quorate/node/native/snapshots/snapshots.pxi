@@ -149,11 +149,11 @@ cdef int report_first_snapshot(Loop *loop) except -1 nogil:
 # Snapshots of this node
 
 
-cdef void count_applied(Loop *loop, const Update *update) noexcept nogil:
+cdef void count_applied(Loop *loop, const entry *entries, size_t count) noexcept nogil:
     """Count the bytes that applied entries take in the log, which decide when the next snapshot is due."""
     cdef size_t i
-    for i in range(update.apply.size()):
-        loop.snapshots.log_since += record_size(update.apply[i].length)
+    for i in range(count):
+        loop.snapshots.log_since += record_size(entries[i].length)
 
 
 cdef uint64_t new_snapshot_id(Snapshots *snapshots) noexcept nogil:
@@ -213,6 +213,12 @@ cdef int snapshot_failed(Loop *loop, SnapshotJob *job) except -1 nogil:
     return note_failure(loop, job)
 
 
+cdef void end_failures(Snapshots *snapshots) noexcept nogil:
+    """A snapshot has replaced the log, whatever has kept earlier ones from that."""
+    snapshots.backoff = 0
+    snapshots.was_due_at_start = False
+
+
 cdef int note_failure(Loop *loop, SnapshotJob *job) except -1 nogil:
     """Publish why a job failed."""
     pthread_mutex_lock(&loop.shared.lock)
@@ -260,7 +266,7 @@ cdef int snapshot_sealed(Loop *loop, SnapshotJob *job) except -1 nogil:
     """A snapshot of this node is complete."""
     cdef Snapshots *snapshots = loop.snapshots
     snapshots.own = PROGRESS_NONE
-    snapshots.backoff = 0
+    end_failures(snapshots)
     snapshots.log_since -= snapshots.log_covered
     if loop.disk.full:
         # Do not repeat this after each entry if the disk is still full.
@@ -318,7 +324,8 @@ cdef int chunk_read(Loop *loop, SnapshotJob *job) except -1 nogil:
     if loop.core.role != LEADER or loop.core.current_term != job.message.term:
         return 0
     if job.result:
-        note_failure(loop, job)
+        if job.result != -ENOENT:  # a newer snapshot has replaced it; the watchdog reports any other loss
+            note_failure(loop, job)
         event.type = SNAPSHOT_FAILED
         event.index = job.index
         event.id = job.message.receiver
@@ -484,6 +491,7 @@ cdef int snapshot_installed(Loop *loop, SnapshotJob *job) except -1 nogil:
         store_exchange(store, fresh)
         snapshots.log_since = 0
         snapshots.log_covered = 0
+        end_failures(snapshots)
         snapshots.peak_bytes = forest_bytes(store.trees)
         skip_to_snapshot(loop, job.index)
         begin_reclaiming(snapshots)
@@ -610,6 +618,7 @@ cdef int snapshots_tick(Loop *loop) except -1 nogil:
     if snapshot_may_begin(loop):
         begin_snapshot(loop, clock_microseconds())
     limit_growth(loop)
+    report_room(loop)
     if snapshots.reclaiming:
         reclaim_memory(loop)
     # A snapshot that arrives will need memory for a second store.
@@ -637,6 +646,7 @@ cdef object snapshots_status(Loop *loop):
         "chunks_sent": seen.chunks_sent, "chunks_received": seen.chunks_received, "log_bytes": seen.log_bytes,
         "log_base": seen.log_base, "entries_fetched": seen.entries_fetched, "paced_reads": seen.paced_reads,
         "last_seconds": seen.last_us / 1e6, "making": bool(seen.making), "receiving": bool(seen.receiving),
+        "overdue": bool(seen.overdue), "failing": bool(seen.failing), "log_full": bool(seen.log_full),
         "trouble": (<bytes>words).decode(errors="replace") or None,
     }
 
@@ -649,4 +659,7 @@ cdef void publish_snapshots(Loop *loop) noexcept nogil:
     snapshots.stats.log_bytes = snapshots.log_since
     snapshots.stats.log_base = loop.core.log.snapshot_index
     snapshots.stats.making = snapshots.own != PROGRESS_NONE
+    snapshots.stats.overdue = snapshots.is_overdue
+    snapshots.stats.failing = snapshots.backoff != 0
+    snapshots.stats.log_full = snapshots.is_log_at_bound
     snapshots.stats.receiving = snapshots.incoming != PROGRESS_NONE
