@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 from quorate.__main__ import main
-from quorate.node.autopilot import bootstrap, node, succession
+from quorate.node.autopilot import bootstrap, node, pilot, succession
 from quorate.node.cluster import split_brain
 
 look_up = socket.getaddrinfo
@@ -27,7 +27,7 @@ def look_up_name(host, *arguments, **options):
 socket.getaddrinfo = look_up_name
 node.PORT = int(os.environ["PORT"])
 if Path("patient").exists():  # what is promised within these times must not depend on the speed of the machine
-    bootstrap.SEARCH_SECONDS = node.HOLD_SECONDS = succession.CLAIM_SECONDS = 60.0
+    bootstrap.SEARCH_SECONDS = pilot.HOLD_SECONDS = succession.CLAIM_SECONDS = 60.0
     split_brain.EMPTY_PAUSE_SECONDS = 0.0  # as if the pilot were slow, the guard looks for a second cluster first
 if Path("watchful").exists():  # the guard also sees what lasts only a moment
     split_brain.PAUSE_SECONDS = 0.005

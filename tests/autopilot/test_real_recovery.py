@@ -13,7 +13,7 @@ import quorate
 from cli.running import invoke
 from polling import until
 from quorate.client import flow
-from quorate.node.autopilot import files, node, runner, succession
+from quorate.node.autopilot import files, pilot, runner, succession
 from quorate.storage.offline import check_directory
 from recipes.waiting import ThreadCall
 
@@ -80,10 +80,10 @@ def test_survivor_with_an_older_log_is_refused_and_later_keeps_its_files_aside(f
 
 def test_members_wait_until_a_recovered_directory_has_replaced_their_cluster(fleet, monkeypatch, caplog):
     old = recover_directory(fleet)
-    for module, name in (succession, "CLAIM_SECONDS"), (node, "HOLD_SECONDS"), (runner, "HOLD_SECONDS"):
+    for module, name in (succession, "CLAIM_SECONDS"), (pilot, "HOLD_SECONDS"), (runner, "HOLD_SECONDS"):
         monkeypatch.setattr(module, name, 600.0)
     fleet.start("a")
-    fleet.waits("a", "whether its former cluster still has a leader")
+    fleet.waits("a", "whether its former cluster still runs")
     assert invoke("get", "key", "--url", fleet.url("a"), "--timeout=0.5", cwd=fleet.folder).exit_code != 0
     fleet.start("bc")
     for name in "bc":

@@ -122,10 +122,11 @@ def test_members_with_a_leader_do_not_follow_a_directory_that_was_recovered_by_m
     processes.kill("c")
     assert invoke("recover", "c", "--force-new-cluster", "--yes", cwd=processes.folder).exit_code == 0
     be_patient(processes)
-    processes.run("c")
-    until(lambda: "there are two clusters" in processes.command("ab", "status").output)
+    processes.start("c")
+    processes.waits("c", "the cluster from which its directory was recovered still runs")
+    assert processes.command("ab", "put", "key", "value").exit_code == 0
     assert [processes.card(name)["cluster"] for name in "ab"] == [old, old]
-    assert processes.card("c")["predecessors"] == []
+    assert (processes.card("c")["predecessors"], processes.card("c")["leader"]) == ([], 0)
 
 
 def test_listed_nodes_with_empty_directories_are_found_by_the_other_members(processes):

@@ -2,9 +2,11 @@
 
 import pytest
 
-from quorate.node.autopilot.documents import TOPIC, Ballot, Card, Founder, Proposal, to_json
+from quorate.node.autopilot.documents import TOPIC, Ballot, Card, Founder, Origin, Proposal, to_json
 from quorate.node.autopilot.recovery import (
     advise,
+    find_better_survivor,
+    find_copies,
     find_objection,
     is_replaced_in_bulletins,
     living_clusters,
@@ -170,3 +172,43 @@ def test_cluster_is_represented_by_the_card_that_knows_the_most_predecessors(ord
 def test_cluster_is_replaced_only_without_a_leader(old, new, is_replaced):
     assert is_replaced_in_bulletins({TOPIC: to_json(old)}, {TOPIC: to_json(new)}) is is_replaced
     assert not is_replaced_in_bulletins({}, {TOPIC: to_json(new)})
+
+
+def claimant(name, cluster, last_index=10, claims=("M",)):
+    """Return the card of a node whose directory was recovered, and had this many entries of the term 5."""
+    return card(name, cluster, claims=claims, origin=Origin(claims[-1], ord(name), (5, last_index)))
+
+
+@pytest.mark.parametrize(
+    ("other", "reason"),
+    [
+        pytest.param(card("a"), "", id="survivor with the same log"),
+        pytest.param(card("a", last_entry=(5, 9)), "", id="survivor with an older log"),
+        pytest.param(card("a", last_entry=(6, 9)), "a has a newer log", id="survivor with a newer log"),
+        pytest.param(card("a", "Z", last_entry=(6, 9)), "", id="stranger with a newer log"),
+        pytest.param(claimant("a", "Z", 9), "", id="claimant with an older log"),
+        pytest.param(claimant("a", "A", 11), "a was recovered too", id="claimant with a newer log"),
+        pytest.param(claimant("a", "A"), "", id="equal claimant with a lower id"),
+        pytest.param(claimant("a", "Z"), "a was recovered too", id="equal claimant with a higher id"),
+        pytest.param(claimant("a", "Z", 11, ("L",)), "", id="claimant of another cluster"),
+        pytest.param(claimant("a", "Z", 11, ("M", "L")), "a was recovered too", id="claimant of a successor"),
+        pytest.param(card("a", "A", predecessors=("M",)), "a has recovered the cluster already", id="successor"),
+        pytest.param(card("a", "A", predecessors=("M",), has_data=False), "", id="successor without data"),
+    ],
+)
+def test_recovered_directory_yields_only_to_a_better_survivor(other, reason):
+    assert find_better_survivor(claimant("m", "N"), [other]).split(";")[0].split(",")[0] == reason
+
+
+@pytest.mark.parametrize(
+    ("other", "copies"),
+    [
+        pytest.param(card("m"), {"N"}, id="the original runs"),
+        pytest.param(card("m", withdrawal="recovered"), set(), id="the original has withdrawn"),
+        pytest.param(card("m", "Z"), set(), id="a stranger has its id"),
+        pytest.param(card("a"), set(), id="another member runs"),
+        pytest.param(card("a", copies=("N",)), {"N"}, id="another member remembers"),
+    ],
+)
+def test_recovered_directory_is_a_copy_if_its_original_runs(other, copies):
+    assert find_copies([claimant("m", "N"), other]) == copies

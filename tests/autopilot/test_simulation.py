@@ -147,6 +147,8 @@ GATE: dict[str, tuple[Story, int]] = {
     **{event.__name__: (alone(event, 3), 4) for event in split_brains.ALL},
     "copy_voter": (alone(split_brains.copy_voter, 3), 8),
     "return_after_recovery": (alone(split_brains.return_after_recovery, 3), 30),
+    "recover_two_directories": (alone(split_brains.recover_two_directories, 3), 12),
+    "start_staging_from_copy": (alone(split_brains.start_staging_from_copy, 3), 12),
 }
 
 
@@ -285,6 +287,10 @@ def ignore_newer_logs(real: Any, own: Any, cards: Any) -> Any:
     return real(own, [card._replace(last_entry=(0, 0)) for card in cards])
 
 
+def settle_alone(real: Any, self: Any, own: Any, record: Any, view: Any, now: float) -> Any:
+    return record._replace(claims=(), predecessors=record.claims or record.predecessors), ""
+
+
 def hear_no_data(real: Any, self: Any, message: Any, now: float) -> Any:
     return real(self, message._replace(address="", has_data=False) if message.has_data else message, now)
 
@@ -297,6 +303,14 @@ BUGS = {
         lambda *_: [],
         "return_after_recovery",
         "recovered cluster",
+    ),
+    "follows a copy": (recovery, "find_copies", lambda *_: set(), "start_staging_from_copy", "(staging|copies)"),
+    "yields to nobody": (
+        succession.Succession,
+        "settle_claims",
+        settle_alone,
+        "recover_two_directories",
+        "one successor",
     ),
     "uses both copies": (duplicates, "choose_unused", lambda *_: (), "copy_voter", "copies"),
     "founds without a silent peer": (bootstrap, "find_obstacle", ignore_silent_peers, "founding", "founding"),

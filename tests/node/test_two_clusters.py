@@ -274,11 +274,38 @@ def test_first_node_reports_a_cluster_that_its_own_list_does_not_name(hosts):
     assert 'quorate_other_cluster_nodes{node="a"} 2.0' in hosts.status("abc", "--prometheus").output
 
 
-def test_join_with_a_directory_that_ran_alone_is_reported(hosts):
+@pytest.mark.parametrize("setting", ["join", "members"])
+def test_directory_that_ran_alone_does_not_serve_beside_the_cluster_of_its_settings(hosts, setting):
     hosts.found("a", "a", b"old")
     hosts.found("d", "d", b"alone")
     hosts.stop("d")
+    hosts.start("d", **{setting: hosts.at["a"] if setting == "join" else "ad"})
+    until(lambda: f"remove it from --{setting}" in hosts.log("d"))
+    assert hosts.nodes["d"].status()["role"] != "leader"
+    assert hosts.status("d").exit_code == 1
+    hosts.stop("a")
+    assert hosts.client("d").get("k", timeout=PATIENCE).value == b"alone"
+
+
+def test_only_one_of_two_recovered_survivors_serves(hosts):
+    hosts.found("abc", "abc", b"kept")
+    hosts.stop("abc", wipe="c")
+    for name in "ab":
+        assert invoke("recover", name, "--force-new-cluster", "--yes", cwd=hosts.folder).exit_code == 0
+    hosts.start("a", "abc")
+    assert hosts.client("a").get("k", timeout=PATIENCE).value == b"kept"
+    hosts.start("b", "abc")
+    until(lambda: f"a at {hosts.at['a']} has another" in hosts.log("b"))
+    assert hosts.nodes["b"].status()["role"] != "leader"
+
+
+def test_join_with_a_directory_that_ran_alone_is_reported(hosts):
+    hosts.found("a", "a", b"old")
+    hosts.found("d", "d", b"alone")
+    hosts.stop("ad")
     hosts.start("d", join=hosts.at["a"])
+    hosts.nodes["d"].wait_ready(PATIENCE)
+    hosts.start("a", "a")
     until(lambda: "--join has no effect" in hosts.log("d"))
     status = hosts.status("d")
     assert (status.exit_code, "--join has no effect" in status.output) == (1, True)

@@ -71,6 +71,9 @@ class Laws:
         """The nodes that were told to stop since the cluster was last settled."""
         self.copied: set[int] = set()
         """The ids with which two machines have started since the cluster last settled."""
+        self.staging: set[str] = set()
+        """The clusters that were recovered from a copy of a disk whose original is still in use."""
+        self._recovered_from: dict[str, str] = {}
         self._foundings: dict[str, set[int]] = {}  # the ids in the founder's view
         self._proposals: list[tuple[str, set[int]]] = []
         self._acceptors: defaultdict[str, set[int]] = defaultdict(set)
@@ -146,6 +149,10 @@ class Laws:
         require(not is_late, "recovered cluster", f"{process.machine} goes on, although it has read of the recovery")
 
     def withdrew(self, process: Process) -> None:
+        if (record := process.machine.disk.record).claims or record.yielded:
+            has_begun = self.histories[record.cluster].entries
+            require(not has_begun, "one successor", f"{process.machine} has served before it gave up its recovery")
+            return
         is_right = process.learned_at <= self.clock.now or process.machine.id in self.copied
         require(is_right, "copies", f"{process.machine} withdraws without a reason")
         is_used = process.learned_at > self.clock.now and process.replica and process.replica.leader
@@ -157,6 +164,11 @@ class Laws:
     # No acknowledged write is lost
 
     def elected(self, leader: Replica) -> None:
+        if old := self._recovered_from.get(leader.cluster):
+            for other, its_old in self._recovered_from.items():
+                is_rival = its_old == old and other != leader.cluster and self.histories[other].entries
+                is_rival = is_rival and self.staging.isdisjoint((other, leader.cluster))
+                require(not is_rival, "one successor", f"{leader.machine} serves beside another recovered directory")
         committed = self.histories[leader.cluster].entries
         if committed and leader.core.term >= committed[-1].term:
             has_all = leader.disk.entries[: len(committed)] == committed
@@ -183,8 +195,14 @@ class Laws:
         self.histories[disk.record.cluster] = History(inherited=inherited)
         self.counts["recoveries"] += 1
 
+    def recovered_directory(self, old: str, new: str) -> None:
+        self._recovered_from[new] = self._recovered_from.get(old, old) if not self.histories[old].entries else old
+
     def abandoned(self, process: Process, record: Record) -> None:
         self._check_setting(process, record)
+        require(record.cluster not in self.staging, "staging", f"{process.machine} leaves production for a copy")
+        if self._recovered_from.get(record.abandons) in record.predecessors:  # another survivor was chosen
+            return
         is_harmless = record.abandons in record.predecessors or not process.machine.disk.entries
         require(is_harmless, "writes", f"{process.machine} gives up the data of a cluster that nobody has recovered")
 

@@ -155,7 +155,8 @@ class Process:
 
     def _answered(self, address: str, card: Card | None) -> None:
         self.answered_by[address] = card.id if card else 0
-        if card and self.machine.disk.record.cluster in card.predecessors:
+        is_recovery = card and self.machine.disk.record.cluster in card.predecessors
+        if is_recovery and card.cluster not in self.world.laws.staging:
             self.learned_at = min(self.learned_at, self.clock.now)
         self.pilot.discovery.answered(address, card, "" if card else "no answer", self.clock.now)
         self.notify()
@@ -168,6 +169,9 @@ class Process:
         if not self.replica:
             self.machine.disk.founders = bootstrap.first_voters(record)
         self._risk_power_failure()
+
+    def inode(self) -> int:
+        return 0  # a copy of a disk looks like the original
 
     def _risk_power_failure(self) -> None:
         if self.world.random.random() < self.world.power_failure_rate:

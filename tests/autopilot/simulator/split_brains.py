@@ -12,6 +12,8 @@ from autopilot.simulator.laws import require
 from autopilot.simulator.machines import Machine
 from autopilot.simulator.process import recovered_disk
 from autopilot.simulator.world import World
+from quorate import raft
+from quorate.node.autopilot.discovery import FORGET_SECONDS
 from quorate.node.autopilot.documents import Message
 from quorate.node.autopilot.files import recovered_while_stopped
 
@@ -48,16 +50,15 @@ def _recover_as_advised(world: World, machine: Machine, advice: str) -> Script:
     yield from routines.await_ready(world, [machine], 15.0)
 
 
-def _recover_directory(world: World, machine: Machine) -> Script:
-    """Recover a stopped node and start it, but do not wait until it is ready."""
+def _recover_directory(world: World, machine: Machine) -> None:
+    """Stop a node, and recover its directory."""
     world.kill(machine)
     for _ in range(world.random.choice((1, 2))):  # a person may repeat the command
-        old = machine.disk.record
+        old, last_entry = machine.disk.record, machine.disk.last_entry
         world.laws.lost_clusters.add(old.cluster)
         machine.disk = recovered_disk(world, machine, old)
-        machine.disk.record = recovered_while_stopped(old, machine.disk.record.cluster)
-    world.start(machine)
-    yield world.random.uniform(0.0, 3.0)
+        machine.disk.record = recovered_while_stopped(old, machine.disk.record.cluster, last_entry)
+        world.laws.recovered_directory(old.cluster, machine.disk.record.cluster)
 
 
 def return_after_recovery(world: World) -> Script:
@@ -72,10 +73,13 @@ def return_after_recovery(world: World) -> Script:
         if world.random.random() < 0.5:  # an empty replacement is waiting, and may have joined the old cluster
             world.start(world.add_voter())
             yield world.random.choice((0.0, 5.0))
-        yield from _recover_directory(world, survivor)
+        _recover_directory(world, survivor)
+        world.start(survivor)
+        yield world.random.uniform(0.0, 3.0)
     else:
         yield from _recover_as_advised(world, survivor, "quorate recover")
-    entries = len(world.laws.histories[old].entries)
+    entries, origin = len(world.laws.histories[old].entries), survivor.disk.record.origin
+    is_behind = origin and any(one.disk.last_entry > origin.last_entry for one in lost + others)
     for machine in lost + others:
         world.bring_back(machine)
         world.start(machine)
@@ -86,13 +90,97 @@ def return_after_recovery(world: World) -> Script:
     def complaint() -> str:
         return ", ".join(f"{one} stays" for one in lost + others if one.disk.record.cluster == old)
 
-    yield from world.expect("recovered cluster", 10, complaint)
+    yield from world.wait(10, complaint)
+    if survivor.disk.record.withdrawal and (is_behind or is_cut):  # the old cluster goes on, and loses nothing
+        world.discard(survivor)
+        return
+    require(not complaint(), "recovered cluster", complaint())
     has_led = len(world.laws.histories[old].entries) > entries
     require(is_cut or not has_led, "recovered cluster", "its members have voted before they asked")
     for machine in world.machines:
         record = machine.disk.record
         is_informed = record.cluster != survivor.disk.record.cluster or old in record.predecessors
         require(is_informed, "recovered cluster", f"{machine} does not know which cluster its own has replaced")
+
+
+def _write_for(world: World, seconds: float) -> Script:
+    """Let the leader commit a few writes."""
+    for _ in range(3):
+        if world.leader:
+            world.leader.submit(raft.Propose, world.new_command())
+        yield seconds / 3
+
+
+def recover_two_directories(world: World) -> Script:
+    """Two voters survive, and a person recovers the directory of each. One may have missed the last writes."""
+    (behind, ahead, *lost), others = _voters_and_others(world)
+    if not lost:
+        return
+    old = ahead.disk.record.cluster
+    if world.random.random() < 0.7:
+        world.kill(behind)
+    yield from _write_for(world, 3.0)
+    for machine in lost + others:
+        world.discard(machine)
+    survivors = world.random.sample([behind, ahead], 2)
+    newest = max(survivors, key=lambda machine: machine.disk.last_entry)
+    commands = {entry.data for entry in newest.disk.entries}.intersection(world.laws.histories[old].commands)
+    for machine in survivors:
+        _recover_directory(world, machine)
+        history, own = world.laws.histories[machine.disk.record.cluster], {entry.data for entry in machine.disk.entries}
+        history.inherited = [command for command in history.inherited if command in own]  # the other is stopped
+    gap = world.random.choice((0.0, world.random.uniform(0.0, 4.0), 10.0))
+    world.start(survivors[0])
+    yield gap
+    world.start(survivors[1])
+    if is_rebooted := world.random.random() < 0.3:
+        yield world.random.uniform(0.0, 2.5)
+        world.kill(rebooted := world.random.choice(survivors))
+        world.start(rebooted)
+
+    def complaint() -> str:
+        return "" if len({one.disk.record.cluster for one in survivors}) == 1 else "neither follows the other"
+
+    yield from world.expect("one successor", 15, complaint)
+    yield from routines.await_ready(world, survivors, routines.STEADY_SECONDS)
+    if gap < 1.0 and not is_rebooted:  # they have met before either began
+        kept = {entry.data for entry in world.leader.disk.entries}
+        require(kept >= commands, "writes", "the survivor with the older log was chosen")
+
+
+def start_staging_from_copy(world: World) -> Script:
+    """Last night's snapshot of a voter's disk is recovered, and starts with production's settings during a reboot."""
+    voters, others = _voters_and_others(world)
+    if len(voters) < 3:
+        return
+    original, cluster = voters[0], voters[0].disk.record.cluster
+    disk = replace(original.disk, entries=list(original.disk.entries))
+    yield from _write_for(world, 3.0)
+    staging = world.add_voter(original.name)
+    staging.settings, staging.disk = original.settings, disk
+    _recover_directory(world, staging)
+    world.laws.staging.add(staging.disk.record.cluster)
+    is_blackout = world.random.random() < 0.3
+    rebooting = voters + others if is_blackout else world.random.sample(voters, len(voters) - 1)
+    for machine in rebooting:
+        world.kill(machine, "reboots")
+    yield world.random.uniform(0.0, 3.0)
+    world.start(staging)
+    yield world.random.uniform(0.0, 10.0)
+    world.random.shuffle(rebooting)
+    if is_blackout:  # while the original is silent, nothing tells such a copy from a survivor
+        world.start(original)
+    for machine in rebooting:
+        world.start(machine)
+        yield world.random.choice((0.0, 1.0))
+    yield 10.0
+    for machine in voters + others:
+        record = machine.disk.record
+        require(record.cluster == cluster and not record.withdrawal, "staging", f"{machine} has left production")
+    has_leader = any(replica.cluster == cluster and replica.leader for replica in world.replicas)
+    require(has_leader, "staging", "the copy keeps production from electing a leader")
+    world.discard(staging)
+    yield FORGET_SECONDS
 
 
 def empty_the_listed_nodes(world: World) -> Script:
@@ -208,6 +296,8 @@ def lose_all_data(world: World) -> Script:
 
 ALL = (
     return_after_recovery,
+    recover_two_directories,
+    start_staging_from_copy,
     empty_the_listed_nodes,
     grow_behind_stale_resolver,
     copy_voter,

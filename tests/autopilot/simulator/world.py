@@ -15,7 +15,7 @@ from autopilot.simulator.process import Process
 from autopilot.simulator.replica import Replica, RosterWrite
 from quorate import raft
 from quorate.limits import MEMBERS_MAX
-from quorate.node.autopilot.pilot import HOLD_SECONDS, new_record
+from quorate.node.autopilot.pilot import hold_seconds, new_record
 from quorate.node.autopilot.settings import Settings
 
 WATCH_SECONDS = 0.2
@@ -106,7 +106,9 @@ class World:
             self.disturb(f"{machine} starts with size {machine.settings.size if machine.has_peers else None}")
             machine.process = process = Process(self, machine, is_continued=is_continued)
             if process.replica and process.replica.is_running:
-                process.replica.start(HOLD_SECONDS if machine.has_peers and not is_continued else 0.0)
+                log = process.replica.view().membership, machine.disk.last_entry[1]
+                seconds = hold_seconds(machine.disk.record, *log, is_continued=is_continued)
+                process.replica.start(seconds if machine.has_peers else 0.0)
             process.notify()
 
     def kill(self, machine: Machine, why: str = "crashes", *, is_silent: bool = False) -> None:

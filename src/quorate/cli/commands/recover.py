@@ -52,7 +52,7 @@ def recover(directory: Path | None, url: str | None, force: bool, yes: bool, tim
 
 
 def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
-    from quorate.node.autopilot.files import load_record, note_recovery
+    from quorate.node.autopilot.files import is_copied, note_recovery
     from quorate.node.cluster.restore import fold, sole_voter
 
     if not (yes or as_json):
@@ -61,13 +61,13 @@ def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
             "cluster first, and choose the directory with the most log entries. Continue?",
             abort=True,
         )
+    is_copy = False
+    with contextlib.suppress(StorageError):  # the recovery reports the damage that matters
+        is_copy = is_copied(directory)
     base = clock_index()
     cluster = recover_directory(directory, configuration=sole_voter, fold=fold, base=base)
     with contextlib.suppress(StorageError):  # a damaged record only keeps the old members from following
-        # The record of a mount point has stayed in place.
-        old = (load_record(Path(cluster.kept)) if cluster.kept else None) or load_record(directory)
-        if old is not None and old.cluster and old.id == cluster.identity.node:
-            note_recovery(directory, old)
+        note_recovery(directory, Path(str(cluster.kept)), is_copy=is_copy)
     if cluster.old_index >= base:
         warn_of_fixed_gap(cluster, base)
     uncommitted = cluster.old_index - cluster.old_commit
@@ -94,4 +94,6 @@ def _recover_directory(directory: Path, *, yes: bool, as_json: bool) -> None:
             f"The last {uncommitted} entries were not known to be committed. They are kept, and are committed now."
         )
     out.print("Writes that only other members had received are lost, also if those members still run.")
+    if is_copy:
+        out.print("The directory is a copy, so the new cluster is a separate one, and no old member joins it.")
     out.print(f"The old directory was renamed to {cluster.kept}. Start this node, and others only when it answers.")

@@ -22,6 +22,7 @@ __all__ = [
     "Card",
     "Founder",
     "Message",
+    "Origin",
     "Proposal",
     "Record",
     "Roster",
@@ -61,6 +62,14 @@ class Proposal(NamedTuple):
     founders: tuple[Founder, ...]
 
 
+class Origin(NamedTuple):
+    """The stopped node from whose directory a cluster was recovered. If that node runs again, it was only copied."""
+
+    cluster: str
+    id: int
+    last_entry: tuple[int, int]
+
+
 class Record(NamedTuple):
     """What a node keeps in its directory. It is on disk before the node's card shows any of it."""
 
@@ -84,9 +93,16 @@ class Record(NamedTuple):
     former_id: int = 0
     """The id that the node had before its cluster was recovered."""
     claims: tuple[str, ...] = ()
-    """The predecessors after the recovery of a stopped node, unless the last of them turns out to have a leader."""
+    """The predecessors after the recovery of a stopped node, unless its peers show a reason against that."""
     withdrawal: str = ""
-    """Why the node takes no part in Raft: "copy" or "recovered". Only another id or another cluster ends that."""
+    """Why the node takes no part in Raft: "copy", "recovered" or "yielded". Only another id or cluster ends that."""
+    origin: Origin | None = None
+    yielded: tuple[str, ...] = ()
+    """The claims that the node has left to another survivor, whose cluster it is going to join."""
+    copies: tuple[str, ...] = ()
+    """The last clusters that named this one as their predecessor, but have turned out to be copies of it."""
+    inode: int = 0
+    """That of IDENTITY when the node was last ready, or 0. A directory with another one has been copied since."""
 
 
 class Card(NamedTuple):
@@ -155,7 +171,9 @@ class Card(NamedTuple):
     troubles: tuple[tuple[int, str], ...] = ()
     """Of the leader: the voters that answer but are not healthy, each with the reason for people."""
     claims: tuple[str, ...] = ()
-    """As in `Record`."""
+    origin: Origin | None = None
+    copies: tuple[str, ...] = ()
+    """These three are as in `Record`."""
 
 
 class Message(NamedTuple):

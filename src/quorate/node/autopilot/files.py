@@ -13,7 +13,7 @@ from random import Random
 from typing import Final
 
 from quorate.errors import StorageError
-from quorate.node.autopilot.documents import FORMAT, Record, from_json, to_json
+from quorate.node.autopilot.documents import FORMAT, Origin, Record, from_json, to_json
 from quorate.node.autopilot.pilot import new_record
 from quorate.node.cluster.restore import fold, sole_voter
 from quorate.storage import layout
@@ -23,6 +23,8 @@ from quorate.storage.offline import abandon_recovery, clock_index, is_recovering
 
 __all__ = [
     "finish_recovery",
+    "inode_of",
+    "is_copied",
     "kept_folders",
     "load_record",
     "note_recovery",
@@ -87,16 +89,38 @@ def recovered(record: Record, cluster: str) -> Record:
     return Record(record.id, record.name, cluster=cluster, predecessors=predecessors, has_log=True)
 
 
-def recovered_while_stopped(record: Record, cluster: str) -> Record:
-    """Like `recovered`, for a node that has yet to check that its old cluster has no leader."""
+def recovered_while_stopped(record: Record, cluster: str, last_entry: tuple[int, int]) -> Record:
+    """Like `recovered`, for a node that has yet to check that its old cluster is gone, and whose log ended there."""
     # With claims, the directory was recovered before. That cluster has not begun, so the one to replace is the same.
-    claims = record.claims or recovered(record, cluster).predecessors
-    return Record(record.id, record.name, cluster=cluster, claims=claims, has_log=True)
+    claims, origin = record.claims or record.yielded, record.origin
+    if not claims:
+        claims, origin = recovered(record, cluster).predecessors, Origin(record.cluster, record.id, last_entry)
+    return Record(record.id, record.name, cluster=cluster, claims=claims, origin=origin, has_log=True)
 
 
-def note_recovery(directory: Path, old: Record) -> None:
-    """Give a directory that a person has recovered the record that follows its old one."""
-    save_record(directory, recovered_while_stopped(old, _cluster_of(directory)))
+def note_recovery(directory: Path, kept: Path, *, is_copy: bool) -> None:
+    """Give a directory that a person has recovered the record that follows its old one. ``kept`` has the old log."""
+    identity = Identity.of(directory)
+    old = load_record(kept) or load_record(directory)  # the record of a mount point has stayed in place
+    if identity is None or old is None or not old.cluster or old.id != identity.node:
+        return
+    record = Record(old.id, old.name, cluster=identity.cluster.hex(), has_log=True)
+    if not is_copy:
+        record = recovered_while_stopped(old, record.cluster, replay(str(kept / layout.LOG)).last)
+    save_record(directory, record._replace(inode=inode_of(directory)))
+
+
+def inode_of(directory: Path) -> int:
+    """Return a number that a rename of the directory keeps, and a copy of its files does not."""
+    return (directory / layout.IDENTITY).stat().st_ino
+
+
+def is_copied(directory: Path) -> bool:
+    """Return whether the files were copied since the node last ran. A snapshot of a disk looks like the original."""
+    record = load_record(directory)
+    if record is None or not record.inode or record.cluster != _cluster_of(directory):
+        return False
+    return record.inode != inode_of(directory)
 
 
 def prepare(directory: DataDirectory, name: str, generator: Random) -> Record:
@@ -114,7 +138,9 @@ def prepare(directory: DataDirectory, name: str, generator: Random) -> Record:
     if record is None or record == Record(record.id, record.name):
         record = new_record(name, generator)
     elif identity is None and record.has_log:  # with its old id, it could vote twice in one term
-        record = new_record(name, generator)._replace(cluster=record.cluster, predecessors=record.predecessors)
+        record = new_record(name, generator)._replace(
+            cluster=record.cluster, predecessors=record.predecessors, origin=record.origin, copies=record.copies
+        )
     if record.abandons and identity is not None:
         _move_aside(path, identity)
     record = record._replace(name=name, abandons="")

@@ -48,6 +48,9 @@ class Host(Protocol):
     def save(self, record: Record) -> None:
         """Store the record durably."""
 
+    def inode(self) -> int:
+        """Return the inode of IDENTITY in the node's directory, or 0 without one."""
+
     def show(self, card: Card, *, serves_clients: bool) -> None:
         """Let others read this card."""
 
@@ -63,7 +66,7 @@ class Host(Protocol):
     def allow_votes(self) -> None:
         """End the wait in which a node that starts with data neither votes nor campaigns.
 
-        That wait also ends by itself: when the node hears a leader, or after `pilot.HOLD_SECONDS`.
+        That wait also ends by itself: when the node hears a leader, or after `pilot.hold_seconds`.
         """
 
     def withdraw(self) -> None:

@@ -76,6 +76,11 @@ class Lookout:
         cards = [card for _, card in self._discovery.cards() if card.cluster == own.cluster]
         return {copy: card.id for card in cards for copy in card.unused}
 
+    def find_rivals(self, own: Card) -> dict[str, Card]:
+        """Return by address the peers that belong to a second cluster."""
+        cards = self._discovery.cards()
+        return {address: card for address, card in cards if _are_rivals(own, card) and address in self._discovery.peers}
+
     def pass_on_findings(self, own: Card, record: Record, view: View) -> None:
         """Tell the host where members have answered, and which peers belong to a second cluster."""
         members = {member.id: member.address for member in view.membership.members}
@@ -92,9 +97,7 @@ class Lookout:
         if hints != self._hints:
             self._hints = hints
             self._host.hint(hints)
-        rivals = sorted(
-            address for address, card in cards if _are_rivals(own, card) and address in self._discovery.peers
-        )
+        rivals = sorted(self.find_rivals(own))
         if rivals != self._rivals:
             self._rivals = rivals
             self._host.report_rivals(rivals)

@@ -29,7 +29,7 @@ class Step(NamedTuple):
 
 def clusters_of_peers(settings: Settings, discovery: Discovery) -> list[Card]:
     """Return one card of each cluster at the addresses of ``peers`` that this node may join."""
-    cards = [card for card in map(discovery.card_at, discovery.peers) if card is not None]
+    cards = recovery.disown_copies([card for card in map(discovery.card_at, discovery.peers) if card is not None])
     return recovery.living_clusters(
         [card for card in cards if settings.cluster in ("", card.cluster, *card.predecessors)]
     )
@@ -41,7 +41,11 @@ def joined(record: Record, member: Card) -> Record:
         node.accepted for node in (record, member) if node.accepted and node.accepted.cluster == member.cluster
     ]
     return record._replace(
-        cluster=member.cluster, predecessors=member.predecessors, accepted=max(proposals, default=None)
+        cluster=member.cluster,
+        predecessors=member.predecessors,
+        origin=member.origin,
+        copies=member.copies,
+        accepted=max(proposals, default=None),
     )
 
 

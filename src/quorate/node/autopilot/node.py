@@ -27,11 +27,11 @@ from quorate.node.autopilot import files
 from quorate.node.autopilot.bootstrap import first_voters
 from quorate.node.autopilot.documents import RANDOM_IDS, TOPIC, Card, Record
 from quorate.node.autopilot.network import has_only_ipv6, read_card, resolve
-from quorate.node.autopilot.pilot import HOLD_SECONDS, Phase, new_record
+from quorate.node.autopilot.pilot import Phase, hold_seconds, new_record
 from quorate.node.autopilot.recovery import is_replaced_in_bulletins
 from quorate.node.autopilot.runner import Runner
 from quorate.node.autopilot.settings import PORT, parse_settings
-from quorate.node.cluster.membership import encode_endpoint
+from quorate.node.cluster.membership import Membership, encode_endpoint
 from quorate.node.cluster.restore import recover_in_memory
 from quorate.node.cluster.split_brain import SplitBrainGuard
 from quorate.node.node import RETRY_SECONDS, NativeNode, address_of, stop_in_order_at_end
@@ -117,7 +117,8 @@ class PeerNode(NativeNode):
         try:
             record = self._record = self._prepare()
             expected = self.settings.cluster
-            if record.cluster and expected not in ("", record.cluster, *record.predecessors, *record.claims):
+            lineage = record.cluster, *record.predecessors, *record.claims, *record.yielded
+            if record.cluster and expected not in ("", *lineage):
                 raise ConfigError(
                     f"the data directory belongs to the cluster {record.cluster}, but the setting `cluster` is "
                     f"{expected}; correct the setting, or choose an empty directory"
@@ -181,8 +182,10 @@ class PeerNode(NativeNode):
         self._runner = runner
         if self._record.withdrawal:
             self._run.withdraw()
-        elif self._record.cluster and not (self.is_taking_over or self._is_restarting):
-            self._run.hold_votes(HOLD_SECONDS)
+        else:
+            log = Membership.decode(self._run.member_list()), self._run.progress()[1]
+            is_continued = self.is_taking_over or self._is_restarting
+            self._run.hold_votes(hold_seconds(self._record, *log, is_continued=is_continued))
         super()._start_thread()
         runner.start()
         if self._beside is None:  # other processes may still need a shared node
@@ -206,6 +209,10 @@ class PeerNode(NativeNode):
         if self.data_dir is not None:
             files.save_record(Path(self.data_dir), record)
         self._record = record
+
+    def inode(self) -> int:
+        """See `Host`."""
+        return 0 if self.data_dir is None else files.inode_of(Path(self.data_dir))
 
     def enter(self, record: Record) -> None:
         """See `Host`."""

@@ -41,8 +41,10 @@ from quorate.node.autopilot.lookout import Lookout
 from quorate.node.autopilot.newcomer import Newcomer, clusters_of_peers, joined
 from quorate.node.autopilot.settings import Settings
 from quorate.node.autopilot.succession import Succession
+from quorate.node.cluster.membership import Membership
+from quorate.node.cluster.split_brain import ENDLESS_SECONDS
 
-__all__ = ["HOLD_SECONDS", "LEAVE_SECONDS", "Phase", "Pilot", "new_record"]
+__all__ = ["HOLD_SECONDS", "LEAVE_SECONDS", "Phase", "Pilot", "hold_seconds", "new_record"]
 
 HOLD_SECONDS: Final = 2.0
 """How long a node that starts with data may ask its peers before it votes or campaigns."""
@@ -50,6 +52,7 @@ LEAVE_SECONDS: Final = 7.5
 """How long a node that stops waits to be replaced. The rest of ten seconds is for a last request and its end."""
 WARN_SECONDS: Final = 5.0
 """The reason of a wait is logged when the wait has lasted this long, and at most this often."""
+CLAIMING: Final = "the answers of its peers, to learn whether its former cluster still runs"
 REFUSALS: Final = {
     "removed": "a new data directory, because a person has removed it from the cluster; empty the directory to rejoin",
     "namesake": "the member with the same name to stop answering; if both nodes should run, set `name` on each",
@@ -73,6 +76,19 @@ class Phase(enum.Enum):
 def new_record(name: str, generator: Random) -> Record:
     """Return the record of an empty node. Its id is new, so nobody takes it for the member that had its name."""
     return Record(generator.randrange(RANDOM_IDS.start, RANDOM_IDS.stop), name)
+
+
+def hold_seconds(record: Record, membership: Membership, last_index: int, *, is_continued: bool) -> float:
+    """Return the longest time for which a node that starts with this record and log neither votes nor campaigns."""
+    if record.claims or _is_restored(record, membership, last_index):
+        return ENDLESS_SECONDS  # it would elect itself, and serve its own program
+    return HOLD_SECONDS if record.cluster and not is_continued else 0.0
+
+
+def _is_restored(record: Record, membership: Membership, last_index: int) -> bool:
+    """Return whether a node is about to begin a cluster with old data, which names no predecessor."""
+    # A restore or a recovery leaves a snapshot with the configuration, and an election would add an entry.
+    return not record.predecessors and len(membership.members) == 1 and 0 < last_index == membership.index
 
 
 @final
@@ -193,11 +209,9 @@ class Pilot:
         leader_addresses = [card.address for card in leaders] + [card.leader_address for card in cards]
         discovery.ask_leader(leader_addresses, len(view.membership.members), now)
         if self.record.withdrawal:
-            return self._succession.describe_wait(self.card)
-        claimant = self._succession.find_claimant(self.record.cluster)
-        if claimant is not None and self._holds_votes and not leaders:  # a new leader would make it give up
-            self._host.hold_votes()
-            return f"the recovered node {claimant.name}, which is about to replace this node's cluster"
+            return self._succession.describe_wait(self.card, self.record)
+        if self._holds_votes and not leaders and (obstacle := self._find_obstacle_to_votes(view)):
+            return obstacle
         has_asked = has_asked_all(discovery, view)
         if has_asked and self._holds_votes:  # and `_follow_successor` has seen every answer
             self._holds_votes = False
@@ -207,6 +221,23 @@ class Pilot:
         others = [card for _, card in discovery.cards()]
         advice = recovery.advise(self.card, others, view.membership) if has_asked else ""
         return advice or f"a leader of the cluster {self.record.cluster}, which needs a majority of its voters"
+
+    def _find_obstacle_to_votes(self, view: View) -> str:
+        """Return what a node that has just started waits for before it votes, or nothing."""
+        if self.record.claims:
+            return CLAIMING
+        if _is_restored(self.record, view.membership, view.last_entry[1]):
+            if not (rivals := self._lookout.find_rivals(self.card)):
+                return ""
+            return (
+                f"a person, because its peer {rivals[min(rivals)].name} has another cluster, beside which it does not "
+                "start one from a backup or a copy; stop that cluster, give this node other `peers`, or empty its "
+                "directory to join"
+            )
+        if claimant := self._succession.find_claimant(self.record):  # a new leader would make it give up
+            self._host.hold_votes()
+            return f"the recovered node {claimant.name}, which is about to replace this node's cluster"
+        return ""
 
     def _apply_to(self, leader: Card) -> str:
         refusal = dict(leader.refused).get(self.record.id, "")
@@ -226,15 +257,20 @@ class Pilot:
         if self._succession.consider_order(self.card, view, now):
             record = self.record._replace(recovers=True, is_removed=False)
             self._restart(record, f"recovering the cluster {record.cluster}")
+        if not self.record.cluster or self.phase is Phase.ENDED:
+            return
+        record, reason = self._succession.settle_claims(self.card, self.record, view, now)
+        if reason:
+            self.record = record
+            self._withdraw("yielded", f"its recovery does not count, because {reason}")
+        else:
+            self._save(record)
+        self._save(self._succession.note_copies(self.card, self.record, view, now))
         self._follow_successor(view, now)
-        if self.phase is not Phase.ENDED:
-            self._save(self._succession.settle_claims(self.record, view, now))
 
     def _follow_successor(self, view: View, now: float) -> None:
         """Leave a cluster that a person has replaced by a recovery, or, if this node has no data, by a restore."""
-        if not self.record.cluster or self.phase is Phase.ENDED:
-            return
-        old, successors = self.record.cluster, self._succession.find_successors(self.record.cluster)
+        old, successors = self.record.cluster, self._succession.find_successors(self.record)
         if successors and not self.record.withdrawal:  # even with a leader: a person has decided which cluster counts
             self._withdraw("recovered", f"the cluster {old} has been replaced by {successors[0].cluster}")
         if self.phase is Phase.LEAVING or self.record.is_removed or self.record.withdrawal == "copy":
@@ -271,10 +307,9 @@ class Pilot:
             is_marked = view.roster is not None and self.record.id in dict(view.roster.stopped)
             if self._may_be_ready(view) and (not is_marked or self._is_policy_paused(view)):
                 self.phase = Phase.READY
+                self._save(self.record._replace(inode=self._host.inode()))
         if self.phase is Phase.LEAVING:
             return "the leader to let it stop"
-        if self.record.claims:
-            return "the answers of its peers, to learn whether its former cluster still has a leader"
         return "" if self.phase is Phase.READY else "its log to catch up, or its promotion to voter"
 
     def _may_be_ready(self, view: View) -> bool:
@@ -325,7 +360,7 @@ class Pilot:
     def _withdraw(self, cause: str, reason: str) -> None:
         self._host.withdraw()  # first, because the disk may refuse the record
         self.record = self.record._replace(withdrawal=cause)
-        self._host.log(logging.ERROR if cause == "copy" else logging.WARNING, f"this node stops voting: {reason}")
+        self._host.log(logging.WARNING if cause == "recovered" else logging.ERROR, f"this node stops voting: {reason}")
         self._host.save(self.record)
 
     def _has_lost_leader(self, now: float) -> bool:
@@ -372,6 +407,8 @@ class Pilot:
             cluster=record.cluster,
             predecessors=record.predecessors,
             claims=record.claims,
+            origin=record.origin,
+            copies=record.copies,
             has_data=view.last_entry[1] > 0,
             leader=view.leader if self._leaderless_since is None else 0,
             leader_address=leader.address if leader else "",

@@ -10,6 +10,10 @@ from quorate.node.cluster.membership import Membership
 
 __all__ = [
     "advise",
+    "disown_copies",
+    "find_better_survivor",
+    "find_competitors",
+    "find_copies",
     "find_objection",
     "is_replaced",
     "is_replaced_in_bulletins",
@@ -60,7 +64,9 @@ def find_objection(own: Card, cards: Sequence[Card]) -> str:
     """Return why this node must not begin a new cluster, or nothing. The cards were read after the order came."""
     if not own.cluster:
         return f"{own.name} belongs to no cluster yet; choose a node with data, or restore a backup"
-    for card in cards:
+    if own.claims or own.withdrawal == "yielded":
+        return f"the directory of {own.name} has been recovered already, and that node waits for {own.waits_for}"
+    for card in disown_copies([own, *cards]):
         if own.cluster in card.predecessors and card.has_data:
             return f"{card.name} has recovered the cluster already, and the other nodes follow it by themselves"
     survivors = [card for card in cards if card.cluster == own.cluster and card.id != own.id]
@@ -78,12 +84,49 @@ def find_objection(own: Card, cards: Sequence[Card]) -> str:
     return ""
 
 
+def find_competitors(own: Card, cards: Sequence[Card]) -> list[Card]:
+    """Return the other recovered directories that are about to replace the same cluster as this one."""
+    others = [card for card in cards if card.claims and card.cluster != own.cluster]
+    return [card for card in others if own.claims[-1] in card.claims or card.claims[-1] in own.claims]
+
+
+def find_better_survivor(own: Card, cards: Sequence[Card]) -> str:
+    """Return why a recovered directory must leave its claims to another survivor, or nothing."""
+
+    def rank(card: Card) -> tuple[tuple[int, int], str]:
+        return card.origin.last_entry if card.origin else (0, 0), card.cluster
+
+    for card in disown_copies(cards):
+        if own.claims[-1] in card.predecessors and card.has_data:
+            return f"{card.name} has recovered the cluster already"
+        if own.origin and card.cluster == own.origin.cluster and card.last_entry > own.origin.last_entry:
+            return f"{card.name} has a newer log; recover that node, at {card.address}"
+    best = max([own, *find_competitors(own, cards)], key=rank)
+    return "" if best is own else f"{best.name} was recovered too, and its log is at least as new"
+
+
+def find_copies(cards: Sequence[Card]) -> set[str]:
+    """Return the clusters that were recovered from a copy of a directory, whose original still runs."""
+    running = {(card.cluster, card.id) for card in cards if not card.withdrawal}
+    proven = {card.cluster for card in cards if card.origin and (card.origin.cluster, card.origin.id) in running}
+    return proven.union(*(card.copies for card in cards))
+
+
+def disown_copies(cards: Sequence[Card]) -> list[Card]:
+    """Return these cards, but without predecessors for the clusters that are only copies."""
+    copies = find_copies(cards)
+    return [
+        card._replace(predecessors=(), claims=(), origin=None) if card.cluster in copies else card for card in cards
+    ]
+
+
 def living_clusters(cards: Sequence[Card]) -> list[Card]:
     """Return one card of each cluster that an empty node could join.
 
     A cluster does not count if it was recovered into another one, or if it has no data while another has.
     """
     replaced = {cluster for card in cards for cluster in card.predecessors}
+    replaced |= {card.cluster for card in cards if card.withdrawal == "yielded"}
     # A node with a list of members has an id before its cluster has formed.
     founded = [card for card in cards if card.cluster and card.cluster not in replaced and (card.size or card.has_data)]
     best = [card for card in founded if card.has_data] or founded
@@ -91,8 +134,10 @@ def living_clusters(cards: Sequence[Card]) -> list[Card]:
 
 
 def is_replaced(old: Card, new: Card) -> bool:
-    """Return whether a node without a leader is about to follow the recovered cluster of another."""
-    return not old.leader and old.cluster in new.predecessors + new.claims
+    """Return whether a node grants no lock, because it has left a recovery to another or is about to follow it."""
+    if old.claims or old.withdrawal == "yielded":
+        return not old.leader
+    return not old.leader and old.cluster in new.predecessors + new.claims and new.cluster not in old.copies
 
 
 def is_replaced_in_bulletins(old: Topics, new: Topics) -> bool:

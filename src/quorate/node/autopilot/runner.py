@@ -69,6 +69,7 @@ class Owner(Protocol):
     @property
     def bulletin(self) -> Bulletin: ...
     def save(self, record: Record) -> None: ...
+    def inode(self) -> int: ...
     def enter(self, record: Record) -> None: ...
     def restart(self, record: Record) -> None: ...
     def report_rivals(self, addresses: Sequence[str]) -> None: ...
@@ -84,7 +85,7 @@ class Runner:
     def __init__(
         self, owner: Owner, run: NodeRun, settings: Settings, record: Record, *, listening: Address, insecure: bool
     ) -> None:
-        self.save, self.enter, self.restart = owner.save, owner.enter, owner.restart
+        self.save, self.inode, self.enter, self.restart = owner.save, owner.inode, owner.enter, owner.restart
         self.report_rivals, self.withdraw, self._owner = owner.report_rivals, run.withdraw, owner
         self.pilot: Final = Pilot(settings, record, self, SystemRandom(), time.monotonic())
         self.pilot.discovery.own_address = settings.advertise or ("" if listening.host in WILDCARDS else str(listening))
@@ -112,6 +113,8 @@ class Runner:
             cluster=record.cluster,
             predecessors=record.predecessors,
             claims=record.claims,
+            origin=record.origin,
+            copies=record.copies,
             withdrawal=record.withdrawal,
         )
         self.show(card._replace(has_data=last_index > 0, last_entry=(last_term, last_index)), serves_clients=False)

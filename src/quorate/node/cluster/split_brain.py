@@ -7,7 +7,7 @@ cluster leaves a message there, so that both report it.
     asks ──► may found ◄──► waits      while the log is empty; it waits if a listed node has data
                  └─────┬──────┘
                        ▼
-          watches for a second cluster
+          watches for a second cluster ◄── asks or waits      as the sole member; it waits for a listed node's cluster
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from quorate.node.cluster.unused_directory import mark_waiting
 if TYPE_CHECKING:
     from quorate.node._node import NodeRun
 
-__all__ = ["OTHER_CLUSTER", "WAITING", "Placement", "SplitBrainGuard", "second_cluster_reports"]
+__all__ = ["ENDLESS_SECONDS", "OTHER_CLUSTER", "WAITING", "Placement", "SplitBrainGuard", "second_cluster_reports"]
 
 OTHER_CLUSTER: Final = "other_cluster"
 """A topic of the bulletin: how many ``nodes`` of another cluster answer, and the ``report`` about them."""
@@ -50,6 +50,8 @@ RIVAL: Final = "rival"
 
 ASK_SECONDS: Final = 1.5
 """How long a round waits for silent addresses, including their DNS lookups."""
+ENDLESS_SECONDS: Final = 1e9
+"""For a hold on a node's votes that must not end by itself."""
 EMPTY_PAUSE_SECONDS: Final = 0.25
 PAUSE_SECONDS: Final = 2.0
 TRUST_SECONDS: Final = 30.0
@@ -138,6 +140,10 @@ class _Watch:
         self._trusted_until: dict[str, float] = {}
         self._is_guarding = guard.guards_founding and bool(placement.listed or placement.join)
         run.hold_founding(self._is_guarding)
+        is_alone = run.progress()[1] > 0 and len(Membership.decode(run.member_list()).members) == 1
+        self._holds_votes = self._is_guarding and is_alone
+        if self._holds_votes:
+            run.hold_votes(ENDLESS_SECONDS)
         bulletin.post(OTHER_CLUSTER, {"nodes": 0})
         if WAITING in bulletin.topics:
             bulletin.post(WAITING, None)
@@ -151,7 +157,9 @@ class _Watch:
                 get_within(self._ended, pause)
                 return
             try:
-                if self._is_guarding:
+                if self._holds_votes:
+                    self._guard_start()
+                elif self._is_guarding:
                     self._guard_founding()
                 else:
                     self._look_for_other_cluster()
@@ -207,6 +215,28 @@ class _Watch:
                 f"this node's address is {given}, but it listens on {bound}, which other hosts cannot reach; if they "
                 f"have to, correct /etc/hosts, or name {given} in --members and add --listen 0.0.0.0:{bound.port}",
             )
+
+    # A sole member, whose directory was recovered, was restored, or has run alone
+
+    def _guard_start(self) -> None:
+        """Let this node elect itself, unless a node of its settings serves another cluster, or is about to."""
+        own, listed, join = self._own_sighting(), self._placement.listed, self._placement.join
+        self._founded = {
+            other.address: other
+            for other in self._ask([*listed, *join])
+            if other.is_founded and other.is_apart_from(own)
+            if other.address in join or other.name == listed[other.address]
+            if other.welcome.leader or len(other.membership.members) == 1
+        }
+        if self._founded:  # it does not refuse clients, because the other node asks as one
+            self._report_waiting(
+                f"its data directory is a cluster of its own, but {', '.join(map(str, self._founded.values()))} has "
+                "another. To join that one, start this node with an empty directory. To keep this one, stop the other, "
+                f"or remove it from {'--join' if join else '--members'}"
+            )
+        else:
+            self._holds_votes = False
+            self._running().hold_votes(0)
 
     # An empty node
 
