@@ -63,6 +63,16 @@ __all__ = [
 ]
 
 
+_MESSAGE_MAX = 10_000
+
+
+def shortened(message: str) -> str:
+    """Cut the middle out of a message that quotes a huge input. Its start names the input, and its end the remedy."""
+    if len(message) <= _MESSAGE_MAX:
+        return message
+    return f"{message[:300]} … ({len(message) - 800:,} more characters) … {message[-500:]}"
+
+
 class QuorateError(Exception):
     """Base class of all errors of this package.
 
@@ -198,6 +208,9 @@ class ReplicaStopped(QuorateError):
 class InvalidArgument(QuorateError, ValueError):
     """An argument has an invalid value. The message says what is allowed."""
 
+    def __str__(self) -> str:
+        return shortened(super().__str__())
+
 
 class LimitExceeded(QuorateError):
     """The request is above a limit of the cluster, or above a fixed one in :mod:`quorate.limits`."""
@@ -210,6 +223,9 @@ class LimitExceeded(QuorateError):
 
 class ConfigError(QuorateError):
     """The settings cannot work. The message says what to change."""
+
+    def __str__(self) -> str:
+        return shortened(super().__str__())
 
 
 class EmptyRing(QuorateError, LookupError):

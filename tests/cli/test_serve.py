@@ -245,6 +245,9 @@ def test_environment_variables_are_sufficient(started_nodes: list[Any]) -> None:
         ("insecure = 'yes'", "invalid value 'yes' for insecure: expected true or false"),
         ("members = 'a'", "invalid value 'a' for members: expected a table"),
         ("name = ", "q.toml is not valid TOML"),
+        ("", "q.toml sets neither"),
+        pytest.param(f"peers = {'[' * 5000}{']' * 5000}", "q.toml is nested too deeply", id="deep list"),
+        pytest.param(f"name{'.a' * 1500} = 1", "q.toml is nested too deeply", id="deep table"),
         ("name = 'a'\n[members]\na = 1", "invalid address 1 of a: expected text like 'host:port'"),
         (
             "name = 'a'\n[raft]\nheartbeat = 1",
@@ -283,10 +286,20 @@ def test_variables_may_have_quotes_and_a_home_directory(started_nodes: list[Any]
     assert started_nodes.pop()[3] == Path("~")
 
 
-def test_misspelled_variable_causes_a_warning() -> None:
-    output = serve("--name", "a", QUORATE_DATADIR="d", QUORATE_PORT="tcp://10.0.0.1:7400").stderr
-    assert "QUORATE_DATADIR is ignored; did you mean QUORATE_DATA_DIR?" in output
-    assert "QUORATE_PORT" not in output
+@pytest.mark.parametrize("text", ["{} = 1", "size = '{}'", "log_level = '{}'", "[raft]\nheartbeat_ms = '{}'"])
+def test_error_does_not_repeat_a_huge_setting(text: str, tmp_path: Path) -> None:
+    (tmp_path / "q.toml").write_text(text.format("x" * 50_000), encoding="utf-8")
+    output = serve("--config", "q.toml").output
+    assert "more characters" in output
+    assert len(output) < 1500
+
+
+def test_misspelled_variable_is_refused_unless_its_setting_is_given(started_nodes: list[Any]) -> None:
+    result = serve("--name", "a", QUORATE_DATADIR="d")
+    assert (result.exit_code, started_nodes) == (2, [])
+    assert "QUORATE_DATADIR; did you mean QUORATE_DATA_DIR?" in " ".join(result.stderr.split())
+    serve("--name", "a", "--data-dir", "d", QUORATE_DATADIR="d", QUORATE_PEERS_PORT="tcp://10.0.0.1:7400")
+    assert started_nodes
 
 
 HERE = ("--name", "a", "--durability", "memory")

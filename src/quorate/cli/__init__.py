@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import click
 
-from quorate.errors import ConfigError, EmptyRing, InvalidArgument, LimitExceeded, QuorateError
+from quorate.errors import ConfigError, EmptyRing, InvalidArgument, LimitExceeded, QuorateError, shortened
 from quorate.version import __version__
 
 __all__ = ["main", "visible"]
@@ -88,7 +88,7 @@ class LazyGroup(click.Group):
             advice = f"To pass {error.option_name!r} as a value, write -- before it."
             raise click.UsageError(f"{error.format_message()} {advice}", error.ctx) from None
         except click.UsageError as error:
-            message = _hide_credentials(error.format_message(), ctx.meta["quorate.words"])
+            message = shortened(_hide_credentials(error.format_message(), ctx.meta["quorate.words"]))
             if message == error.format_message():
                 raise
             raise click.UsageError(message, error.ctx) from None
@@ -149,7 +149,7 @@ def visible(text: str, *, keep: str = "") -> str:
 
 def _message(error: Exception) -> str:
     """Return the message of an exception. It may quote a node or a file, so control characters are escaped."""
-    return visible(str(error), keep="\n")
+    return visible(shortened(str(error)), keep="\n")
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100})

@@ -17,19 +17,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
+from click.core import ParameterSource
 
+from quorate._nesting import is_too_deep
 from quorate.cli.inputs.options import ListOption
 from quorate.cli.inputs.text import words
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError
 from quorate.mapping.text import decoded
 
-__all__ = ["MembersParam", "RaftParam", "misspelled_variables", "read_file", "setting"]
+__all__ = ["MembersParam", "RaftParam", "check_variables", "read_file", "setting"]
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 SIMILARITY_MIN: Final = 0.85
-"""The minimum similarity of a misspelled variable. Kubernetes sets unrelated ones such as QUORATE_PORT."""
+"""The minimum similarity of a misspelled variable."""
 TYPE_NAMES: Final = {
     str: "text",
     bool: "true or false",
@@ -130,6 +132,12 @@ def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
         toml = importlib.import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
         text = decoded(path.read_bytes(), str(path))
         settings: dict[str, Any] = toml.loads(text)
+        if is_too_deep(settings):
+            raise RecursionError
+    except RecursionError:
+        raise ConfigError(
+            f"{path} is nested too deeply: expected settings, and the tables [members] and [raft]"
+        ) from None
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
     except ValueError as error:
@@ -161,13 +169,17 @@ def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
     return settings
 
 
-def misspelled_variables(command: click.Command) -> list[tuple[str, str]]:
-    """Return the environment variables that look like typos, each with the variable that was probably meant."""
-    known = [param.envvar for param in command.params if isinstance(param.envvar, str)]
+def check_variables(ctx: click.Context) -> None:
+    """Raise ConfigError for an environment variable that looks like a typo for a setting that is not given.
+
+    A node that ignored QUORATE_CLUSTER_ID, for example, could form a second cluster.
+    """
+    known = {param.envvar: param.name or "" for param in ctx.command.params if isinstance(param.envvar, str)}
     by_letters = {name.replace("_", ""): name for name in known}
-    typos = []
-    for name in sorted(os.environ):
-        if name.startswith("QUORATE_") and name not in known:
-            matches = difflib.get_close_matches(name.replace("_", ""), by_letters, 1, SIMILARITY_MIN)
-            typos += [(name, by_letters[matches[0]])] if matches else []
-    return typos
+    for name, value in sorted(os.environ.items()):
+        # Kubernetes sets variables such as QUORATE_PEERS_PORT for each Service.
+        if name.startswith("QUORATE_") and name not in known and not re.search(r"_(PORT|SERVICE)(_|$)", name) and value:
+            for letters in difflib.get_close_matches(name.replace("_", ""), by_letters, 1, SIMILARITY_MIN):
+                meant = by_letters[letters]
+                if ctx.get_parameter_source(known[meant]) is ParameterSource.DEFAULT:
+                    raise ConfigError(f"unknown environment variable {name}; did you mean {meant}? If not, unset it")

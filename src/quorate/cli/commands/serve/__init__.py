@@ -19,7 +19,7 @@ from quorate._system import die_with_parent, raise_descriptor_limit
 from quorate.cli.commands.serve.monitor import NodeMonitor
 from quorate.cli.commands.serve.systemd import SystemdNotifier
 from quorate.cli.inputs.options import PathParam, Seconds
-from quorate.cli.inputs.settings import MembersParam, RaftParam, misspelled_variables, read_file, setting
+from quorate.cli.inputs.settings import MembersParam, RaftParam, check_variables, read_file, setting
 from quorate.cli.inputs.text import words
 from quorate.cli.output.logs import configure_logging
 from quorate.cli.processes.parent import ParentWatch
@@ -68,6 +68,7 @@ FILE_SETTINGS: Final = {
 def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None) -> None:
     if value is not None:
         ctx.default_map = {**(ctx.default_map or {}), **read_file(value, FILE_SETTINGS)}
+        ctx.meta["quorate.config"] = value
 
 
 @click.command()
@@ -169,8 +170,8 @@ def serve(
     if attend is not None:
         die_with_parent(attend[1])
     log = configure_logging(sys.stderr, level=log_level, log_format=log_format)
-    for variable, known in misspelled_variables(click.get_current_context().command):
-        log.warning(f"unknown environment variable {variable} is ignored; did you mean {known}?")
+    ctx = click.get_current_context()
+    check_variables(ctx)
     memory = find_budget(is_durable=durability == "fsync", data_dir=data_dir)
     defaults: dict[str, Any] = {} if memory is None else memory.raft_defaults()
     options: dict[str, Any] = {
@@ -184,7 +185,8 @@ def serve(
         _check_storage(data_dir, durability)
         node = PeerNode(name, words(peers), members=members, join=words(join or ""), **policy, **options)
     elif name is None:
-        raise click.UsageError("Missing option '--name'. Only a node with --peers needs none.")
+        in_file = f" {file} sets neither." if (file := ctx.meta.get("quorate.config")) else ""
+        raise click.UsageError(f"Missing option '--name'. Only a node with --peers needs none.{in_file}")
     else:
         warn_of_unused(policy)
         node = make_node(name, members, join, **options)
