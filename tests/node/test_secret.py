@@ -295,6 +295,26 @@ def test_client_whose_secret_was_removed_is_disconnected(tmp_path: Path) -> None
             client.put("a", b"2", timeout=1.0)
 
 
+def test_embedded_node_revokes_a_grant_without_a_call_of_the_program(tmp_path: Path) -> None:
+    key, grant = tmp_path / "cluster.key", tmp_path / "shop.key"
+    quorate_secret("new", key)
+    quorate_secret("grant", "shop", "--secret", key, "--write", "shop/", "-o", grant)
+
+    def is_refused() -> bool:
+        with quorate.connect(f"quorate://{node.address}", secret=grant) as client:
+            try:
+                client.get("shop/a")
+            except AccessDenied:
+                return True
+        return False
+
+    with quorate.Node("a", listen="127.0.0.1:0", durability="memory", secret=key) as node:
+        assert not is_refused()
+        key.write_text(f"{key.read_text()}refuse shop\n")
+        until(is_refused)
+        assert (node.reload_secret(), node.reload_secret()) == (True, False)
+
+
 def test_damaged_secret_file_leaves_the_old_secret_in_use(tmp_path: Path) -> None:
     key = tmp_path / "cluster.key"
     quorate_secret("new", key)

@@ -239,7 +239,7 @@ class Node:
                 self._native.stop()
 
     def reload_secret(self) -> bool:
-        """Read the file with the secret again, after it was replaced. Return whether it has changed.
+        """Read the secret's file now, instead of within a second. Return whether it has changed since the last call.
 
         Connections go on if the other side has the new secret too; otherwise they end after 5 seconds. Raises
         ConfigError if the file cannot be used, and then nothing changes.

@@ -6,6 +6,7 @@
     cluster/          joining, the members, split brains, and copied or restored directories
     autopilot/        with the setting ``peers``: discovery, bootstrap, and the automatic changes of members
     reports/          health, metrics and warnings
+    secret_watch.py   reloads the secret when its file changes
     memory.py         the size of the store that fits into a memory limit; memory_guard.py enforces it
 
 Knows the protocol, the storage and the store, and nothing of clients or of sessions' keep-alive.

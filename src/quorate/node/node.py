@@ -49,6 +49,7 @@ from quorate.node.cluster.unused_directory import is_unused, reset_unused
 from quorate.node.memory import MemoryBudget, describe_shortage
 from quorate.node.reports.lost_files import LossReporter
 from quorate.node.reports.warnings import WarningLog
+from quorate.node.secret_watch import SecretWatch
 from quorate.storage import Faults, Storage, layout
 from quorate.storage.descriptors import open_notifier, socket_above_standard
 from quorate.storage.directory import Identity
@@ -194,6 +195,7 @@ class NativeNode:
         self._stops = 0  # calls of stop()
         self._run: Any = None  # _node.NodeRun
         self._warnings: WarningLog | None = None
+        self._secret_watch: SecretWatch | None = None
         self._started_at = 0.0
         self.bulletin: Final = Bulletin()
         self.is_taking_over = False
@@ -248,6 +250,9 @@ class NativeNode:
             self._warnings = WarningLog(
                 self._run, self.name, losses, self._expected_refusals, self.data_dir, has_budget=self.memory is not None
             )
+            if self._secret_watch is not None:  # of a run that has failed
+                self._secret_watch.end()
+            self._secret_watch = self._run.secret and SecretWatch(self._run, self.name, self._secret_path)
             self._started_at = time.monotonic()
             if self._stops != stops:  # a signal handler called stop() before there was a node to stop
                 self.stop()
@@ -400,17 +405,11 @@ class NativeNode:
         5 seconds. Raises ConfigError if the file cannot be used: then nothing changes.
         """
         run = self._running()
-        if run.secret is None:
+        if self._secret_watch is None:
             raise ConfigError(
                 "cannot replace the secret of a node that started without one; restart it with --secret FILE (secret=)"
             )
-        before = run.secret.lines, run.secret.refused
-        # A deployment may have removed the link through which the file was read.
-        linked = None if os.path.exists(run.secret.path) else read_secret(self._secret_path)
-        newer = linked if linked is not None and linked.is_cluster else run.secret.again()
-        run.replace_secret(newer)
-        warn_of_readers(newer.path)
-        return bool((newer.lines, newer.refused) != before)
+        return self._secret_watch.reload(run)
 
     def stop(self, *, hand_over: float = 1.0, leave_seconds: float = math.inf) -> None:
         """End the thread and close the data. Waiting requests raise NodeFailed. May be called again.
@@ -425,6 +424,8 @@ class NativeNode:
                 self.split_brain_guard.end()
             if self._warnings is not None:
                 self._warnings.end()
+            if self._secret_watch is not None:
+                self._secret_watch.end()
             if self._run is not None:
                 if hand_over > 0 and self.running:
                     self._hand_over(self._run, hand_over)

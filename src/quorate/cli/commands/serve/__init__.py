@@ -208,7 +208,7 @@ def serve(
             ParentWatch(
                 attend[0], status=node.status, barrier=lambda seconds: node.barrier(timeout=seconds), stop=signals.wake
             )
-        code = NodeMonitor(node, log, SystemdNotifier(), secret, peers).run(signals)
+        code = NodeMonitor(node, log, SystemdNotifier(), peers).run(signals)
     raise SystemExit(code)
 
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import logging
-import math
 import os
 import time
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final
 
 from quorate.cli.commands.serve.systemd import SystemdNotifier
 from quorate.cli.processes.signals import Signals
-from quorate.errors import ConfigError, Overloaded, QuorateError, RequestTimeout
+from quorate.errors import Overloaded, QuorateError, RequestTimeout
 from quorate.node.cluster.split_brain import WAITING, second_cluster_reports
 from quorate.node.node import NativeNode
 from quorate.version import __version__
@@ -23,8 +21,6 @@ POLL_SECONDS: Final = 0.5
 """The interval between status checks. One check costs an idle node as much as a few heartbeats."""
 LEADERLESS_SECONDS: Final = 5.0
 """The time without a leader after which a warning is logged."""
-REMINDER_SECONDS: Final = 60.0
-"""How often the error about an invalid secret file is repeated."""
 
 
 class NodeMonitor:
@@ -38,14 +34,10 @@ class NodeMonitor:
         node: NativeNode,
         log: logging.Logger,
         notifier: SystemdNotifier,
-        secret: Path | None = None,
         peers: str | None = None,
     ) -> None:
         self.node = node
         self.peers = peers
-        self.secret = secret
-        self.secret_stamp = self._stat_secret()
-        self.secret_reminder_at = math.inf
         self.log = log
         self.notifier = notifier
         self.leadership: tuple[Any, ...] = ()
@@ -74,7 +66,6 @@ class NodeMonitor:
         while not signals.wait(POLL_SECONDS):
             try:
                 self.check(node.status(), time.monotonic())
-                self._check_secret()
             except QuorateError as error:
                 self._log_event(logging.ERROR, "the node failed", error=error)
                 self.notifier.notify(STATUS=f"failed: {error}")
@@ -111,30 +102,6 @@ class NodeMonitor:
                 )
             else:
                 self._log_event(logging.INFO, "disk space is available again")
-
-    def _stat_secret(self) -> tuple[int, ...] | None:
-        """Return a value that changes when the secret file is written or replaced, or None if there is no file."""
-        if self.secret is None:
-            return None
-        try:
-            stat = os.stat(self.secret)
-        except OSError:
-            return None
-        return stat.st_ino, stat.st_mtime_ns, stat.st_size
-
-    def _check_secret(self) -> None:
-        """Reload the secret if its file has changed. A missing or incomplete file changes nothing."""
-        stamp = self._stat_secret()
-        if stamp is None or (stamp == self.secret_stamp and time.monotonic() < self.secret_reminder_at):
-            return
-        self.secret_stamp, self.secret_reminder_at = stamp, math.inf
-        try:
-            if self.node.reload_secret():
-                self._log_event(logging.INFO, "secret reloaded")
-        except ConfigError as error:
-            self.secret_reminder_at = time.monotonic() + REMINDER_SECONDS
-            message = "cannot use the new secret; keeping the old one, so no new `refuse` line is in force"
-            self._log_event(logging.ERROR, message, error=error)
 
     def _check_quorum(self, status: Mapping[str, Any], now: float) -> None:
         if status["leader"] is not None:
