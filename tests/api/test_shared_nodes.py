@@ -211,3 +211,29 @@ def test_directory_that_an_unshared_node_uses_is_refused(tmp_path: Path) -> None
     ):
         quorate.Node("a", data_dir=tmp_path / "data", shared=True).start()
     assert os.listdir(tmp_path / "data")
+
+
+OTHER_USER = """
+import os, sys, quorate
+client = quorate.Node("a", data_dir=sys.argv[1], shared=True).start().client()
+client.put("a", b"", timeout=100)
+if not os.fork():
+    if os.geteuid():
+        os.chmod(sys.argv[1], 0)  # only root can change its user
+    else:
+        os.setuid(65534)
+    try:
+        client.get("a")
+    except quorate.QuorateError as error:
+        print(repr(error), flush=True)
+    os._exit(0)
+os.wait()
+os.chmod(sys.argv[1], 0o700)
+"""
+
+
+def test_worker_that_has_dropped_its_rights_learns_who_owns_the_directory(tmp_path: Path) -> None:
+    """gunicorn does this with --preload and --user."""
+    output = subprocess.check_output([sys.executable, "-c", OTHER_USER, tmp_path / "data"], text=True, timeout=200)
+    assert output.startswith("ConfigError")
+    assert f"belongs to the user {tmp_path.owner()}" in output

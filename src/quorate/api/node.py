@@ -17,7 +17,7 @@ from quorate._switches import check_switch
 from quorate._system import expand_home
 from quorate.api.client import Client
 from quorate.api.core import Core
-from quorate.api.sharing import Sharing, socket_path
+from quorate.api.sharing import Sharing, socket_address, socket_path
 from quorate.client._client import NativeClient
 from quorate.client.embedded import EmbeddedBackend
 from quorate.client.flow import Flow, Pause, run
@@ -279,8 +279,12 @@ class Node:
         if self._socket is None:
             core = Core(EmbeddedBackend(self._native))
         else:
-            address, secret = f"unix:{self._socket}", self._secret
-            core = Core(RemoteBackend(lambda parent: NativeClient([address], secret=secret_of(secret), parent=parent)))
+            path, secret = self._socket, self._secret
+            core = Core(
+                RemoteBackend(
+                    lambda parent: NativeClient([socket_address(path)], secret=secret_of(secret), parent=parent)
+                )
+            )
         self._release_queues[id(core.releases)] = core.releases
         return core
 

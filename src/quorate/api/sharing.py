@@ -20,6 +20,7 @@ import struct
 import threading
 import time
 import weakref
+from pathlib import Path
 from typing import Final, final
 
 from quorate._forks import after_fork, resume_in_child
@@ -34,7 +35,7 @@ from quorate.node.node import NativeNode, stop_in_order_at_end
 from quorate.storage import layout
 from quorate.storage.directory import PRIVATE
 
-__all__ = ["Sharing", "socket_path"]
+__all__ = ["Sharing", "socket_address", "socket_path"]
 
 START_SECONDS: Final = 2.0
 """How long the new holder tries to start the node: the data may stay locked for an instant after its process ended."""
@@ -69,6 +70,23 @@ def socket_path(data_dir: str | os.PathLike[str] | None) -> str:
             f"{SOCKET_PATH_BYTES_MAX}; choose a shorter data_dir"
         )
     return path
+
+
+def socket_address(path: str) -> str:
+    """Return the address of a shared node's socket. Raises ConfigError if it belongs to another user."""
+    for part in (*reversed(Path(path).parents), Path(path)):
+        right = os.X_OK if part.is_dir() else os.W_OK
+        if part.exists() and not os.access(part, right, effective_ids=True) and part.exists():  # a node may remove it
+            try:
+                owner = part.owner()
+            except KeyError:
+                owner = str(part.stat().st_uid)
+            raise ConfigError(
+                f"cannot reach the shared node: {part} belongs to the user {owner}, and this process has the user id "
+                f"{os.geteuid()}. Give the directory to that user, and start the node as that user: with gunicorn's "
+                "--user, leave out --preload"
+            )
+    return f"unix:{path}"
 
 
 @final
