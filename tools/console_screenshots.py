@@ -27,6 +27,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin
 
 import quorate.app as q
 from quorate import QuorateError, aio
@@ -233,7 +234,7 @@ async def open_page(link: str) -> AsyncIterator[Any]:
         page = await browser.new_page(viewport={"width": 1280, "height": 720}, device_scale_factor=1.5)
         await page.route(re.compile(r"/(app|runs)\b"), shorten_paths)
         await page.goto(link)
-        await page.goto(link.partition("?")[0])
+        await page.goto(urljoin(page.url, "./"))
         yield page
 
 

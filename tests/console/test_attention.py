@@ -21,14 +21,14 @@ async def postpone() -> None:
 
 def test_link_opens_the_only_app_and_otherwise_the_cluster(url):
     with visit(url) as http:
-        assert http.get("/?token=right").url.raw_path == b"/"
-        for name, first_page in ("one", b"/app?app=one"), ("two", b"/"):
+        assert http.get("/?token=right").url == http.base_url
+        for name, first_page in ("one", "app?app=one"), ("two", ""):
             app = q.App(name)
             app.task(slots=1)(postpone)
             with SyncRunning(lambda app=app: app.run(url)):
-                assert http.get("/?token=right").url.raw_path == first_page
-                assert http.get("/").url.raw_path == b"/"
-                assert http.get("/slots?token=right").url.raw_path == b"/slots"
+                assert http.get("/?token=right").url == f"{http.base_url}{first_page}"
+                assert http.get("/").url == http.base_url
+                assert http.get("/slots?token=right").url == f"{http.base_url}slots"
 
 
 def test_busy_queue_is_the_first_of_eleven_and_its_postponed_tasks_have_a_title(url):

@@ -77,7 +77,7 @@ def test_operator_gets_through_a_bad_day(url, page, is_django, has_worker):
     with bad_day(url, sizes, is_django=is_django) as day, visit(url) as http:
         if not has_worker:
             day.stop_worker()
-        page.goto(f"{http.base_url}/?token=right")
+        page.goto(f"{http.base_url}?token=right")
         operator = Operator(page, day)
         operator.find_the_cause(has_worker)
         operator.click("Pause queue")

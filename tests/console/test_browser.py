@@ -5,6 +5,7 @@ import json
 import re
 import shutil
 from pathlib import Path
+from urllib.parse import urljoin
 
 import pytest
 
@@ -102,4 +103,4 @@ def test_pages_follow_kills_and_agree_with_the_commands(page):
         assert console.end() == 0
         page.get_by_text("The console does not answer.").wait_for()
     assert not problems
-    assert all(url.startswith(base) for url in requests)
+    assert {urljoin(url, "/") for url in requests} == {urljoin(base, "/")}

@@ -46,8 +46,8 @@ def test_page_of_a_run_shows_its_outputs_live(url, page):
     world.scripts["speak"] = speak
     with SyncRunning(lambda: world.app.run(url)) as running, visit(url) as http:
         run = running.call(world.start(script))
-        page.goto(f"{http.base_url}/?token=right")
-        page.goto(f"{http.base_url}/runs?id=run")
+        page.goto(f"{http.base_url}?token=right")
+        page.goto(f"{http.base_url}runs?id=run")
         page.locator("#output-words").get_by_text('"first"').wait_for()
         running.call(run.signal(world.Flow.go, None))
         page.locator("#output-words").get_by_text(MARKUP).wait_for()

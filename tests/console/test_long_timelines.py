@@ -168,8 +168,8 @@ def test_folded_row_opens_in_a_narrow_browser(url, start, page):
     problems = []
     page.on("console", lambda message: "Content Security" in message.text and problems.append(message.text))
     with visit(url) as http:
-        page.goto(f"{http.base_url}/?token=right")
-        page.goto(f"{http.base_url}/runs?id=a")
+        page.goto(f"{http.base_url}?token=right")
+        page.goto(f"{http.base_url}runs?id=a")
         page.locator("#loop-1 summary").press("Enter")
         assert page.evaluate("document.documentElement.scrollWidth") == 390
         page.get_by_role("link", name="Show these 60 steps").click()

@@ -50,8 +50,8 @@ def visit(url, allow_actions=True, store="cluster"):
         pool.submit(asyncio.run, serve())
         try:
             with browser(base_url=base, headers={"Origin": base}) as http:
-                assert http.get("/?token=right", follow_redirects=False).status_code == 303
-                assert http.get("/").url == base + "/"
+                login = http.get("/?token=right", follow_redirects=False)
+                http.base_url = login.headers["Location"].partition("?")[0]
                 yield http
         finally:
             started.result(PATIENCE).should_exit = True
@@ -94,6 +94,16 @@ def test_console_needs_token_host_origin_and_permission(url):
             assert http.get(path).status_code == 401
 
 
+def test_other_local_servers_do_not_get_the_token(url):
+    with visit(url) as http:
+        assert "right" in http.build_request("GET", "/app").headers["Cookie"]
+        for path in PAGES:
+            assert "Cookie" not in http.build_request("GET", f"http://127.0.0.1:1{path}").headers
+        refusal = http.get(http.base_url.join("/"))
+        assert refusal.status_code == 401
+        assert http.base_url.path not in f"{refusal.headers} {refusal.text}"
+
+
 def test_console_refuses_to_listen_beyond_loopback(url, tmp_path):
     result = invoke("console", "--listen=0.0.0.0:0", cwd=tmp_path, QUORATE_URL=url)
     assert (result.exit_code, "SSH tunnel" in result.stderr) == (2, True)
@@ -115,7 +125,7 @@ def test_app_pages_show_state_and_actions_take_effect(impatient, worker, url, sh
         worker.call(Account.at(MARKUP).pay("ben", 10))
         until(lambda: "Later messages have overtaken it" in words(http.get("/component")))
         until(lambda: len(shell.json("messages bank")["messages"]) == 1)  # the later one is deleted after its delivery
-        [retry] = re.findall(r'href="(/action[^"]*)">Retry', http.get("/component").text)
+        [retry] = re.findall(r'href="\.(/action[^"]*)">Retry', http.get("/component").text)
         assert "runs out of order" in words(http.get(html.unescape(retry)))
         assert "Done: Retry" in words(act(http, "/component", "Retry"))
         until(lambda: worker.call(Account.at("ben").balance()) == 15)
@@ -183,7 +193,7 @@ def test_coordination_page_shows_holders_and_releases_them(url):
         assert waiting.result()
         refused = http.post(target(response, "Release"))
         assert "nobody holds it with the token" in refused.text
-        assert target(refused, "Back") == "/coordination"
+        assert target(refused, "Back") == "./coordination"
 
 
 @pytest.mark.every_change

@@ -164,8 +164,8 @@ def test_first_page_of_a_large_app_in_trouble_fits_the_screen(url, page):
     with SyncRunning(lambda: app.run(url)) as running, visit(url) as http:
         for task in tasks[:30] * 3:
             running.call(task.at(timeout=PATIENCE).start("long "))
-        page.goto(f"{http.base_url}/?token=right")
-        page.goto(f"{http.base_url}/app")
+        page.goto(f"{http.base_url}?token=right")
+        page.goto(f"{http.base_url}app")
         page.locator("#failures").get_by_text("smaller groups").wait_for(state="attached")
         page.locator("#reasons summary").wait_for()
         assert page.locator("#queues tbody tr").count() == 12

@@ -111,8 +111,8 @@ def test_actions_steer_runs(url, shell, start):
 def test_timeline_is_live_and_keeps_a_step_unfolded(url, start, page):
     start("a", "hotel", "wait")
     with visit(url) as http:
-        page.goto(f"{http.base_url}/?token=right")
-        page.goto(f"{http.base_url}/runs?id=a")
+        page.goto(f"{http.base_url}?token=right")
+        page.goto(f"{http.base_url}runs?id=a")
         assert page.evaluate("document.documentElement.scrollWidth") == 390
         page.locator("#step-1 summary").press("Enter")
         http.post("/action?action=signal&app=trips&workflow=Trip&id=a&signal=confirmed&value={}")

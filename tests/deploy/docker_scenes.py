@@ -49,7 +49,8 @@ def compose(box: Box) -> None:
 
 def check_console(box: Box, link: str) -> None:
     assert "<h1>auction</h1>" in box.run(f"{CURL} '{link}'")
-    assert "ben" in box.run(f"{CURL} '127.0.0.1:7490/component?app=auction&component=Auction&key={b'lot-0'.hex()}'")
+    page = link.replace("/?", f"/component?app=auction&component=Auction&key={b'lot-0'.hex()}&")
+    assert "ben" in box.run(f"{CURL} '{page}'")
 
 
 def check_alert_metrics(box: Box) -> None:

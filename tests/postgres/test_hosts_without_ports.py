@@ -132,9 +132,11 @@ def check_console(host):
         with inside(host.hub.laptop), browser.open(url, timeout=PATIENCE) as response:
             return response.read().decode()
 
-    read(link)
+    with inside(host.hub.laptop), browser.open(link, timeout=PATIENCE) as response:
+        first_page = response.url
     until(
-        lambda: " · tunnel" in (page := read(urljoin(link, "/app?app=hosted"))) and "healthy" in page.lower(), PATIENCE
+        lambda: " · tunnel" in (page := read(urljoin(first_page, "app?app=hosted"))) and "healthy" in page.lower(),
+        PATIENCE,
     )
     console.kill()
 

@@ -110,13 +110,13 @@ def as_arguments(arguments: Any) -> str:
 
 
 def link(page: str, /, **query: object) -> str:
-    """Return the URL of a page.
+    """Return the URL of a page. It is relative, because the guard puts all pages under a random path.
 
     >>> link("component", app="a&b", key=b"\\xff", after=None)
-    '/component?app=a%26b&key=ff'
+    './component?app=a%26b&key=ff'
     """
     pairs = {name: value.hex() if isinstance(value, bytes) else value for name, value in query.items()}
-    return f"/{page}?{urlencode({name: value for name, value in pairs.items() if value is not None})}".rstrip("?")
+    return f"./{page}?{urlencode({name: value for name, value in pairs.items() if value is not None})}".rstrip("?")
 
 
 class Chart(NamedTuple):

@@ -128,7 +128,7 @@ class Console:
             with contextlib.suppress(QuorateError):  # the cluster's page says what is wrong
                 if len(names := await app_names(self._client)) == 1:
                     return link("app", app=names[0])
-        return "/"
+        return link("")
 
     async def _cluster(self, request: Request) -> Response:
         if FIRST_VISIT in request.query_params:

@@ -135,8 +135,8 @@ def browse(name):
             if kind not in seen and query.get("app", name) == name:
                 seen.add(kind)
                 response = console.get(link)
-                shown[f"page {response.url.path}"].append(f"{link} {response.text}")
-                links += map(html.unescape, re.findall(r'href="(/(?!static)[^"#]*)', response.text))
+                shown[f"page /{response.url.path.rpartition('/')[2]}"].append(f"{link} {response.text}")
+                links += map(html.unescape, re.findall(r'href="\.(/(?!static)[^"#]*)', response.text))
 
 
 async def fail_to_connect():
