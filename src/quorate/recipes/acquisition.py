@@ -40,6 +40,7 @@ from quorate.recipes.endless import outlast
 from quorate.recipes.grant_watcher import GrantWatcher
 from quorate.recipes.inspection import refusal
 from quorate.recipes.options import PermitOptions, wait_seconds
+from quorate.recipes.ordered_calls import Backlog
 from quorate.recipes.spare_sessions import SpareSessions
 from quorate.recipes.undo import FOREVER
 from quorate.recipes.weak_values import WeakValues
@@ -180,10 +181,7 @@ class Acquisition:
     def _suspicion(self) -> Callable[[], None] | None:
         """Return what is called when the cluster cannot be reached."""
         on_suspect = self.options.on_suspect
-        if on_suspect is None:
-            return None
-        notify = self._notifier.in_order()
-        return lambda: notify(on_suspect)
+        return None if on_suspect is None else Backlog(self._notifier.in_order(), on_suspect)
 
     def _waited_for(self) -> Callable[[], None] | None:
         """Return what is called when others wait for the permit."""

@@ -21,6 +21,7 @@ from quorate.client.outcomes import check_repeatable, checked, revision_of
 from quorate.client.runner import AsyncRunner, in_thread
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import QuorateError, RequestTimeout, SessionLost
+from quorate.recipes.ordered_calls import TaskSequence
 from quorate.recipes.release_queue import ReleaseQueue
 from quorate.recipes.spare_sessions import SpareSessions
 
@@ -83,7 +84,10 @@ class Notifier(Protocol):
         """Call a callback. Never raises, and does not wait for the callback."""
 
     def in_order(self) -> Callable[..., None]:
-        """Return a function like :meth:`notify` whose callbacks run one after the other."""
+        """Return a function like :meth:`notify` whose callbacks run one after the other.
+
+        The caller has to bound the calls that wait, as a :class:`~quorate.recipes.ordered_calls.Backlog` does.
+        """
 
 
 @final
@@ -170,8 +174,9 @@ class TaskRunner:
             _log.debug("a callback was not called: its event loop is closed")
 
     def in_order(self) -> Callable[..., None]:
-        """Return :meth:`notify`: an event loop keeps the order."""
-        return self.notify
+        """Return a function like :meth:`notify` whose callbacks run one after the other, coroutines too."""
+        sequence = TaskSequence(self._call)
+        return lambda callback, *arguments: self.notify(sequence.add, callback, arguments)
 
     def start(self, flow: Flow[T]) -> asyncio.Future[T]:
         """Begin a flow, and return its future result."""
@@ -191,17 +196,20 @@ class TaskRunner:
         if self._loop is None or self._loop.is_closed():
             self._loop = asyncio.get_running_loop()
 
-    def _call(self, callback: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+    def _call(self, callback: Callable[..., Any], arguments: tuple[Any, ...]) -> asyncio.Future[Any] | None:
+        """Call a callback. Return the task that finishes it, if there is one."""
         try:
             result = callback(*arguments)
             if inspect.isawaitable(result):
                 task = asyncio.ensure_future(await_fully(result))
                 self._tasks.add(task)
                 task.add_done_callback(self._ended)
-            else:
-                refuse_unfinished(result)
-        except Exception:
+                # A task that the callback has started is meant to run beside later calls, perhaps forever.
+                return None if isinstance(result, asyncio.Task) else task
+            refuse_unfinished(result)
+        except (Exception, asyncio.CancelledError):  # the latter from the result of a canceled future
             _log.exception("a callback raised")
+        return None
 
     def _ended(self, task: asyncio.Future[Any]) -> None:
         self._tasks.discard(task)
