@@ -19,7 +19,7 @@ PACKAGE = Path(__file__).parents[1] / "src" / "quorate"
 PACKAGES = ("api", "mapping", "recipes", "replicated", "services")
 CLIENT = PACKAGE / "api" / "aio_client.py"
 HEAD = '"""{subject} for threads. Generated from {source} by tools/sync_faces.py. Do not edit."""\n\n'
-EXTRA_IMPORTS = "import threading\nfrom threading import get_ident\n"
+EXTRA_IMPORTS = "from quorate.recipes._grant import thread_owner, thread_owner_number\n"
 """Names that the rules bring in. Those that a file does not need are dropped."""
 
 RULES = [
@@ -35,8 +35,8 @@ RULES = [
     (r"\bAsync(?=[A-Z])", ""),
     (r"\bTask(?=[A-Z])", "Thread"),
     (r"\bquorate\.aio\b", "quorate"),
-    (r"\b_current_task\(\)", "get_ident()"),
-    (r"\basyncio\.current_task\(\)", "threading.current_thread()"),
+    (r"\b_current_task\(\)", "thread_owner_number()"),
+    (r"\basyncio\.current_task\(\)", "thread_owner()"),
     (r", \*, waker: Runner \| None = None", ""),
     (r"\basyncio\.Future\b", "Future"),
     (r"\bimport asyncio\n", "from quorate.client.flow import Future\n"),

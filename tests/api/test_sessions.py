@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import threading
 from typing import Any
 
@@ -86,15 +85,6 @@ def test_closed_client_ends_its_sessions(one_node: quorate.Node) -> None:
             assert watcher.get("of a session") is not None
             client.close()
             assert watcher.get("of a session") is None
-
-
-def test_dropped_session_ends(one_node: quorate.Node) -> None:
-    with one_node.client() as client:
-        session = client.session(ttl=3600)
-        client.put("forgotten", b"v", session=session)
-        del session
-        gc.collect()
-        assert until(lambda: client.get("forgotten") is None, 20)
 
 
 def test_writes_happen_once_and_in_order_while_leaders_change() -> None:

@@ -51,7 +51,7 @@ USES: dict[str, Callable[[Any], object]] = {
     "queue": use_queue,
     "callback": lambda client: (client.on_state(print), client.get("k")),
     "watch": lambda client: client.watch("k").next(0.01),
-    "session": lambda client: client.session(),
+    "session": lambda client: client.session().close(),
     "ring": lambda client: client.ring("ring"),
 }
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -112,16 +113,46 @@ def test_loss_that_the_release_detects_is_reported_once(threads: quorate.Client,
     assert len(reasons) == 1
 
 
-def test_coroutine_function_without_an_event_loop_is_logged(
+@pytest.mark.parametrize("callback", [lambda first, second: None, lambda *_: (yield), asyncio.sleep, "call me"])
+def test_callback_that_could_never_run_is_refused(threads: quorate.Client, callback: Any) -> None:
+    with threads.session() as session, threads.ring("g") as ring:
+        for give in (
+            *(functools.partial(make, threads) for make in OWNERS.values()),
+            lambda callback: threads.lock("x", on_suspect=callback),
+            lambda callback: threads.semaphore("x", 1, on_lost=callback),
+            lambda callback: threads.election("x", on_lost=callback),
+            lambda callback: threads.group("g").join("me", on_lost=callback),
+            session.on_lost,
+            ring.on_change,
+        ):
+            with pytest.raises(quorate.InvalidArgument, match=r"invalid (on_lost|on_suspect|callback)"):
+                give(callback)
+
+
+def test_awaitable_result_without_an_event_loop_is_logged(
     threads: quorate.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async def on_lost(why: str) -> None:
-        """Only clients of quorate.aio support this."""
-
-    lock = threads.lock("x", on_lost=on_lost)
+    lock = threads.lock("x", on_lost=lambda reason: asyncio.sleep(0))
     assert lock.acquire()
     force_release_all(threads, "x", "deploy")
     until(lambda: "use quorate.aio, or pass a plain function" in caplog.text)
+
+
+def test_changes_of_a_ring_are_merged_for_a_slow_callback(
+    threads: quorate.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.recipes.ordered_calls.BACKLOG_MAX", 2)
+    calls: list[Any] = []
+    may_return = threading.Event()
+    with threads.ring("g") as ring:
+        ring.on_change(lambda *change: (calls.append(change), may_return.wait(30)))
+        for size in range(1, 7):
+            threads.group("g").join(f"m{size}")
+            until(lambda size=size: calls and len(ring) == size)
+        may_return.set()
+        until(lambda: len(calls[-1][1]) == 6)
+    assert [(len(old), len(new)) for old, new, _ in calls] == [(0, 1), (1, 2), (2, 6)]
+    assert all(moves == old.diff(new) for old, new, moves in calls)
 
 
 def test_coroutine_functions_are_awaited_as_callbacks() -> None:

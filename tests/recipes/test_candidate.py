@@ -171,7 +171,7 @@ def test_canceled_close_of_a_client_ends_all_of_its_candidates(one_node: Any) ->
 
 
 PROGRAM = """
-import math, os, signal, sys
+import contextlib, math, os, signal, sys
 import quorate
 
 if "gevent" in sys.modules:
@@ -182,6 +182,8 @@ with quorate.connect(sys.argv[1], timeout=30) as client:
     term = leader.wait()
     election.candidate().close()
     if not (child := os.fork()):
+        with contextlib.suppress(quorate.NodeFailed):
+            os._exit(leader.wait() is None or 2)
         leader.close()
         os._exit(leader.wait(math.inf) is not None)
     assert os.waitpid(child, 0)[1] == 0 and election.leader().token == term.token

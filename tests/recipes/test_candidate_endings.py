@@ -214,8 +214,3 @@ def test_canceled_on_deposed_keeps_the_term_for_a_lease() -> None:
 def test_mistake_in_a_callback_shows_at_once(threads: quorate.Client, name: str, callback: Any, advice: str) -> None:
     with pytest.raises(quorate.InvalidArgument, match=f"invalid {name} .*{advice}"):
         threads.election("e").candidate(**{name: callback})
-
-
-def test_mistake_in_a_callback_of_the_election_gets_a_warning(threads: quorate.Client) -> None:
-    with pytest.warns(RuntimeWarning, match="invalid on_lost"):
-        threads.election("e", on_lost=lambda: None).candidate().close()

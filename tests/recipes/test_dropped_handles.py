@@ -1,68 +1,88 @@
-"""Whatever garbage collection ends is logged, once for each name."""
+"""Garbage collection releases nothing that a program may believe it holds."""
 
 from __future__ import annotations
 
+import asyncio
 import gc
+import weakref
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 import quorate
-from recipes.waiting import until
+import quorate.aio
+from api.faces import url_of
+from quorate.api.core import Core
+from recipes.waiting import queue_of, until
 
-DROPS = {
-    "term": lambda client, name: client.election(name).campaign(timeout=30),
-    "permits": lambda client, name: client.semaphore(name, 1).acquire(timeout=30),
-    "write lock": lambda client, name: client.rwlock(name).write().acquire(30),
-    "item": lambda client, name: (client.queue(name).put(b""), client.queue(name).get(30)),
-    "session": lambda client, name: client.session(label=name),
-    "ring": lambda client, name: client.ring(name).on_change(print),
-    "mapping": lambda client, name: client.mapping(name).on_change(print),
+
+def has_holder(client: Any) -> bool:
+    return queue_of(client, "x") == (1, 0)
+
+
+# How a statement takes something, and how another client sees that it is held.
+STATEMENTS: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+    "lock": (lambda client: client.lock("x").acquire(), has_holder),
+    "max_hold": (lambda client: client.lock("x", max_hold=600).acquire(), has_holder),
+    "multi_lock": (lambda client: client.multi_lock(["x", "y"]).acquire(), has_holder),
+    "sticky_lock": (lambda client: client.sticky_lock("x").acquire(), has_holder),
+    "write lock": (lambda client: client.rwlock("x").write().acquire(), has_holder),
+    "permits": (lambda client: client.semaphore("x", 1).acquire(timeout=30), has_holder),
+    "term": (lambda client: client.election("x").campaign(timeout=30), has_holder),
+    "item": (
+        lambda client: (client.queue("x").put(b""), client.queue("x").get()),
+        lambda client: client.queue("x").get(0) is None,
+    ),
+    "session": (lambda client: client.put("x", b"", session=client.session()), lambda client: client.get("x")),
+    "membership": (lambda client: client.group("x").join("me"), lambda client: client.group("x").members()),
+    "party": (
+        lambda client: client.double_barrier("x", 1).enter(30),
+        lambda client: client.count(prefix=".quorate/double_barrier/x/a/"),
+    ),
 }
 
 
-@pytest.mark.parametrize("kind", DROPS)
-def test_dropped_handle_warns_once(threads: quorate.Client, kind: str, caplog: pytest.LogCaptureFixture) -> None:
-    for name in ("twice", "twice", "single"):
-        assert DROPS[kind](threads, name)
-        gc.collect()
-    assert [caplog.text.count(f"'{name}") for name in ("twice", "single")] == [1, 1]
-
-
-def test_handles_that_have_ended_do_not_warn(one_node: Any, caplog: pytest.LogCaptureFixture) -> None:
-    with one_node.client() as client:
-        client.election("undropped").campaign().resign()
-        client.session(label="undropped").close()
-        handles = [
-            client.election("undropped").campaign(),
-            client.session(label="undropped"),
-            client.group("undropped").join("a"),
-        ]
-    del client, handles
+@pytest.mark.parametrize("kind", STATEMENTS)
+def test_statement_holds_until_its_client_is_closed(one_node: Any, kind: str) -> None:
+    take, is_held = STATEMENTS[kind]
+    client = quorate.connect(url_of(one_node), timeout=30)
+    take(client.namespace(f"dropped {kind}/"))
+    backend = weakref.ref(client._core.backend)
+    del client
     gc.collect()
-    assert "undropped" not in caplog.text
+    kept = backend()
+    assert kept is not None
+    assert quorate.Client(Core(kept)).lock(f"behind any release of the {kind}").acquire()
+    with one_node.client() as whole:
+        other = whole.namespace(f"dropped {kind}/")
+        assert is_held(other)
+        kept.close()
+        until(lambda: not is_held(other))
 
 
-def test_dropped_client_warns_of_its_membership_and_keeps_its_lock(
-    one_node: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert one_node.client().lock("of a dropped client").acquire()
-    one_node.client().group("of-nobody").join("a")
-    until(lambda: gc.collect() >= 0 and "'of-nobody' was released because its client" in caplog.text)
-    with one_node.client() as other:
-        assert other.lock("of a dropped client").force_release("the test ends") == 1
+def test_awaited_statements_hold(one_node: Any) -> None:
+    async def test() -> None:
+        async with quorate.aio.connect(url_of(one_node), timeout=30) as whole:
+            client = whole.namespace("dropped in asyncio/")
+            await client.semaphore("permits", 1).acquire()
+            await client.election("term").campaign()
+            await client.rwlock("write").write().acquire()
+            gc.collect()
+            await client.lock("behind any release").acquire()
+            for recipe in (client.semaphore("permits", 1), client.election("term"), client.rwlock("write")):
+                assert await recipe.holders()
+
+    asyncio.run(test())
 
 
-def test_session_ends_with_a_dropped_client_whose_callback_refers_to_it(
-    one_node: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    def start() -> None:
-        client = one_node.client()
-        session = client.session(2, label="in a cycle")
-        client.put("in a cycle", b"", session=session)
-        client.on_state(lambda state: session.alive)
-
-    start()
-    until(lambda: gc.collect() >= 0 and "'in a cycle' was released" in caplog.text)
-    with one_node.client() as other:
-        until(lambda: other.get("in a cycle") is None)
+def test_dropped_ring_follows_as_long_as_it_has_callbacks(threads: quorate.Client) -> None:
+    sizes: list[int] = []
+    ring = threads.ring("g")
+    follower, remove = ring._follower, ring.on_change(lambda old, new, moves: sizes.append(len(new)))
+    del ring
+    gc.collect()
+    threads.group("g").join("a")
+    until(lambda: sizes == [1])
+    remove()
+    assert follower.closed

@@ -46,6 +46,33 @@ def start_waits(client: Any, lease: float, before: Callable[[], Any] = lambda: N
     return [ThreadCall(wait) for wait in waits]
 
 
+def test_waits_that_return_false_or_none_ignore_the_timeout_of_the_client(
+    one_node: Any, threads: quorate.Client
+) -> None:
+    with quorate.connect(url_of(one_node), timeout=30) as whole:
+        client = whole.namespace(threads._core.prefix.removeprefix(whole._core.prefix))
+        client._core.timeout = 0.5
+        with hold_all(threads), client.election("election").candidate() as candidate:
+            waits = [
+                ThreadCall(wait)
+                for wait in (
+                    client.lock("lock").acquire,
+                    lambda: client.lock("limited").acquire(True),
+                    client.multi_lock(["multi"]).acquire,
+                    client.sticky_lock("sticky").acquire,
+                    client.rwlock("rwlock").write().acquire,
+                    client.queue("queue").get,
+                )
+            ]
+            leads = ThreadCall(candidate.wait)
+            for _ in range(2):  # as long as two default timeouts
+                with pytest.raises(quorate.NotHappened), client.lock("full"):
+                    pass
+            assert all(wait.waits for wait in (*waits, leads))
+        threads.queue("queue").put(b"item")
+        assert all(wait.result() for wait in waits)
+
+
 def test_negative_timeout_is_told_of_infinity(threads: quorate.Client) -> None:
     with threads.watch("key") as watch, threads.election("e").candidate() as candidate:
         for wait in (
@@ -141,15 +168,18 @@ def test_distributed_lock_waits_until_it_is_canceled(one_node: Any) -> None:
         asyncio.run(main(other))
 
 
-def test_iteration_of_a_queue_reports_an_outage(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("quorate.recipes._sync.queue.POLL_SECONDS", 0.1)
+def test_iteration_of_a_queue_waits_through_an_outage() -> None:
     with (
         reserve_port() as unused,
         quorate.connect(f"quorate://127.0.0.1:{unused.getsockname()[1]}", timeout=0.1) as client,
     ):
         iteration = ThreadCall(lambda: next(client.queue("jobs")))
-        with pytest.raises(quorate.NoQuorum):
-            iteration.result()
+        for _ in range(3):
+            with pytest.raises(quorate.NoQuorum):
+                client.queue("jobs").get(0.1)
+        assert iteration.waits
+    with pytest.raises(quorate.QuorateError, match=r"closed|stopped"):
+        iteration.result()
 
 
 def test_mistakes_end_an_endless_wait(threads: quorate.Client) -> None:

@@ -297,6 +297,7 @@ def test_interrupted_calls_leave_no_member_party_or_item(threads: quorate.Client
             raise KeyboardInterrupt
 
         notify = whole.notify
+        can_await = False
 
     workers._runner = Interrupted()  # type: ignore[assignment]
     with pytest.raises(KeyboardInterrupt):

@@ -81,16 +81,6 @@ def test_failing_block_returns_the_item(threads: quorate.Client) -> None:
     assert len(jobs) == 0
 
 
-def test_dropped_item_is_returned(threads: quorate.Client) -> None:
-    jobs = threads.queue("jobs")
-    jobs.put(b"1")
-    assert jobs.get() is not None
-    gc.collect()
-    item = jobs.get(20)
-    assert item is not None
-    assert item.deliveries == 2
-
-
 def test_waiting_consumers_get_all_items(client: Any) -> None:
     jobs = client.queue("jobs")
     results: list[bytes] = []
@@ -426,7 +416,7 @@ def test_thousand_consumers_of_one_client_get_an_item_each(one_node: quorate.Nod
 def test_item_wakes_only_a_few_waiting_consumers(threads: quorate.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(work_queue, "TURN_SECONDS", 30.0)  # so that no consumer is skipped on a slow machine
     jobs = threads.queue("jobs")
-    items: list[Any] = []  # a dropped item would be delivered again
+    items: list[Any] = []
     consumers = [threading.Thread(target=lambda: items.append(jobs.get(60))) for _ in range(40)]
     for consumer in consumers:
         consumer.start()

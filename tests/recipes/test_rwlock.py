@@ -189,3 +189,16 @@ def test_error_of_the_body_takes_precedence_over_the_loss(threads: quorate.Clien
         force_release_all(threads, "prices", "maintenance")
         until(lambda: not lock.held)
         raise ZeroDivisionError
+
+
+def test_reader_reads_again_while_a_writer_waits_for_it(threads: quorate.Client) -> None:
+    lock = threads.rwlock("prices")
+    first, second = lock.read(), lock.read()
+    assert first.acquire()
+    writer = ThreadCall(lock.write().acquire)
+    until(lambda: queue_of(threads, "prices") == (1, 1))
+    with second:
+        first.release()
+        assert (first.held, second.held, second.token) == (False, True, first.token)
+        assert queue_of(threads, "prices") == (1, 1)
+    assert writer.result()

@@ -113,25 +113,3 @@ def test_cancelled_waits_leave_nothing(threads: quorate.Client) -> None:
         until(lambda: queue_of(threads, "pool") == (0, 0))
 
     asyncio.run(main())
-
-
-def test_dropped_permits_are_released(threads: quorate.Client) -> None:
-    reasons: list[str] = []
-    pool = threads.semaphore("pool", 1, on_lost=reasons.append)
-    permits = pool.acquire()
-    assert queue_of(threads, "pool") == (1, 0)
-    del permits
-    until(lambda: queue_of(threads, "pool") == (0, 0))
-    reader = threads.rwlock("prices").read()
-    assert reader.acquire()
-    del reader
-    until(lambda: queue_of(threads, "prices") == (0, 0))
-
-    async def main() -> None:
-        term = await quorate.aio.Client(threads._core).election("chief").campaign(b"me")
-        assert term.held
-
-    asyncio.run(main())
-    until(lambda: queue_of(threads, "chief") == (0, 0))
-    with pool.acquire(timeout=20.0):
-        assert reasons == [], "on_lost was called for a dropped handle"

@@ -11,8 +11,9 @@ from quorate._old_names import keep_thread_classes
 from quorate._switches import warn_if_boolean
 from quorate.api.core import Core
 from quorate.client.backend import ClientSession
+from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.context import TaskRunner
-from quorate.recipes.dropped import warn_when_session_dropped
+from quorate.recipes.keep_alive import keep_session
 from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["AsyncSession"]
@@ -21,8 +22,9 @@ __all__ = ["AsyncSession"]
 class SessionProperties:
     """Properties of a session, the same for threads and for asyncio."""
 
-    def __init__(self, core: Core, client_session: ClientSession) -> None:
+    def __init__(self, core: Core, client_session: ClientSession, label: str) -> None:
         self._core = core
+        self._label = label
         self._client_session = client_session
 
     @property
@@ -56,21 +58,22 @@ class SessionProperties:
 
     def __repr__(self) -> str:
         state = f"alive for at least {self.remaining:.1f} s" if self.alive else "not certainly alive"
-        return f"<Session {self.id}, ttl {self.ttl:g} s, {state}>"
+        label = f" {self._label!r}" if self._label else ""
+        return f"<Session {self.id}{label}, ttl {self.ttl:g} s, {state}>"
 
 
 @final
 class AsyncSession(SessionProperties):
     """A session that owns keys and locks. They are released when it ends.
 
-    It ends when it is closed, or ``ttl`` seconds after the last sign of life of this process. Native threads renew it,
-    also while Python is busy. A context manager, made by :meth:`Client.session`.
+    It ends when it or its client is closed, or ``ttl`` seconds after the last sign of life of this process. Native
+    threads renew it, also while Python is busy. A context manager, made by :meth:`Client.session`.
     """
 
     def __init__(self, core: Core, client_session: ClientSession, runner: TaskRunner, label: str = "") -> None:
-        super().__init__(core, client_session)
+        super().__init__(core, client_session, label)
         self._runner = runner
-        self._finalizer = warn_when_session_dropped(core, self, client_session, label)
+        self._keep_alive = keep_session(core, client_session)
 
     def on_lost(self, callback: Callable[[], Any]) -> Callable[[], None]:
         """Call ``callback`` once when the session is lost, or at once if it is lost already.
@@ -78,8 +81,8 @@ class AsyncSession(SessionProperties):
         It runs in a thread of its own, or in the event loop with asyncio, where it may be a coroutine function. Closing
         the session is not a loss. Returns a function that removes the callback.
         """
+        check_callback("callback", callback, (), self._runner.can_await)
         self._runner.attach()
-        self._finalizer.detach()  # the client keeps the callback, and so this object
         return self._core.on_lost(self._client_session, lambda: self._runner.notify(callback))
 
     async def close(self, *, timeout: float | None = None) -> None:
@@ -87,7 +90,7 @@ class AsyncSession(SessionProperties):
 
         A second call does nothing.
         """
-        self._finalizer.detach()
+        self._keep_alive.end()
         await self._runner.run(self._core.backend.close_session(self._client_session, self._core.seconds(timeout)))
 
     async def __aenter__(self) -> AsyncSession:

@@ -1,13 +1,15 @@
 # distutils: language = c++
 # distutils: sources = csrc/buffer.c
+# cython: auto_pickle = False
 """The compiled parts of recipes: what a holder has (Grant), how it looks at that in less than 0.1 µs (HeldFlag, HeldView), the end
-of a `with` block (SafeExit), and the state of a sticky lock (HolderState).
+of a `with` block (SafeExit), who holds in a thread (ThreadOwner), and the state of a sticky lock (HolderState).
 
 Nothing here relies on the GIL, sends anything or waits. How a grant is obtained is the job of permits.py.
 """
 
 cimport cython
 from cpython.bytes cimport PyBytes_AS_STRING
+from cpython.contextvars cimport get_value_no_default
 from cpython.dict cimport PyDict_Values
 from libc.stdint cimport uint8_t, uint32_t, uint64_t
 
@@ -16,7 +18,11 @@ from quorate._forks cimport own_pid
 from quorate.engine._engine cimport ClientSession
 from quorate.store._csrc cimport RESULT_HEAD
 
+import asyncio
+import threading
 import time
+from contextvars import ContextVar
+from threading import get_ident
 
 from quorate.store.views import ResultFlag, Status
 
@@ -30,7 +36,12 @@ cdef extern from *:
     }
     static inline void store_owner(uint64_t *at, uint64_t owner) { __atomic_store_n(at, owner, __ATOMIC_RELEASE); }
     static inline uint64_t load_owner(const uint64_t *at) { return __atomic_load_n(at, __ATOMIC_ACQUIRE); }
+    static inline uint64_t next_owner_number(void) {
+        static uint64_t last = 0;
+        return __atomic_add_fetch(&last, 1, __ATOMIC_RELAXED);
+    }
     """
+    uint64_t next_owner_number() noexcept nogil
     uint32_t load_state(const uint32_t *at) noexcept nogil
     bint change_state(uint32_t *at, uint32_t before, uint32_t after) noexcept nogil
     void store_owner(uint64_t *at, uint64_t owner) noexcept nogil
@@ -55,6 +66,50 @@ def granted_token(bytes result, /):
     if result is None or len(result) < RESULT_HEAD or result[0] != OK or not result[1] & GRANTED:
         return 0
     return load_le64(<const uint8_t *> PyBytes_AS_STRING(result) + 10)
+
+
+@cython.final
+cdef class ThreadOwner:
+    """Who holds a lock in synchronous code: a thread in one context of :mod:`contextvars`, or in later copies of that.
+
+    The thread alone would not do. The pools of anyio, asgiref and ``asyncio.to_thread`` lend one thread to many requests, each in a
+    context of its own. The tasks of an event loop share one owner, because none of them may block its thread to wait for another.
+    ``number`` is positive, and unique in this process.
+    """
+
+    cdef readonly object thread
+    cdef readonly object number
+    cdef object ident
+    cdef object __weakref__
+
+    def __init__(self):
+        self.thread = threading.current_thread()
+        self.number = next_owner_number()
+        self.ident = get_ident()
+
+
+cdef object owners = ContextVar("quorate_thread_owner")
+cdef object newest = threading.local()
+
+
+cdef ThreadOwner find_owner():
+    cdef ThreadOwner owner = get_value_no_default(owners)
+    if owner is None or owner.ident != get_ident():  # the context may be a copy from another thread
+        owner = getattr(newest, "owner", None)
+        if owner is None or asyncio._get_running_loop() is None:
+            owner = newest.owner = ThreadOwner()
+        owners.set(owner)
+    return owner
+
+
+def thread_owner():
+    """Return the :class:`ThreadOwner` that calls."""
+    return find_owner()
+
+
+def thread_owner_number():
+    """Return ``thread_owner().number``."""
+    return find_owner().number
 
 
 @cython.final

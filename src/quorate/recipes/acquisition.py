@@ -5,37 +5,37 @@
         └───────────────────┴──────abandon()──────┴──► ABANDONED
 
 There are two ways to let go. ``release`` waits for the cluster, and raises if the permit was lost. ``abandon`` never
-waits or raises, so it serves Ctrl-C, cancellation and garbage collection. Before a release, ``leave`` counts down the
-levels of a reentrant lock. A loss changes no phase: the grant records it, and the owner still has to let go.
+waits or raises, so it serves Ctrl-C and cancellation. Before a release, ``leave`` counts down the levels of a reentrant
+lock. A loss changes no phase: the grant records it, and the owner still has to let go. Garbage collection releases
+nothing: the watcher of the grant keeps the acquisition and its client alive.
 
 Every lock-like recipe stands on these two classes. Knows nothing of threads and event loops, except that an owner is a
-thread, a task, or None for a handle that any thread or task may use.
+:class:`~quorate.recipes._grant.ThreadOwner`, a task, or None for a handle that any thread or task may use.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
+import inspect
 import logging
 import math
-import threading
+import sys
 import time
 import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from enum import Enum
+from types import FrameType
 from typing import Any, Final, Protocol
 
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
-from quorate.client.outcomes import KINDS
 from quorate.engine.slot import Slot
 from quorate.errors import LockLost, NodeFailed, NotHappened, QuorateError, Rejected, SessionLost
 from quorate.recipes import permits
-from quorate.recipes._grant import Grant, HeldFlag, process_id
+from quorate.recipes._grant import Grant, HeldFlag, ThreadOwner, process_id
 from quorate.recipes.context import Notifier
-from quorate.recipes.dropped import warn_dropped
 from quorate.recipes.endless import outlast
 from quorate.recipes.grant_watcher import GrantWatcher
 from quorate.recipes.inspection import refusal
@@ -79,11 +79,11 @@ class Acquisition:
         self.client_session: ClientSession | None = None  # a session of its own, for max_hold
         self.grant: Grant | None = None
         self.scope: Scope | None = None
+        # The tasks of an event loop share one ThreadOwner, and must not enter each other's lock.
+        self.task: Final = _running_task() if options.reentrant and isinstance(owner, ThreadOwner) else None
         self.levels: list[PermitHolders] = []
         """The handles by which the owner acquired it and has not released it, one for each time. Empty while it is
         released. Changed by single steps that are atomic."""
-        self.finalizer: weakref.finalize[Any, Any] | None = None
-        """Abandons it when the handle is collected. Detached by the release: `weak_values.pyx` says why."""
         self._notifier = notifier
         self._watcher: Slot[GrantWatcher] = Slot()  # taken by the one call that ends the phase HELD
         self._unreported: Final = Slot(True)  # for the caller that reports the loss
@@ -216,15 +216,13 @@ class PermitHolders(HeldFlag):
     `threading`, because signal handlers come here too: see `engine/slot.py`.
     """
 
-    __slots__ = ("_held", "_process", "_turn", "handle", "last_grant", "lost", "options")
+    __slots__ = ("_held", "_process", "_turn", "last_grant", "lost", "options")
 
     def __init__(self, options: PermitOptions) -> None:
         self.options: Final = options
         self.last_grant: Grant | None = None
         self.lost: Final[dict[weakref.ref[object], Grant]] = {}
         """Lost grants that were released since, by owner: their tokens stay visible."""
-        self.handle: Callable[[], object] | None = None
-        """A weak reference to the handle, if collecting it releases the permit."""
         self._held: dict[object, Acquisition] = {}
         self._turn = Slot(True)  # for the one request of a handle without owners
         self._process = process_id()
@@ -312,9 +310,6 @@ class PermitHolders(HeldFlag):
                 self._update_flag(self._held)
                 if options.reentrant:
                     _reentrant[id(options.context.backend), options.name, id(owner)] = acquisition
-                if self.handle is not None and (handle := self.handle()) is not None and not options.full_lease:
-                    acquisition.finalizer = weakref.finalize(handle, _handle_collected, weakref.ref(acquisition))
-                    acquisition.finalizer.atexit = False
                 _remember_task(owner)
         except BaseException:
             self.abandon(acquisition)
@@ -334,14 +329,23 @@ class PermitHolders(HeldFlag):
         assert grant is not None, "a holder has a grant"
         if not grant.held():
             raise LockLost(f"{self.label} was lost: {mine.loss}; release it before you acquire it again")
+        if mine.task is not None and mine.task is not _running_task() and not mine.task.done():
+            raise Rejected(f"{self.label} is held by another task; tasks of one event loop need quorate.aio")
         if not self.options.reentrant:
-            advice = "release it first" if owner is None else "release it first, or use reentrant=True"
+            advice = "release it first"
+            if isinstance(owner, ThreadOwner) and _running_task() is not None:
+                advice += "; tasks of one event loop need quorate.aio"
+            elif owner is not None:
+                advice += ", or use reentrant=True"
             raise Rejected(f"{self.label} is already held by this {_noun(owner)} (token {grant.token}); {advice}")
-        mine.levels.append(self)
-        if owner not in self._held:
-            self._held[owner] = mine
-            self._update_flag(self._held)
+        self._add_level(owner, mine)
         return True
+
+    def _add_level(self, owner: object, acquisition: Acquisition) -> None:
+        acquisition.levels.append(self)
+        if owner not in self._held:
+            self._held[owner] = acquisition
+            self._update_flag(self._held)
 
     def _spare_sessions(self) -> SpareSessions:
         spares, key = self.options.context.spare_sessions, (self.options.lease, bool(self.options.full_lease))
@@ -375,8 +379,8 @@ class PermitHolders(HeldFlag):
     def find(self, owner: object, token: int | None = None) -> Acquisition:
         """Return what this owner may release, or what has this token. Raises Rejected if there is nothing.
 
-        An owner may release its own acquisition, one of the task that started it, and one of a thread or task that has
-        ended.
+        An owner may release its own acquisition, one of the task that started it, one of a thread or task that has
+        ended, and what it may have acquired in another context.
         """
         if self._process != process_id() and self._held:
             raise NodeFailed(
@@ -394,6 +398,8 @@ class PermitHolders(HeldFlag):
         else:
             acquisition = acquisition or self._of_parent_task(owner)
             acquisition = acquisition or next((candidate for candidate in held if _has_ended(candidate.owner)), None)
+            if acquisition is None and held and _may_continue(owner, held[0].owner):
+                acquisition = held[0]  # the oldest, because only the newest can still protect work
         if acquisition is not None and acquisition.levels:
             return acquisition
         if token is not None:
@@ -462,8 +468,6 @@ class PermitHolders(HeldFlag):
         self._return_session(acquisition)
 
     def _remove_holder(self, acquisition: Acquisition) -> None:
-        if acquisition.finalizer is not None:
-            acquisition.finalizer.detach()
         if self._held.get(acquisition.owner) is acquisition:
             self._held.pop(acquisition.owner, None)
             self._update_flag(self._held)
@@ -477,17 +481,6 @@ class PermitHolders(HeldFlag):
         return f"{self.options.shown_name!r}, {state}, lease {self.options.lease:g} s"
 
 
-def _handle_collected(reference: weakref.ref[Acquisition]) -> None:
-    """Abandon the permit of a collected handle. The reference is weak, because callbacks may refer to the handle."""
-    if (acquisition := reference()) is not None and acquisition.phase is HELD:
-        was_held = acquisition.grant is not None and acquisition.grant.held()
-        with contextlib.suppress(Exception):  # the interpreter may be shutting down
-            acquisition.abandon("its handle was dropped")
-        if was_held:
-            options = acquisition.options
-            warn_dropped(options.context, f"the hold on {KINDS[options.kind]} named {options.shown_name!r}")
-
-
 def _remember_task(owner: object) -> None:
     """Let the tasks that this one starts release what it acquires."""
     tasks = _acquiring_tasks.get()
@@ -499,9 +492,28 @@ def _remember_task(owner: object) -> None:
 
 def _has_ended(owner: object) -> bool:
     """Return whether a thread or task has ended, so that others must be able to release what it acquired."""
-    if isinstance(owner, threading.Thread):
-        return not owner.is_alive()
+    if isinstance(owner, ThreadOwner):
+        return not owner.thread.is_alive()
     return owner is None or (isinstance(owner, asyncio.Future) and owner.done())
+
+
+def _may_continue(caller: object, owner: object) -> bool:
+    """Return whether the caller may be the code that has acquired as ``owner``, and that a pool has resumed.
+
+    That is a later job of the same thread, or a generator such as a dependency of FastAPI, which any thread resumes.
+    """
+    if not (isinstance(caller, ThreadOwner) and isinstance(owner, ThreadOwner)):
+        return False
+    if caller.thread is owner.thread:
+        return True
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and not frame.f_code.co_flags & inspect.CO_GENERATOR:
+        frame = frame.f_back
+    return frame is not None
+
+
+def _running_task() -> asyncio.Task[Any] | None:
+    return None if asyncio._get_running_loop() is None else asyncio.current_task()
 
 
 def _noun(owner: object) -> str:

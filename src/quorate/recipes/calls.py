@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import logging
 import queue
 import sys
@@ -20,7 +19,7 @@ from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinis
 from quorate.client.flow import Flow, run
 from quorate.client.runner import AsyncRunner
 
-__all__ = ["Caller", "Outcome", "TaskCaller", "ThreadCaller", "mistake_in"]
+__all__ = ["Caller", "Outcome", "TaskCaller", "ThreadCaller"]
 
 _EXIT_STARTS_THREADS: Final = sys.version_info < (3, 12)
 
@@ -37,28 +36,6 @@ class Outcome(Enum):
 
 _current_call: Final[ContextVar[Reply[Outcome] | None]] = ContextVar("quorate_current_call", default=None)
 """Tasks inherit it, so ``wait_for(candidate.close(), 5)`` counts as a part of the callback that awaits it."""
-
-
-def mistake_in(callback: Callable[..., Any], parameters: tuple[str, ...], can_await: bool) -> str | None:
-    """Return why a call with these parameters could never run the callback's code, or None.
-
-    >>> mistake_in(lambda: None, ("term",), False)
-    'expected a function that takes (term), but it takes ()'
-    """
-    for function in (callback, type(callback).__call__):
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            return "it yields values, so its code would not run; use `return` instead"
-        if inspect.iscoroutinefunction(function) and not can_await:
-            return "a synchronous client cannot await it; use quorate.aio, or pass a plain function"
-    try:
-        signature = inspect.signature(callback, follow_wrapped=False)  # a decorator may supply arguments
-    except (TypeError, ValueError):
-        return None  # many built-in functions have no signature
-    try:
-        signature.bind(*parameters)
-    except TypeError:
-        return f"expected a function that takes ({', '.join(parameters)}), but it takes {signature}"
-    return None
 
 
 class Caller(Protocol):

@@ -30,16 +30,16 @@ from dataclasses import replace
 from enum import Enum
 from typing import Any, Final, Generic, TypeVar, final
 
-from quorate._switches import warn_caller
 from quorate.backends.reply import Reply, settled
 from quorate.client.flow import Flow
 from quorate.engine.shutdown import is_over
-from quorate.errors import InvalidArgument, NodeFailed, QuorateError, RequestTimeout
+from quorate.errors import NodeFailed, NotHappened, QuorateError, RequestTimeout
 from quorate.recipes.acquisition import Acquisition, PermitHolders
-from quorate.recipes.calls import Caller, Outcome, mistake_in
+from quorate.recipes.callback_checks import check_callback
+from quorate.recipes.calls import Caller, Outcome
 from quorate.recipes.context import Notifier
 from quorate.recipes.handle import HeldPermit
-from quorate.recipes.options import PermitOptions, callback_of, wait_seconds
+from quorate.recipes.options import PermitOptions, wait_seconds
 
 __all__ = ["Candidacy"]
 
@@ -107,9 +107,10 @@ class Candidacy(Generic[T]):
         on_deposed: Callable[[], Any] | None,
     ) -> None:
         self.holders: TermHolders | None = None  # from the start of a term to its release
-        self._on_elected = callback_of(on_elected, "on_elected") or (lambda term: None)
-        self._on_deposed = callback_of(on_deposed, "on_deposed") or (lambda: None)
-        _check_callbacks(options, self._on_elected, self._on_deposed, caller.can_await)
+        self._on_elected = (lambda term: None) if on_elected is None else on_elected
+        self._on_deposed = (lambda: None) if on_deposed is None else on_deposed
+        check_callback("on_elected", self._on_elected, ("term",), caller.can_await)
+        check_callback("on_deposed", self._on_deposed, (), caller.can_await)
         self.backend = options.context.backend
         self.closed: Reply[None] = Reply()
         self._patience = options.lease + options.context.timeout
@@ -156,7 +157,12 @@ class Candidacy(Generic[T]):
             term = self.term
             return self._has_ended() or (self._state is State.LEADING and term is not None)
 
-        limit = wait_seconds(timeout, self._options.timeout)
+        limit = wait_seconds(timeout, self._options.patience)
+        if limit == math.inf and self._process != os.getpid() and not self._is_closing:
+            raise NodeFailed(
+                f"this candidate in {self._options.label} belongs to the parent process; create one in the child",
+                outcome=NotHappened("nothing was started"),
+            )
         if isinstance(self._refusal, NodeFailed) and limit and self._may_wait():
             self._refusal = None  # the node may run again, so end the pause and let the next campaign decide
             self.wake()
@@ -385,19 +391,3 @@ class Candidacy(Generic[T]):
 
     def __repr__(self) -> str:
         return f"{self._options.shown_name!r}, {self._state.value}"
-
-
-def _check_callbacks(
-    options: PermitOptions, on_elected: Callable[..., Any], on_deposed: Callable[..., Any], can_await: bool
-) -> None:
-    """Raise InvalidArgument now, because a standby may not call its callbacks for months."""
-    for name, callback, parameters in (("on_elected", on_elected, ("term",)), ("on_deposed", on_deposed, ())):
-        if mistake := mistake_in(callback, parameters, can_await):
-            raise InvalidArgument(f"invalid {name} {callback!r}: {mistake}")
-    # A candidate works without the callbacks of its election, so these get only a warning.
-    for name, optional, parameters in (
-        ("on_lost", options.on_lost, ("reason",)),
-        ("on_suspect", options.on_suspect, ()),
-    ):
-        if optional is not None and (mistake := mistake_in(optional, parameters, can_await)):
-            warn_caller(f"invalid {name} {optional!r}: {mistake}")

@@ -12,7 +12,7 @@ import inspect
 import logging
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, ParamSpec, Protocol, TypeVar, final
+from typing import Any, Final, NoReturn, ParamSpec, Protocol, TypeVar, final
 
 from quorate.client.backend import Backend
 from quorate.client.callbacks import CallbackThread, await_fully, refuse_unfinished
@@ -26,6 +26,7 @@ from quorate.recipes.release_queue import ReleaseQueue
 from quorate.recipes.spare_sessions import SpareSessions
 
 __all__ = [
+    "NOT_PICKLED",
     "Notifier",
     "RecipeContext",
     "TaskRunner",
@@ -42,6 +43,11 @@ SLICE_SECONDS: Final = 0.2
 
 LINGER_SECONDS: Final = 1.0
 """How long the thread of ordered callbacks waits for the next one."""
+
+NOT_PICKLED: Final = (
+    "cannot pickle a Quorate client, or a lock or other handle of one: it belongs to this process; pass the URL and "
+    "the name, and connect in the other process"
+)
 
 _log = logging.getLogger("quorate.recipes")
 
@@ -94,6 +100,8 @@ class Notifier(Protocol):
 class ThreadRunner:
     """Carries flows out in the calling thread. Callbacks run in threads of their own."""
 
+    can_await: Final = False
+
     def __init__(self) -> None:
         self._notify_futures = self.in_order()
 
@@ -143,10 +151,15 @@ class ThreadRunner:
     def close(self) -> None:
         """Do nothing: there is nothing to release."""
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
+
 
 @final
 class TaskRunner:
     """Carries flows out in the event loop that uses it first. Callbacks run there too, coroutine functions as tasks."""
+
+    can_await: Final = True
 
     def __init__(self, waker: AsyncRunner | None = None) -> None:
         self._waker = waker or AsyncRunner()
@@ -190,6 +203,9 @@ class TaskRunner:
     def close(self) -> None:
         """Release what belongs to the event loop."""
         self._waker.close()
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
 
     def attach(self) -> None:
         """Use the running loop for callbacks, even if no flow was carried out yet."""

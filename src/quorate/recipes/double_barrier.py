@@ -10,6 +10,8 @@ from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.errors import QuorateError, Rejected
 from quorate.recipes.context import RecipeContext, TaskRunner
+from quorate.recipes.keep_alive import KeepAlive, keep_session
+from quorate.recipes.occupancy import occupy, vacate
 from quorate.recipes.rendezvous import Party, Rendezvous
 from quorate.recipes.undo import suppress_node_failed_on_exit
 
@@ -19,10 +21,12 @@ __all__ = ["AsyncDoubleBarrier"]
 class DoubleBarrierFlows:
     """What one party does."""
 
-    __slots__ = ("is_entering", "party", "rendezvous")
+    __slots__ = ("_context", "_keep_alive", "is_entering", "party", "rendezvous")
 
     def __init__(self, context: RecipeContext, name: Key, parties: int, lease: float) -> None:
         self.rendezvous = Rendezvous(context, "double_barrier", name, parties, lease, stay=True)
+        self._context = context
+        self._keep_alive: KeepAlive | None = None
         self.party: Party | None = None
         self.is_entering = False
 
@@ -37,20 +41,29 @@ class DoubleBarrierFlows:
             self.party = yield from self.rendezvous.arrive(timeout)
         finally:
             self.is_entering = False
+        self._keep_alive = keep_session(self._context, self.party.client_session)
+        occupy(self.party.client_session, id(self))
         return self.party.place
 
     def abandon(self) -> None:
         """Leave without waiting."""
         party, self.party = self.party, None
         if party is not None:
+            self._stop_working(party)
             self.rendezvous.abandon(party)
 
     def leave(self, timeout: float | None) -> Flow[None]:
         """Leave, and wait for the others."""
         if self.party is None:
             raise Rejected(f"this party of the double barrier {self.rendezvous} is not inside")
+        self._stop_working(self.party)
         yield from self.rendezvous.leave(self.party, timeout)
         self.party = None
+
+    def _stop_working(self, party: Party) -> None:
+        vacate(self._context.backend, party.client_session, id(self))
+        if self._keep_alive is not None:
+            self._keep_alive.end()
 
     def __repr__(self) -> str:
         state = "outside" if self.party is None else f"inside in round {self.party.round}"

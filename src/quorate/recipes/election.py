@@ -14,6 +14,7 @@ from quorate.client.outcomes import KINDS, checked
 from quorate.client.rollback import HistoryMark
 from quorate.errors import Indeterminate, LockLost, NoQuorum, NotLeader, Overloaded, Rejected, SessionLost
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.calls import TaskCaller
 from quorate.recipes.candidacy import Candidacy
 from quorate.recipes.candidates import register
@@ -105,8 +106,7 @@ class LeaderObserver:
 class AsyncTerm(HeldPermit, TaskHandle):
     """A term as leader. A context manager that resigns at the end.
 
-    ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms. A term from
-    :meth:`Election.campaign` also ends when Python collects this object, unless the election has ``full_lease``.
+    ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms.
 
     asyncio: The body of ``async with`` is canceled when the term is lost.
     """
@@ -158,8 +158,8 @@ class AsyncCandidate:
     async def wait(self, timeout: float | None = None) -> AsyncTerm | None:
         """Wait until this process leads and ``on_elected`` has returned, and return :attr:`term`.
 
-        That is None if this process does not lead after ``timeout`` seconds, or the candidate is closed. The default is
-        the timeout of the election. If the cluster refuses the campaign, this raises the reason, such as Rejected.
+        That is None if the candidate is closed, or after a ``timeout`` that was passed here or to the election. If the
+        cluster refuses the campaign, this raises the reason, such as Rejected.
         """
         return await self._runner.run(self._candidacy.wait(timeout))
 
@@ -230,6 +230,7 @@ class AsyncElection(AsyncInspection):
 
     def __init__(self, context: RecipeContext, runner: TaskRunner, name: Key, **options: Any) -> None:
         self._options = permit_options(context, PermitKind.ELECTION, "the election", name, **options)
+        check_holder_callbacks(self._options.on_suspect, self._options.on_lost, runner.can_await)
         self._runner = runner
 
     @opening
@@ -240,8 +241,12 @@ class AsyncElection(AsyncInspection):
         names it. Raises Rejected if the name has another use. A wait that ends early leaves nothing behind.
         """
         term = AsyncTerm(PermitHolders(replace(self._options, value=value_of(value))), self._runner)
-        await term._acquire_or_raise(timeout)
-        return term
+        try:
+            await term._acquire_or_raise(timeout)
+            return term
+        except BaseException:  # perhaps an interruption after the grant
+            term._holders.abandon_above(None, 0)
+            raise
 
     def candidate(
         self,

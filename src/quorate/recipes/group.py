@@ -15,6 +15,7 @@ from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import QuorateError
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, TaskRunner, TaskWatchRunner
 from quorate.recipes.endless import watch_limit, within
 from quorate.recipes.group_view import Change, GroupMember, GroupView
@@ -248,6 +249,7 @@ class AsyncGroup:
         Raises Rejected, with the current member, if the name is taken.
         """
         check_switch("rejoin", rejoin)
+        check_holder_callbacks(None, on_lost, self._runner.can_await)
         registration = MemberRegistration(
             self._name, ring_member(member, weight, zone), value_of(data), lease_of(lease), bool(rejoin), self._runner,
             on_lost, None if session is None else session._client_session,

@@ -9,17 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import threading
-import weakref
 from collections.abc import Awaitable
 from types import TracebackType
-from typing import Any, Final, Protocol, TypeVar, final
+from typing import Any, Final, NoReturn, Protocol, TypeVar, final
 
 from quorate.client.flow import Flow
 from quorate.errors import LockLost, QuorateError, Rejected
-from quorate.recipes._grant import HeldView, SafeExit
+from quorate.recipes._grant import HeldView, SafeExit, thread_owner
 from quorate.recipes.acquisition import PermitHolders, Scope
-from quorate.recipes.context import Notifier, TaskRunner, ThreadRunner
+from quorate.recipes.context import NOT_PICKLED, Notifier, TaskRunner, ThreadRunner
+from quorate.recipes.options import PermitOptions
 
 __all__ = ["CancelScope", "Handle", "HeldPermit", "Holders", "TaskHandle", "ThreadHandle"]
 
@@ -49,6 +48,8 @@ class Holders(Protocol[H]):
 
     @property
     def label(self) -> str: ...
+    @property
+    def options(self) -> PermitOptions: ...
     def depth(self, owner: object) -> int: ...
     def of(self, owner: object) -> H | None: ...
     def acquire(self, notifier: Notifier, owner: object, timeout: float | None) -> Flow[bool]: ...
@@ -86,19 +87,20 @@ class Handle(HeldView):
     __slots__ = ("_blocks", "_holders", "_options", "_runner")
 
     _holders: Holders[Any]
-    _releases_when_collected = False
 
     def __init__(self, holders: Holders[Any]) -> None:
         self._holders = holders
         self._blocks: list[Block] = []  # changed by single steps that are atomic
         if isinstance(holders, PermitHolders):
             self._flag = holders
-            if self._releases_when_collected:
-                holders.handle = weakref.ref(self)
 
     def _owner(self) -> object:
         """Return the owner that calls: a thread or a task, or None if any thread or task may use the handle."""
         raise NotImplementedError
+
+    def _patience(self, timeout: float | None) -> float:
+        """Return the timeout of an ``acquire()`` that returns whether it succeeded."""
+        return self._holders.options.patience if timeout is None or timeout is True else timeout
 
     def _find_block(self, owner: object) -> Block:
         """Return the block that this owner leaves: its newest one, or else the oldest of the other owners.
@@ -133,6 +135,9 @@ class Handle(HeldView):
         except QuorateError:
             return False
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__.removeprefix('Async')} {self._holders!r}>"
 
@@ -145,7 +150,7 @@ class ThreadHandle(SafeExit, Handle):
         self._runner = runner
 
     def _owner(self) -> object:
-        return threading.current_thread()
+        return thread_owner()
 
     def _acquire(self, timeout: float | None = None) -> bool:
         owner = self._owner()
@@ -343,10 +348,9 @@ class TaskHandle(Handle):
 
 
 class HeldPermit(Handle):
-    """A permit of a handle that any thread or task may use. It is released when the handle is garbage-collected."""
+    """A permit of a handle that any thread or task may use."""
 
     _holders: PermitHolders
-    _releases_when_collected = True
 
     def _owner(self) -> object:
         return None

@@ -7,6 +7,7 @@ from typing import final
 from quorate._old_names import keep_thread_classes
 from quorate.errors import Rejected
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import TaskRunner
 from quorate.recipes.handle import Handle, TaskHandle
 from quorate.recipes.inspection import AsyncInspection
@@ -49,13 +50,13 @@ class AsyncLockable(TaskHandle):
     """Acquire and release, for one lock or several."""
 
     async def acquire(self, timeout: float | None = None) -> bool:
-        """Wait for the lock up to ``timeout`` seconds, and return whether it was granted.
+        """Wait for the lock, and return whether it was granted.
 
-        None means the timeout that the lock was made with, 0 tries once, and ``math.inf`` waits without a limit.
+        Returns False only after a ``timeout`` that was passed here or when the lock was made; 0 tries once.
         Raises Rejected if this task holds the lock already and the lock is not ``reentrant``, or if the name has
         another use. A wait that ends early leaves nothing behind.
         """
-        return await self._acquire(timeout)
+        return await self._acquire(self._patience(timeout))
 
     async def release(self, timeout: float | None = None, *, token: int | None = None) -> None:
         """Release the lock. The next waiter gets it in the same moment.
@@ -97,6 +98,7 @@ class AsyncLock(LockView, AsyncInspection, AsyncLockable):
     """
 
     def __init__(self, options: PermitOptions, runner: TaskRunner) -> None:
+        check_holder_callbacks(options.on_suspect, options.on_lost, runner.can_await)
         self._options = options
         TaskHandle.__init__(self, PermitHolders(options), runner)
 

@@ -16,10 +16,11 @@ from quorate.engine.slot import Slot
 from quorate.errors import InvalidArgument, LockLost, QuorateError, Rejected
 from quorate.recipes._grant import Grant
 from quorate.recipes.acquisition import Acquisition, PermitHolders, Scope
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
 from quorate.recipes.handle import Handle
 from quorate.recipes.lock import AsyncLockable
-from quorate.recipes.options import callback_of, permit_options, wait_seconds
+from quorate.recipes.options import permit_options, wait_seconds
 from quorate.store.views import PermitKind
 
 __all__ = ["AsyncMultiLock"]
@@ -77,7 +78,7 @@ class MultiHolders:
         given = tuple(names)
         if not 1 <= len(given) <= LOCKS_MAX:
             raise InvalidArgument(f"invalid number of locks {len(given)}: expected 1 to {LOCKS_MAX}")
-        self._on_lost: Final[Callable[[str], Any] | None] = callback_of(options.get("on_lost"), "on_lost")
+        self._on_lost: Final[Callable[[str], Any] | None] = options.get("on_lost")
         if self._on_lost is not None:
             options = {**options, "on_lost": self._report_loss}
         locks: dict[bytes, tuple[Key, PermitHolders]] = {}
@@ -252,6 +253,7 @@ class AsyncMultiLock(MultiLockView, AsyncLockable):
     """
 
     def __init__(self, context: RecipeContext, runner: TaskRunner, names: Iterable[Key], **options: Any) -> None:
+        check_holder_callbacks(options.get("on_suspect"), options.get("on_lost"), runner.can_await)
         super().__init__(MultiHolders(context, names, options), runner)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from operator import attrgetter
@@ -15,7 +16,7 @@ from quorate.recipes.context import RecipeContext
 from quorate.recipes.endless import LONG_SECONDS, wait_limit
 from quorate.store.views import PermitKind
 
-__all__ = ["PermitOptions", "callback_of", "count_of", "lease_of", "permit_options", "wait_seconds"]
+__all__ = ["PermitOptions", "count_of", "lease_of", "permit_options", "wait_seconds"]
 
 
 @dataclass(slots=True)
@@ -30,7 +31,8 @@ class PermitOptions:
     noun: str  # what messages call it
     name: bytes  # with the namespace
     lease: float  # seconds
-    timeout: float  # seconds that an acquisition waits by default
+    timeout: float  # seconds that an acquisition waits by default, if it raises after them
+    patience: float  # the same if it returns False, which a program may overlook: only a timeout of its own limits that
     reentrant: bool = False
     max_hold: float | None = None  # seconds
     on_suspect: Callable[[], Any] | None = None
@@ -84,17 +86,19 @@ def permit_options(
         check_switch("background_release", background_release)
     if full_lease:
         check_switch("full_lease", full_lease)
+    patience = math.inf if timeout is None else wait_seconds(timeout, math.inf)
     return PermitOptions(
         context,
         kind,
         noun,
         name_of(name, context.prefix),
         lease_of(lease),
-        context.timeout if timeout is None else wait_seconds(timeout, context.timeout),
+        context.timeout if timeout is None or timeout is True else patience,
+        patience,
         bool(reentrant),
         None if max_hold is None else lease_of(max_hold, "max_hold"),
-        None if on_suspect is None else callback_of(on_suspect, "on_suspect"),
-        None if on_lost is None else callback_of(on_lost, "on_lost"),
+        on_suspect,
+        on_lost,
         capacity,
         bool(background_release),
         full_lease,
@@ -129,18 +133,6 @@ def wait_seconds(timeout: float | None, default: float) -> float:
     if timeout is False:
         return 0.0
     return default if timeout is None or timeout is True else wait_limit(timeout)
-
-
-def callback_of(callback: Callable[..., Any] | None, argument: str) -> Callable[..., Any] | None:
-    """Return a callback, or None. Raises InvalidArgument now, because a callback that fails later is only logged.
-
-    >>> callback_of("call me", "on_lost")
-    Traceback (most recent call last):
-    quorate.errors.InvalidArgument: invalid on_lost 'call me': expected a function or None
-    """
-    if callback is not None and not callable(callback):
-        raise InvalidArgument(f"invalid {argument} {callback!r}: expected a function or None")
-    return callback
 
 
 def count_of(count: int, argument: str, maximum: int = 1_000_000) -> int:

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias, final
 
 from quorate.engine.slot import Turn
 
-__all__ = ["Backlog", "TaskSequence", "merge_changes"]
+__all__ = ["Arguments", "Backlog", "TaskSequence", "merge_changes"]
 
 Arguments: TypeAlias = tuple[Any, ...]
 

@@ -10,6 +10,7 @@ the cancellation of a task, submits a withdrawal behind the request in the same 
 
 from __future__ import annotations
 
+import functools
 import itertools
 import time
 from typing import Final
@@ -32,6 +33,7 @@ from quorate.errors import (
 from quorate.recipes._grant import Grant, granted_token, is_ok
 from quorate.recipes.context import RecipeContext
 from quorate.recipes.grant_watcher import newest_watcher, revocation
+from quorate.recipes.occupancy import occupy, vacate
 from quorate.recipes.options import PermitOptions
 from quorate.recipes.undo import undo
 from quorate.store import commands
@@ -118,6 +120,7 @@ def _request(options: PermitOptions, client_session: ClientSession, wait: bool, 
             yield from previous.superseded(token)
         if options.full_lease:
             yield from full_leases.catch_up(context.backend, client_session, context.timeout)
+        occupy(client_session, acquisition)
         if not client_session.held():
             # A paused process learns of its own grant late, and another one may hold the permit by now.
             raise SessionLost(f"the session was lost before the grant of {options.label} was known")
@@ -187,6 +190,8 @@ def release(options: PermitOptions, grant: Grant, timeout: float, *, lingers: bo
     except BaseException:
         withdraw(options.context, client_session, grant.acquisition)
         raise
+    finally:
+        vacate(options.context.backend, client_session, grant.acquisition)
     if is_ok(encoded):
         return
     result = Result.decode(encoded)
@@ -202,7 +207,8 @@ def release(options: PermitOptions, grant: Grant, timeout: float, *, lingers: bo
 
 def withdraw(context: RecipeContext, client_session: ClientSession, acquisition: int) -> None:
     """Withdraw a request or release its permit in the background, in any state. See :func:`undo`."""
-    undo(context.backend, client_session, commands.cancel(session=1, acquisition=acquisition))
+    leave = functools.partial(vacate, context.backend, client_session, acquisition)
+    undo(context.backend, client_session, commands.cancel(session=1, acquisition=acquisition), leave)
 
 
 def wall_ms() -> int:

@@ -9,7 +9,7 @@ from typing import Any, final
 from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key, Value, value_of
 from quorate.recipes.context import RecipeContext, TaskRunner
-from quorate.recipes.work_queue import ACKNOWLEDGED, POLL_SECONDS, RETURNED, Delivery, WorkQueue, values_of
+from quorate.recipes.work_queue import ACKNOWLEDGED, RETURNED, Delivery, WorkQueue, values_of
 
 __all__ = ["AsyncItem", "AsyncQueue"]
 
@@ -51,8 +51,7 @@ class ItemView:
 class AsyncItem(ItemView):
     """An item of a queue that this consumer works on, until :meth:`ack`, :meth:`reject` or the end of its session.
 
-    A context manager: the end of the block acknowledges the item, and an error returns it to the queue. It also returns
-    when Python collects this object.
+    A context manager: the end of the block acknowledges the item, and an error returns it to the queue.
     """
 
     __slots__ = ()
@@ -154,11 +153,17 @@ class AsyncQueue(TaskQueue):
     async def get(self, timeout: float | None = None) -> AsyncItem | None:
         """Return the next item, or None if there is none within ``timeout`` seconds.
 
-        None means the client's timeout, and 0 looks once. Consumers that wait are served in order. A wait that ends
-        early takes nothing.
+        Without a timeout this waits as long as it takes, and 0 looks once. Consumers that wait are served in order. A
+        wait that ends early takes nothing.
         """
-        delivery = await self._runner.run(self._queue.take(timeout))
-        return None if delivery is None else AsyncItem(delivery, self._runner)
+        taken: list[Delivery] = []
+        try:
+            delivery = await self._runner.run(self._queue.take(timeout, taken))
+            return None if delivery is None else AsyncItem(delivery, self._runner)
+        except BaseException:  # perhaps an interruption after the end of the flow
+            for lost in taken:
+                lost.give_back()
+            raise
 
     async def size(self, *, timeout: float | None = None) -> int:
         """Return how many items are not acknowledged yet."""
@@ -169,7 +174,7 @@ class AsyncQueue(TaskQueue):
 
     async def __anext__(self) -> AsyncItem:
         while True:
-            item = await self.get(POLL_SECONDS)
+            item = await self.get()
             if item is not None:
                 return item
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import time
-import weakref
 from collections.abc import Callable
 from typing import Any, Final, final
 
@@ -15,9 +14,10 @@ from quorate.client.keys import value_of
 from quorate.engine.slot import Slot
 from quorate.errors import InvalidArgument, LimitExceeded, NotHappened, QuorateError, Rejected, SessionLost
 from quorate.recipes.context import Notifier
-from quorate.recipes.dropped import warn_when_collected
 from quorate.recipes.group_view import decode_member, encode_member, member_key
+from quorate.recipes.keep_alive import KeepAlive
 from quorate.recipes.names import Name, new_token, query_seconds, take_back, transact
+from quorate.recipes.occupancy import vacate
 from quorate.ring import Member
 from quorate.store import KeyValue, commands
 
@@ -79,7 +79,7 @@ class MemberRegistration:
         self._uncertain_puts: set[tuple[ClientSession, bytes]] = set()  # the session and the value of each
         self._ends = Slot(True)  # taken by the first event that ends the membership
         self._stop_listening: Slot[Callable[[], None]] = Slot()  # to the session
-        self._warning: weakref.finalize[Any, Any] | None = None
+        self._keep_alive: KeepAlive | None = None
 
     def held(self) -> bool:
         """Return whether this is certainly a member, by the local clock."""
@@ -155,11 +155,11 @@ class MemberRegistration:
     def _listen(self, client_session: ClientSession) -> None:
         """Watch the session of the membership."""
         self.client_session = client_session
-        if self._own_session is None:
-            self._warning = warn_when_collected(self.name.context, self, f"a membership of the group {self.name}")
+        self._keep_alive = self._keep_alive or KeepAlive(self.name.context, lambda: self.end is None)
         self._stop_listening.put(self.name.context.backend.on_session_event(client_session, self._session_changed))
         if self.end is not None:
             self._stop()
+            self._keep_alive.end()
         if client_session.state not in ("opening", "open"):
             self._session_changed("lost")
 
@@ -169,6 +169,8 @@ class MemberRegistration:
         assert self.client_session is not None, "a registration listens to its own session"
         reason = self.client_session.loss or "its session was lost"
         if not self._rejoin:
+            if self._own_session is None:
+                vacate(self.name.context.backend, self.client_session)
             self.finish(reason, notify=True)
             return
         try:
@@ -203,14 +205,14 @@ class MemberRegistration:
             return False
         self.end = reason
         self._stop()
+        if self._keep_alive is not None:
+            self._keep_alive.end()
         if notify and self._on_lost is not None:
             self._notifier.notify(self._on_lost, reason)
         return True
 
     def _stop(self) -> bool:
         """Stop listening to the session. Return whether this was listening until now."""
-        if self._warning is not None:
-            self._warning.detach()
         stop = self._stop_listening.take()
         if stop is not None:
             stop()

@@ -23,10 +23,11 @@ from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key
 from quorate.engine.slot import Slot
 from quorate.errors import InvalidArgument, LimitExceeded, QuorateError, Rejected
-from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
-from quorate.recipes.dropped import warn_dropped
+from quorate.recipes.callback_checks import check_callback
+from quorate.recipes.context import RecipeContext, TaskRunner, ThreadRunner
 from quorate.recipes.group_view import GroupMember, GroupView
 from quorate.recipes.names import Name
+from quorate.recipes.ordered_calls import Arguments, Backlog
 from quorate.ring import Member, Move, Ring
 from quorate.ring._member import stored_member
 from quorate.ring.fitting import fitted_ring
@@ -52,15 +53,18 @@ OnChange = Callable[[Ring, Ring, list[Move]], Any]
 class RingFollower:
     """Keeps a ring up to date with its group."""
 
-    def __init__(self, context: RecipeContext, name: Key, vnodes: int, seed: int, notifier: Notifier) -> None:
+    def __init__(
+        self, context: RecipeContext, name: Key, vnodes: int, seed: int, runner: ThreadRunner | TaskRunner
+    ) -> None:
         self.ring = Ring((), vnodes=vnodes, seed=seed)  # checks both
         self.name: Final = Name(context, "group", name)
         self.closed = False
         self.show: Callable[[Ring], None] = lambda ring: None
         self.view: Final = GroupView(context, self.name)
         self._context = context
-        self._notifier = notifier
-        self._callbacks: list[tuple[Callable[..., None], OnChange]] = []
+        self._runner = runner
+        self._callbacks: list[Backlog] = []
+        self._is_dropped = False  # the program has no handle any more
         self._task: BackgroundTask | None = None
         self._changed: dict[str, None] = {}  # names of members that the ring does not show as they are
         self._is_scaled = False  # the weights of the members would give the ring too many points
@@ -177,29 +181,36 @@ class RingFollower:
                 shown.set()
 
         # The thread that calls back shows the ring just before, so the call comes as soon as a program sees the ring.
-        for notify, callback in callbacks:
-            notify(show)
-            notify(callback, old, new, moves)
+        for backlog in callbacks:
+            backlog(show, old, new, moves)
         if not callbacks or not shown.wait(CALLBACK_SECONDS):
             show()
             shown.wait()
 
     def on_change(self, callback: OnChange) -> Callable[[], None]:
         """Call back after each change. Return a function that removes the callback."""
-        listener = (self._notifier.in_order(), callback)
+        check_callback("callback", callback, ("old", "new", "moves"), self._runner.can_await)
+
+        def show_and_call(show: Callable[[], None], old: Ring, new: Ring, moves: list[Move]) -> Any:
+            show()
+            return callback(old, new, moves)
+
+        listener = Backlog(self._runner.in_order(), show_and_call, _merge)
         self._callbacks.append(listener)
 
         def remove() -> None:
             with contextlib.suppress(ValueError):
                 self._callbacks.remove(listener)
+            if self._is_dropped:
+                self.drop()
 
         return remove
 
     def drop(self) -> None:
-        """Stop following because the ring was garbage-collected. Only callbacks could miss it."""
-        if self._callbacks:
-            warn_dropped(self._context, f"the live ring {self.name} with its callbacks")
-        self.close()
+        """Stop following because the ring was garbage-collected, unless callbacks wait for its changes."""
+        self._is_dropped = True
+        if not self._callbacks:
+            self.close()
 
     def close(self) -> None:
         """Stop following. The garbage collector calls this, so it may interrupt any other code."""
@@ -223,6 +234,12 @@ def _follow_in_child() -> None:
 
 
 after_fork(_follow_in_child)
+
+
+def _merge(earlier: Arguments, later: Arguments) -> Arguments:
+    """Return one change for two that follow each other."""
+    (_, old, _, _), (show, _, new, _) = earlier, later
+    return show, old, new, old.diff(new)
 
 
 def _ring_member(member: GroupMember) -> Member | None:
@@ -291,7 +308,9 @@ class LiveRingView:
         callback.
 
         ``moves`` has the exact ranges of hashes that changed their owner, as :meth:`quorate.ring.Ring.diff` returns
-        them. The calls come in order, in a thread of their own, or in the event loop with asyncio.
+        them. The calls come in order and never overlap, in a thread of their own, or in the event loop with asyncio.
+        If a hundred calls wait, later changes are merged into the last one. A ring with callbacks follows its group
+        until it is closed, even if the program does not keep it.
         """
         return self._follower.on_change(callback)
 

@@ -7,7 +7,7 @@ is served in order and its head is never overtaken, so readers and writers do no
 from __future__ import annotations
 
 import asyncio
-import threading
+import math
 import weakref
 from typing import Any, Final, final
 
@@ -15,11 +15,13 @@ from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.errors import Rejected
+from quorate.recipes._grant import thread_owner
 from quorate.recipes.acquisition import Acquisition, PermitHolders
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
 from quorate.recipes.handle import HeldPermit, TaskHandle
 from quorate.recipes.inspection import AsyncInspection
-from quorate.recipes.options import PermitOptions, permit_options
+from quorate.recipes.options import PermitOptions, permit_options, wait_seconds
 from quorate.recipes.weak_values import WeakValues
 from quorate.store.views import RWLOCK_CAPACITY, PermitKind
 
@@ -39,12 +41,12 @@ _sides: Final[WeakValues[tuple[bytes, object], _Sides]] = WeakValues()
 
 
 def _caller() -> object:
-    """Return a weak reference to the current task, or the id of the thread if there is none."""
+    """Return a weak reference to the current task, or the owner of the thread if there is none."""
     try:
         task = asyncio.current_task()
     except RuntimeError:
         task = None
-    return threading.get_ident() if task is None else weakref.ref(task)
+    return thread_owner() if task is None else weakref.ref(task)
 
 
 @final
@@ -57,25 +59,36 @@ class SideHolders(PermitHolders):
         """Return whether it was granted in time. Raises Rejected if the caller would wait for itself."""
         caller = self.options.name, _caller()
         sides = _sides[caller] = _sides.get(caller) or _Sides()
-        for reference in sides.acquisitions:
-            other = reference()
-            if (
-                other is not None
-                and other.options.context.backend is self.options.context.backend
-                and max(other.options.units, self.options.units) > 1
-                and other.grant is not None
-                and other.grant.held()
-            ):
+        held = [other for reference in sides.acquisitions if (other := reference()) and self._is_beside(other)]
+        for other in held:
+            if max(other.options.units, self.options.units) > 1:
                 raise Rejected(
                     f"{self.label} would deadlock: its caller holds {other.options.label}. A reader cannot become a "
                     "writer, and a writer may read already; release first"
                 )
-        granted = yield from super().acquire(notifier, owner, timeout)
+        if held and wait_seconds(timeout, self.options.patience) == math.inf:
+            granted = yield from self._read_again(notifier, held[0], timeout)
+        else:
+            granted = yield from super().acquire(notifier, owner, timeout)
         acquisition = self.of(owner)
         if granted and acquisition is not None:
             sides.acquisitions = [*(known for known in sides.acquisitions if known()), weakref.ref(acquisition)]
             self._sides = sides
         return granted
+
+    def _is_beside(self, other: Acquisition) -> bool:
+        is_held = other.grant is not None and other.grant.held()
+        return is_held and other.options.context.backend is self.options.context.backend
+
+    def _read_again(self, notifier: Notifier, first: Acquisition, timeout: float | None) -> Flow[bool]:
+        """Share the caller's ``first`` grant if a writer waits for it. Queuing behind that writer would deadlock."""
+        if (yield from super().acquire(notifier, None, 0.0)):
+            return True
+        if not (first.levels and self._is_beside(first)):  # it has ended meanwhile
+            return (yield from super().acquire(notifier, None, timeout))
+        self.last_grant = first.grant
+        self._add_level(None, first)
+        return True
 
 
 def _side(options: PermitOptions, *, writes: bool) -> SideHolders:
@@ -94,12 +107,13 @@ class AsyncTakeable(HeldPermit, TaskHandle):
     """Something that can be held, like a lock. A context manager, with ``acquire`` and ``release``."""
 
     async def acquire(self, timeout: float | None = None) -> bool:
-        """Wait for it up to ``timeout`` seconds, and return whether it was granted.
+        """Wait for it, and return whether it was granted.
 
-        None means the timeout that it was made with, and 0 tries once. Raises Rejected if this object holds it already
-        or the name has another use. A wait that ends early leaves nothing behind.
+        Returns False only after a ``timeout`` that was passed here or when the lock was made; 0 tries once. Raises
+        Rejected if this object holds it already or the name has another use. A wait that ends early leaves nothing
+        behind.
         """
-        return await self._acquire(timeout)
+        return await self._acquire(self._patience(timeout))
 
     async def release(self, timeout: float | None = None) -> None:
         """Release it. The next waiter gets it in the same moment.
@@ -130,6 +144,7 @@ class AsyncRWLock(AsyncInspection):
 
     def __init__(self, context: RecipeContext, runner: TaskRunner, name: Key, **options: Any) -> None:
         self._options = _rwlock_options(context, name, options)
+        check_holder_callbacks(self._options.on_suspect, self._options.on_lost, runner.can_await)
         self._runner = runner
 
     def read(self) -> AsyncTakeable:

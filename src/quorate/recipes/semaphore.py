@@ -8,6 +8,7 @@ from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key
 from quorate.errors import InvalidArgument
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.handle import HeldPermit, TaskHandle
 from quorate.recipes.inspection import AsyncInspection
@@ -27,7 +28,7 @@ def _with_units(options: PermitOptions, units: int) -> PermitOptions:
 
 @final
 class AsyncPermits(HeldPermit, TaskHandle):
-    """Units of a semaphore that are held. A context manager. They are released when Python collects this object."""
+    """Units of a semaphore that are held. A context manager that releases them at the end."""
 
     @property
     def units(self) -> int:
@@ -67,6 +68,7 @@ class AsyncSemaphore(AsyncInspection):
         capacity = count_of(permits, "number of permits")
         noun = "the semaphore"
         self._options = permit_options(context, PermitKind.SEMAPHORE, noun, name, capacity=capacity, **options)
+        check_holder_callbacks(self._options.on_suspect, self._options.on_lost, runner.can_await)
         self._runner = runner
 
     @property
@@ -83,8 +85,12 @@ class AsyncSemaphore(AsyncInspection):
         or another number of units.
         """
         permits = AsyncPermits(PermitHolders(_with_units(self._options, units)), self._runner)
-        await permits._acquire_or_raise(timeout)
-        return permits
+        try:
+            await permits._acquire_or_raise(timeout)
+            return permits
+        except BaseException:  # perhaps an interruption after the grant
+            permits._holders.abandon_above(None, 0)
+            raise
 
     def __repr__(self) -> str:
         options = self._options

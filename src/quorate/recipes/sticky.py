@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from threading import get_ident
 from typing import Any, Final, final
 
 from quorate._old_names import keep_thread_classes
@@ -21,8 +20,9 @@ from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.engine.slot import Turn
 from quorate.errors import QuorateError, Rejected
-from quorate.recipes._grant import Grant, HolderState
+from quorate.recipes._grant import Grant, HolderState, thread_owner_number
 from quorate.recipes.acquisition import Acquisition
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
 from quorate.recipes.endless import within
 from quorate.recipes.handle import Block, CancelScope, Handle, TaskHandle, ThreadHandle
@@ -152,8 +152,10 @@ class StickyHolders:
         return refusal(self.options)
 
     def find(self, owner: Any, token: int | None = None) -> RetainedGrant:
-        """Return the grant that this caller may release. Another thread may release it too. Raises Rejected."""
+        """Return the caller's grant, or else the oldest one with an owner inside. Raises Rejected."""
         retained = self.of(owner)
+        if retained is not None and retained.state.owner != owner:  # only the newest grant can still protect work
+            retained = next((older for older in self._older if older.is_entered), retained)
         if retained is None or not retained.is_entered:
             raise Rejected(f"{self.label} is not held by this caller")
         return retained
@@ -236,38 +238,40 @@ class ThreadRetaking(ThreadHandle):
     _holders: StickyHolders
 
     def _owner(self) -> int:
-        return get_ident()
+        return thread_owner_number()
 
     def acquire(self, timeout: float | None = None) -> bool:
-        """Take the lock: at once if it is still here, otherwise wait up to ``timeout`` seconds.
+        """Take the lock: at once if it is still here, otherwise wait for it. Return whether it is held.
 
-        Return whether it is held. Raises Rejected if this thread holds it already or the name has another use. A wait
-        that ends early leaves nothing behind.
+        Returns False only after a ``timeout`` that was passed here or when the lock was made. Raises Rejected if this
+        thread holds it already or the name has another use. A wait that ends early leaves nothing behind.
         """
         retained = self._holders.retained
         try:
-            return (retained is not None and retained.state.take(get_ident())) or self._acquire(timeout)
+            if retained is not None and retained.state.take(thread_owner_number()):
+                return True
+            return self._acquire(self._patience(timeout))
         except QuorateError:
             raise
         except BaseException:
-            self._holders.abandon_above(get_ident(), 0)
+            self._holders.abandon_above(thread_owner_number(), 0)
             raise
 
     def __enter__(self) -> Any:
         retained = self._holders.retained
         try:
-            if retained is None or not retained.state.take(get_ident()):
+            if retained is None or not retained.state.take(thread_owner_number()):
                 self._acquire_or_raise()
             return self
         except QuorateError:
             raise
         except BaseException:
-            self._holders.abandon_above(get_ident(), 0)
+            self._holders.abandon_above(thread_owner_number(), 0)
             raise
 
     def _exit(self, left: list[Block], value: BaseException | None) -> None:
         retained = self._holders.retained
-        if retained is None or not retained.state.rest(get_ident()):
+        if retained is None or not retained.state.rest(thread_owner_number()):
             super()._exit(left, value)
 
 
@@ -284,13 +288,15 @@ class TaskRetaking(TaskHandle):
         return id(super()._owner())
 
     async def acquire(self, timeout: float | None = None) -> bool:
-        """Take the lock: at once if it is still here, otherwise wait up to ``timeout`` seconds.
+        """Take the lock: at once if it is still here, otherwise wait for it. Return whether it is held.
 
-        Return whether it is held. Raises Rejected if this task holds it already or the name has another use. A wait
-        that ends early leaves nothing behind.
+        Returns False only after a ``timeout`` that was passed here or when the lock was made. Raises Rejected if this
+        task holds it already or the name has another use. A wait that ends early leaves nothing behind.
         """
         retained = self._holders.retained
-        return (retained is not None and retained.state.take(_current_task())) or await self._acquire(timeout)
+        if retained is not None and retained.state.take(_current_task()):
+            return True
+        return await self._acquire(self._patience(timeout))
 
     async def __aenter__(self) -> Any:
         retained = self._holders.retained
@@ -330,6 +336,7 @@ class AsyncStickyLock(StickyView, AsyncInspection, TaskRetaking):
 
     def __init__(self, context: RecipeContext, runner: TaskRunner, name: Key, **options: Any) -> None:
         self._options = permit_options(context, PermitKind.MUTEX, "the sticky lock", name, **options)
+        check_holder_callbacks(self._options.on_suspect, self._options.on_lost, runner.can_await)
         super().__init__(StickyHolders(self._options), runner)
 
     async def release(self, timeout: float | None = None) -> None:

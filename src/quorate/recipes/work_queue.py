@@ -29,10 +29,10 @@ below ``d/``, each of these items has a claim.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import os
 import time
-import weakref
 from collections.abc import Iterable
 from typing import Final, final
 
@@ -52,14 +52,15 @@ from quorate.errors import (
 from quorate.limits import ONCE_NAME_MAX
 from quorate.recipes.consumer_line import Place
 from quorate.recipes.context import RecipeContext
-from quorate.recipes.dropped import warn_dropped
 from quorate.recipes.endless import is_endless, outlast
+from quorate.recipes.keep_alive import keep_session
 from quorate.recipes.names import Name, new_token, query_seconds, take_back, transact, wait_for_events
+from quorate.recipes.occupancy import occupy, vacate
 from quorate.recipes.options import lease_of
 from quorate.store import commands
 from quorate.store.views import EventKind, WatchEvent
 
-__all__ = ["POLL_SECONDS", "Delivery", "WorkQueue", "values_of"]
+__all__ = ["Delivery", "WorkQueue", "values_of"]
 
 CHUNK_ITEMS: Final = 60
 """Items that are put in one transaction: each has two keys, and a transaction has up to 128 operations."""
@@ -73,7 +74,7 @@ CLAIM_ATTEMPTS: Final = 2
 COUNTS: Final = 4
 """Attempts to count while other consumers acknowledge items."""
 POLL_SECONDS: Final = 30.0
-"""The long-poll timeout of a wait for items, and of one step of an iteration."""
+"""The long-poll timeout of a wait for items."""
 TURN_SECONDS: Final = 0.25
 """How long a consumer leaves a free item to each consumer ahead of it."""
 BEHIND_SECONDS: Final = 10.0
@@ -100,9 +101,8 @@ class Delivery:
         self.value: Final = value
         self.end: str | None = None
         self.possible_end: str | None = None  # it was requested, and its outcome is not known
-        # The item goes back if the call that took it is interrupted, or if its consumer drops it.
-        self._finalizer: Final = weakref.finalize(self, _drop_claim, name, client_session, item, token)
-        self._finalizer.atexit = False
+        self._keep_alive: Final = keep_session(name.context, client_session)
+        occupy(client_session, token)
 
     @property
     def claim(self) -> bytes:
@@ -146,24 +146,19 @@ class Delivery:
 
     def _ended(self, end: str) -> None:
         self.end = end
-        self._finalizer.detach()  # `weak_values.pyx` says why
+        self._keep_alive.end()
+        vacate(self.name.context.backend, self.client_session, self.token)
 
     def __repr__(self) -> str:
         state = self.end or ("held" if self.held() else "not certainly held")
         return f"{self.id.decode()} of {self.name}, delivery {self.deliveries}, {state}"
 
 
-def _drop_claim(name: Name, client_session: ClientSession, item: bytes, token: bytes) -> None:
-    _release_claim(name, client_session, item, token)
-    if client_session.held():
-        warn_dropped(name.context, f"an item of the queue {name}")
-
-
 def _release_claim(name: Name, client_session: ClientSession, item: bytes, token: bytes) -> None:
     claim = name.key(b"i/%s/c" % item)
-    take_back(
-        name.context, client_session, [commands.compare(claim, "value", "==", token)], [commands.do_delete(claim)]
-    )
+    is_mine = [commands.compare(claim, "value", "==", token)]
+    leave = functools.partial(vacate, name.context.backend, client_session, token)
+    take_back(name.context, client_session, is_mine, [commands.do_delete(claim)], leave)
 
 
 @final
@@ -261,12 +256,15 @@ class WorkQueue:
             yield from self.name.check(limit)
         return count
 
-    def take(self, timeout: float | None) -> Flow[Delivery | None]:
-        """Return the next item, or None if there is none in time."""
-        if is_endless(timeout):
-            return (yield from outlast(self.take))
+    def take(self, timeout: float | None, taken: list[Delivery] | None = None) -> Flow[Delivery | None]:
+        """Return the next item, or None if there is none in time.
+
+        The item is also added to ``taken``, so that a caller can give it back if an interruption loses the result.
+        """
+        if timeout is None or is_endless(timeout):
+            return (yield from outlast(lambda limit: self.take(limit, taken)))
         deadline = time.monotonic() + self.context.seconds(timeout)
-        consumer = Consumer(self, deadline)
+        consumer = Consumer(self, deadline, [] if taken is None else taken)
         try:
             return (yield from consumer.take())
         except BaseException:
@@ -277,7 +275,8 @@ class WorkQueue:
 class Consumer:
     """One consumer on its way to an item."""
 
-    def __init__(self, queue: WorkQueue, deadline: float) -> None:
+    def __init__(self, queue: WorkQueue, deadline: float, taken: list[Delivery]) -> None:
+        self.taken = taken
         self.queue = queue
         self.context = queue.context
         self.name = queue.name
@@ -445,10 +444,12 @@ class Consumer:
             take_back(self.context, self.client_session, [], [commands.do_delete(index), commands.do_delete(claim)])
             self.claiming = None
             return None
-        self.claiming = None
         if not self.client_session.held():
             raise SessionLost("the session was lost before the item arrived")  # another consumer may have it by now
-        return Delivery(self.name, self.client_session, item, token, outcome.parts[0], row.value)
+        delivery = Delivery(self.name, self.client_session, item, token, outcome.parts[0], row.value)
+        self.taken.append(delivery)
+        self.claiming = None
+        return delivery
 
     def _join_line(self, revision: int) -> Flow[None]:
         """Stand behind the consumers that wait already: their keys have smaller revisions."""

@@ -11,7 +11,7 @@ from quorate.client.flow import Flow, Pause
 from quorate.client.outcomes import error_of
 from quorate.errors import Compacted, Indeterminate, NotHappened, QuorateError, SessionLost
 from quorate.store import KeyValue, Reader
-from quorate.store.views import Acquisition, Permit, Result, SessionView
+from quorate.store.views import Acquisition, Permit, Result, SessionEnd, SessionView
 from quorate.testing._flow_sessions import Parked, RigProcess, RigSession
 
 __all__ = ["RigBackend", "RigBackgroundLoop", "RigBackgroundTask"]
@@ -122,6 +122,10 @@ class RigBackend:
 
     def close_session(self, client_session: Any, timeout: float) -> Flow[None]:
         yield client_session.close(timeout)
+
+    def end_lost_session(self, client_session: Any, timeout: float) -> Flow[None]:
+        yield from self.barrier(timeout)
+        self._rig.end_session(client_session, SessionEnd.GOODBYE)
 
     def on_session_event(self, client_session: Any, callback: Callable[[str], None]) -> Callable[[], None]:
         entry = (client_session, callback)

@@ -197,6 +197,7 @@ class Connection:
         self.label = process.name
         self.sessions = []
         self.listeners = []
+        self.timers = []  # they only keep sessions from being collected, so they need not run
         process.on_death.append(self._end_sessions)
 
     @property

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 from types import TracebackType
 from typing import Final, final
 
@@ -12,6 +11,7 @@ from quorate.api.client import Client
 from quorate.api.connect import core_of
 from quorate.api.distributed_lock import HeldLocks
 from quorate.client.keys import Key, name_of
+from quorate.recipes._grant import thread_owner
 from quorate.recipes._sync.lock import Lock
 from quorate.recipes.endless import is_endless
 from quorate.recipes.options import lease_of
@@ -52,7 +52,7 @@ class DistributedLock:
         None means the client's timeout (5), and 0 tries once. Raises NotHappened with the holder if the lock is not
         granted in time, and Rejected if this thread holds it already.
         """
-        name, owner = name_of(key, self._client._core.prefix), threading.current_thread()
+        name, owner = name_of(key, self._client._core.prefix), thread_owner()
         self._held.check_free(name, owner)
         if timeout is None or timeout is True:
             timeout = self._timeout
@@ -73,7 +73,7 @@ class DistributedLock:
         and LockLost if it was lost.
         """
         name = name_of(key, self._client._core.prefix)
-        lock = self._held.take(name, threading.current_thread(), token)
+        lock = self._held.take(name, thread_owner(), token)
         try:
             lock.release(timeout, token=lock.token)
         except BaseException:

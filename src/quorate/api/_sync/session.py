@@ -9,8 +9,9 @@ from typing import Any, final
 from quorate.api.core import Core
 from quorate.api.session import SessionProperties
 from quorate.client.backend import ClientSession
+from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.context import ThreadRunner
-from quorate.recipes.dropped import warn_when_session_dropped
+from quorate.recipes.keep_alive import keep_session
 from quorate.recipes.undo import suppress_node_failed_on_exit
 
 __all__ = ["Session"]
@@ -20,14 +21,14 @@ __all__ = ["Session"]
 class Session(SessionProperties):
     """A session that owns keys and locks. They are released when it ends.
 
-    It ends when it is closed, or ``ttl`` seconds after the last sign of life of this process. Native threads renew it,
-    also while Python is busy. A context manager, made by :meth:`Client.session`.
+    It ends when it or its client is closed, or ``ttl`` seconds after the last sign of life of this process. Native
+    threads renew it, also while Python is busy. A context manager, made by :meth:`Client.session`.
     """
 
     def __init__(self, core: Core, client_session: ClientSession, runner: ThreadRunner, label: str = "") -> None:
-        super().__init__(core, client_session)
+        super().__init__(core, client_session, label)
         self._runner = runner
-        self._finalizer = warn_when_session_dropped(core, self, client_session, label)
+        self._keep_alive = keep_session(core, client_session)
 
     def on_lost(self, callback: Callable[[], Any]) -> Callable[[], None]:
         """Call ``callback`` once when the session is lost, or at once if it is lost already.
@@ -35,8 +36,8 @@ class Session(SessionProperties):
         It runs in a thread of its own, or in the event loop with asyncio, where it may be a coroutine function. Closing
         the session is not a loss. Returns a function that removes the callback.
         """
+        check_callback("callback", callback, (), self._runner.can_await)
         self._runner.attach()
-        self._finalizer.detach()  # the client keeps the callback, and so this object
         return self._core.on_lost(self._client_session, lambda: self._runner.notify(callback))
 
     def close(self, *, timeout: float | None = None) -> None:
@@ -44,7 +45,7 @@ class Session(SessionProperties):
 
         A second call does nothing.
         """
-        self._finalizer.detach()
+        self._keep_alive.end()
         self._runner.run(self._core.backend.close_session(self._client_session, self._core.seconds(timeout)))
 
     def __enter__(self) -> Session:

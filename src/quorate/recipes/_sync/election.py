@@ -10,6 +10,7 @@ from typing import Any, final
 from quorate.client.keys import Key, Value, value_of
 from quorate.recipes._sync.inspection import Inspection
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.calls import ThreadCaller
 from quorate.recipes.candidacy import Candidacy
 from quorate.recipes.candidates import register
@@ -26,8 +27,7 @@ __all__ = ["Candidate", "Election", "Observation", "Term"]
 class Term(HeldPermit, ThreadHandle):
     """A term as leader. A context manager that resigns at the end.
 
-    ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms. A term from
-    :meth:`Election.campaign` also ends when Python collects this object, unless the election has ``full_lease``.
+    ``held`` compares the clock with a deadline. ``token`` is greater than those of all earlier terms.
     """
 
     def __init__(self, holders: PermitHolders, runner: ThreadRunner) -> None:
@@ -77,8 +77,8 @@ class Candidate:
     def wait(self, timeout: float | None = None) -> Term | None:
         """Wait until this process leads and ``on_elected`` has returned, and return :attr:`term`.
 
-        That is None if this process does not lead after ``timeout`` seconds, or the candidate is closed. The default is
-        the timeout of the election. If the cluster refuses the campaign, this raises the reason, such as Rejected.
+        That is None if the candidate is closed, or after a ``timeout`` that was passed here or to the election. If the
+        cluster refuses the campaign, this raises the reason, such as Rejected.
         """
         return self._runner.run(self._candidacy.wait(timeout))
 
@@ -149,6 +149,7 @@ class Election(Inspection):
 
     def __init__(self, context: RecipeContext, runner: ThreadRunner, name: Key, **options: Any) -> None:
         self._options = permit_options(context, PermitKind.ELECTION, "the election", name, **options)
+        check_holder_callbacks(self._options.on_suspect, self._options.on_lost, runner.can_await)
         self._runner = runner
 
     def campaign(self, value: Value = b"", timeout: float | None = None) -> Term:
@@ -158,8 +159,12 @@ class Election(Inspection):
         names it. Raises Rejected if the name has another use. A wait that ends early leaves nothing behind.
         """
         term = Term(PermitHolders(replace(self._options, value=value_of(value))), self._runner)
-        term._acquire_or_raise(timeout)
-        return term
+        try:
+            term._acquire_or_raise(timeout)
+            return term
+        except BaseException:  # perhaps an interruption after the grant
+            term._holders.abandon_above(None, 0)
+            raise
 
     def candidate(
         self,

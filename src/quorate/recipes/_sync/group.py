@@ -9,6 +9,7 @@ from typing import Any, final
 from quorate._switches import check_switch
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import QuorateError
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, ThreadRunner, ThreadWatchRunner
 from quorate.recipes.endless import watch_limit, within
 from quorate.recipes.group import POLL_SECONDS, GroupChanges, MembershipView, OwnSession, members_of
@@ -153,6 +154,7 @@ class Group:
         Raises Rejected, with the current member, if the name is taken.
         """
         check_switch("rejoin", rejoin)
+        check_holder_callbacks(None, on_lost, self._runner.can_await)
         registration = MemberRegistration(
             self._name, ring_member(member, weight, zone), value_of(data), lease_of(lease), bool(rejoin), self._runner,
             on_lost, None if session is None else session._client_session,

@@ -6,6 +6,7 @@ from typing import final
 
 from quorate.recipes._sync.inspection import Inspection
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import ThreadRunner
 from quorate.recipes.handle import ThreadHandle
 from quorate.recipes.lock import LockView
@@ -18,13 +19,13 @@ class Lockable(ThreadHandle):
     """Acquire and release, for one lock or several."""
 
     def acquire(self, timeout: float | None = None) -> bool:
-        """Wait for the lock up to ``timeout`` seconds, and return whether it was granted.
+        """Wait for the lock, and return whether it was granted.
 
-        None means the timeout that the lock was made with, 0 tries once, and ``math.inf`` waits without a limit.
+        Returns False only after a ``timeout`` that was passed here or when the lock was made; 0 tries once.
         Raises Rejected if this thread holds the lock already and the lock is not ``reentrant``, or if the name has
         another use. A wait that ends early leaves nothing behind.
         """
-        return self._acquire(timeout)
+        return self._acquire(self._patience(timeout))
 
     def release(self, timeout: float | None = None, *, token: int | None = None) -> None:
         """Release the lock. The next waiter gets it in the same moment.
@@ -63,5 +64,6 @@ class Lock(LockView, Inspection, Lockable):
     """
 
     def __init__(self, options: PermitOptions, runner: ThreadRunner) -> None:
+        check_holder_callbacks(options.on_suspect, options.on_lost, runner.can_await)
         self._options = options
         ThreadHandle.__init__(self, PermitHolders(options), runner)

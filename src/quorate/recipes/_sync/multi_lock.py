@@ -7,6 +7,7 @@ from typing import Any, final
 
 from quorate.client.keys import Key
 from quorate.recipes._sync.lock import Lockable
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.multi_lock import MultiHolders, MultiLockView
 
@@ -33,4 +34,5 @@ class MultiLock(MultiLockView, Lockable):
     """
 
     def __init__(self, context: RecipeContext, runner: ThreadRunner, names: Iterable[Key], **options: Any) -> None:
+        check_holder_callbacks(options.get("on_suspect"), options.get("on_lost"), runner.can_await)
         super().__init__(MultiHolders(context, names, options), runner)

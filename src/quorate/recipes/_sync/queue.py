@@ -9,7 +9,7 @@ from typing import final
 from quorate.client.keys import Key, Value, value_of
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.queue import ItemView, ThreadQueue
-from quorate.recipes.work_queue import ACKNOWLEDGED, POLL_SECONDS, RETURNED, WorkQueue, values_of
+from quorate.recipes.work_queue import ACKNOWLEDGED, RETURNED, Delivery, WorkQueue, values_of
 
 __all__ = ["Item", "Queue"]
 
@@ -18,8 +18,7 @@ __all__ = ["Item", "Queue"]
 class Item(ItemView):
     """An item of a queue that this consumer works on, until :meth:`ack`, :meth:`reject` or the end of its session.
 
-    A context manager: the end of the block acknowledges the item, and an error returns it to the queue. It also returns
-    when Python collects this object.
+    A context manager: the end of the block acknowledges the item, and an error returns it to the queue.
     """
 
     __slots__ = ()
@@ -97,11 +96,17 @@ class Queue(ThreadQueue):
     def get(self, timeout: float | None = None) -> Item | None:
         """Return the next item, or None if there is none within ``timeout`` seconds.
 
-        None means the client's timeout, and 0 looks once. Consumers that wait are served in order. A wait that ends
-        early takes nothing.
+        Without a timeout this waits as long as it takes, and 0 looks once. Consumers that wait are served in order. A
+        wait that ends early takes nothing.
         """
-        delivery = self._runner.run(self._queue.take(timeout))
-        return None if delivery is None else Item(delivery, self._runner)
+        taken: list[Delivery] = []
+        try:
+            delivery = self._runner.run(self._queue.take(timeout, taken))
+            return None if delivery is None else Item(delivery, self._runner)
+        except BaseException:  # perhaps an interruption after the end of the flow
+            for lost in taken:
+                lost.give_back()
+            raise
 
     def size(self, *, timeout: float | None = None) -> int:
         """Return how many items are not acknowledged yet."""
@@ -112,7 +117,7 @@ class Queue(ThreadQueue):
 
     def __next__(self) -> Item:
         while True:
-            item = self.get(POLL_SECONDS)
+            item = self.get()
             if item is not None:
                 return item
 

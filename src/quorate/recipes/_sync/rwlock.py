@@ -6,6 +6,7 @@ from typing import Any, final
 
 from quorate.client.keys import Key
 from quorate.recipes._sync.inspection import Inspection
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.handle import HeldPermit, ThreadHandle
 from quorate.recipes.rwlock import _rwlock_options, _side
@@ -18,12 +19,13 @@ class Takeable(HeldPermit, ThreadHandle):
     """Something that can be held, like a lock. A context manager, with ``acquire`` and ``release``."""
 
     def acquire(self, timeout: float | None = None) -> bool:
-        """Wait for it up to ``timeout`` seconds, and return whether it was granted.
+        """Wait for it, and return whether it was granted.
 
-        None means the timeout that it was made with, and 0 tries once. Raises Rejected if this object holds it already
-        or the name has another use. A wait that ends early leaves nothing behind.
+        Returns False only after a ``timeout`` that was passed here or when the lock was made; 0 tries once. Raises
+        Rejected if this object holds it already or the name has another use. A wait that ends early leaves nothing
+        behind.
         """
-        return self._acquire(timeout)
+        return self._acquire(self._patience(timeout))
 
     def release(self, timeout: float | None = None) -> None:
         """Release it. The next waiter gets it in the same moment.
@@ -54,6 +56,7 @@ class RWLock(Inspection):
 
     def __init__(self, context: RecipeContext, runner: ThreadRunner, name: Key, **options: Any) -> None:
         self._options = _rwlock_options(context, name, options)
+        check_holder_callbacks(self._options.on_suspect, self._options.on_lost, runner.can_await)
         self._runner = runner
 
     def read(self) -> Takeable:

@@ -7,6 +7,7 @@ from typing import Any, final
 from quorate.client.keys import Key
 from quorate.recipes._sync.inspection import Inspection
 from quorate.recipes.acquisition import PermitHolders
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.handle import HeldPermit, ThreadHandle
 from quorate.recipes.options import count_of, permit_options
@@ -18,7 +19,7 @@ __all__ = ["Permits", "Semaphore"]
 
 @final
 class Permits(HeldPermit, ThreadHandle):
-    """Units of a semaphore that are held. A context manager. They are released when Python collects this object."""
+    """Units of a semaphore that are held. A context manager that releases them at the end."""
 
     @property
     def units(self) -> int:
@@ -58,6 +59,7 @@ class Semaphore(Inspection):
         capacity = count_of(permits, "number of permits")
         noun = "the semaphore"
         self._options = permit_options(context, PermitKind.SEMAPHORE, noun, name, capacity=capacity, **options)
+        check_holder_callbacks(self._options.on_suspect, self._options.on_lost, runner.can_await)
         self._runner = runner
 
     @property
@@ -73,8 +75,12 @@ class Semaphore(Inspection):
         or another number of units.
         """
         permits = Permits(PermitHolders(_with_units(self._options, units)), self._runner)
-        permits._acquire_or_raise(timeout)
-        return permits
+        try:
+            permits._acquire_or_raise(timeout)
+            return permits
+        except BaseException:  # perhaps an interruption after the grant
+            permits._holders.abandon_above(None, 0)
+            raise
 
     def __repr__(self) -> str:
         options = self._options

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from threading import get_ident
 from typing import Any, final
 
 from quorate.client.keys import Key
+from quorate.recipes._grant import thread_owner_number
 from quorate.recipes._sync.inspection import Inspection
+from quorate.recipes.callback_checks import check_holder_callbacks
 from quorate.recipes.context import RecipeContext, ThreadRunner
 from quorate.recipes.options import permit_options
 from quorate.recipes.sticky import (
@@ -45,6 +46,7 @@ class StickyLock(StickyView, Inspection, ThreadRetaking):
 
     def __init__(self, context: RecipeContext, runner: ThreadRunner, name: Key, **options: Any) -> None:
         self._options = permit_options(context, PermitKind.MUTEX, "the sticky lock", name, **options)
+        check_holder_callbacks(self._options.on_suspect, self._options.on_lost, runner.can_await)
         super().__init__(StickyHolders(self._options), runner)
 
     def release(self, timeout: float | None = None) -> None:
@@ -53,5 +55,5 @@ class StickyLock(StickyView, Inspection, ThreadRetaking):
         Raises Rejected if no owner is inside, and LockLost if the lock was lost.
         """
         retained = self._holders.retained
-        if retained is None or not retained.state.rest(get_ident()):
+        if retained is None or not retained.state.rest(thread_owner_number()):
             self._release(timeout)
