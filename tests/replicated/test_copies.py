@@ -1,4 +1,4 @@
-"""A copy that old code makes must keep the fields of new code, or old code must not store it in a snapshot."""
+"""A copy lacks the fields that its code does not know. That matters for an added field, but not for a removed one."""
 
 import copy
 import dataclasses
@@ -13,6 +13,7 @@ import pytest
 import quorate
 from quorate.replicated.classes import machine_of
 from quorate.replicated.codec import encode
+from quorate.replicated.unknown import Survey, field_names
 
 helpers = sys.modules[__name__]
 
@@ -49,7 +50,7 @@ def importing_lazily(source: str) -> Any:
     return namespace["make"]
 
 
-OBSERVED = {
+COPIES = {
     "replace": (Order, lambda order: dataclasses.replace(order, count=0)),
     "twice": (Order, lambda order: dataclasses.replace(copy.copy(order), count=0)),
     "alias": (Order, lambda order: changed(order, count=0)),
@@ -59,8 +60,6 @@ OBSERVED = {
     "struct": (Line, lambda line: msgspec.structs.replace(line, count=0)),
     "lazy function": (Order, importing_lazily("lazy from copy import copy\nmake = lambda order: copy(order)")),
     "lazy module": (Order, importing_lazily("lazy import copy\nmake = lambda order: copy.copy(order)")),
-}
-HIDDEN = {
     "vars": (Order, lambda order: Order(**vars(order))),
     "__dict__": (Order, lambda order: Order(**order.__dict__)),
     "asdict": (Order, lambda order: Order(**dataclasses.asdict(order))),
@@ -71,7 +70,7 @@ HIDDEN = {
 }
 
 
-def take_snapshot_after(item: Any, make_copy: Any, *command: str) -> Any:
+def take_snapshot_after(item: Any, make_copy: Any, *command: str, upgraded: Any = ()) -> Any:
     @dataclass
     class Book:
         orders: dict[str, item] = field(default_factory=dict)
@@ -86,6 +85,7 @@ def take_snapshot_after(item: Any, make_copy: Any, *command: str) -> Any:
             self.orders[name.replace(" ", "")] = item(count=1)
 
     machine = machine_of(Book)
+    machine.upgrade(dict(upgraded))
     machine.restore(encode({"orders": {"a": {"count": 1, "note": "fragile"}}}), [])
     assert machine.apply(1, encode(command)) is None
     machine.check_snapshot(data := machine.snapshot())
@@ -93,17 +93,34 @@ def take_snapshot_after(item: Any, make_copy: Any, *command: str) -> Any:
 
 
 @pytest.mark.parametrize("name", ["a", "b"], ids=["replaces the original", "keeps the original"])
-@pytest.mark.parametrize("way", OBSERVED)
-def test_copy_keeps_the_unknown_values_of_its_original(way: str, name: str) -> None:
-    functions = [dataclasses.replace, changed, copy.copy, copy.deepcopy, msgspec.structs.replace]
-    assert "note" not in take_snapshot_after(*OBSERVED[way], "create", name)[name]
-    assert take_snapshot_after(*OBSERVED[way], "repeat", name)[name]["note"] == "fragile"
-    assert functions == [dataclasses.replace, changed, copy.copy, copy.deepcopy, msgspec.structs.replace]
+@pytest.mark.parametrize("way", COPIES)
+def test_snapshot_is_refused_only_after_a_command_that_copies_an_added_field(way: str, name: str) -> None:
+    item, make_copy = COPIES[way]
+    take_snapshot_after(item, make_copy, "create", name)
+    for upgraded in ({}, {item.__name__: ["count"], "Book": ["orders", "note"]}):
+        with pytest.raises(quorate.InvalidArgument, match="the command repeat may have copied"):
+            take_snapshot_after(item, make_copy, "repeat", name, upgraded=upgraded)
+    orders = take_snapshot_after(item, make_copy, "repeat", name, upgraded={item.__name__: ["count", "note"]})
+    assert {key: order.get("note") for key, order in orders.items()} == {"a": "fragile", name: None}
 
 
-@pytest.mark.parametrize("name", ["a", "b"], ids=["replaces the original", "keeps the original"])
-@pytest.mark.parametrize("way", HIDDEN)
-def test_snapshot_is_refused_only_after_a_command_that_copies_unobserved(way: str, name: str) -> None:
-    take_snapshot_after(*HIDDEN[way], "create", name)
-    with pytest.raises(quorate.InvalidArgument, match="the command repeat may have copied"):
-        take_snapshot_after(*HIDDEN[way], "repeat", name)
+def test_command_runs_with_the_functions_of_the_standard_library() -> None:
+    seen = []
+    with pytest.raises(quorate.InvalidArgument):
+        take_snapshot_after(Order, lambda order: seen.append(dataclasses.replace) or Order(0), "repeat", "b")
+    assert seen == [changed]
+
+
+@pytest.mark.parametrize(("names", "is_added"), [(["count"], True), (["count", "note"], False)])
+def test_field_of_an_array_is_told_by_its_position(names: list[str], is_added: bool) -> None:
+    class Pair(msgspec.Struct, array_like=True):
+        count: int
+
+    survey = Survey([Pair], {"Pair": names})
+    survey.visit("pair", Pair(1), encode([1, "fragile"]))
+    assert [carrier.has_added for carrier in survey.carriers.values()] == [is_added]
+
+
+def test_classes_with_one_name_store_no_fields() -> None:
+    other = dataclasses.make_dataclass("Order", ["note"])
+    assert field_names([Order, other, Line]) == {"Line": ["count"]}

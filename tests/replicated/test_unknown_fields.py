@@ -1,5 +1,6 @@
 """Code that lacks a field keeps its values, whether the field is new or was removed."""
 
+import dataclasses
 import itertools
 from dataclasses import dataclass, field
 from typing import Any
@@ -39,7 +40,7 @@ def copying(book: Any) -> Any:
     class Copying(book):
         @quorate.command
         def clear(self, name: str) -> None:
-            self.orders[name] = type(self.orders[name])(**vars(self.orders[name]) | {"count": 0})
+            self.orders[name] = dataclasses.replace(self.orders[name], count=0)
 
     return Copying
 
@@ -91,6 +92,45 @@ def test_code_that_may_have_copied_a_value_leaves_the_snapshot_to_other_code(
 
         until(has_trimmed_the_log)
     assert stored(threads, new).orders == {"a": NotedOrder(0, "fragile"), "b": NotedOrder(9)}
+
+
+def version_of(*names: str) -> tuple[Any, Any]:
+    order = dataclasses.make_dataclass("Order", [(name, int, 0) for name in names])
+    return copying(book_of(order)), order
+
+
+def tries_snapshot(client: quorate.Client, cls: Any, version: int) -> bool:
+    client.replicated("stock", cls, version=version, log_bytes=1, timeout=60).close()
+    return not client.count(prefix=f"{HOME}live/log/")
+
+
+@pytest.mark.parametrize("is_trimmed", [False, True], ids=["from the log", "from a snapshot"])
+def test_upgrade_tells_a_removed_field_from_an_added_one(threads: quorate.Client, is_trimmed: bool) -> None:
+    (removing, _), (deployed, order) = version_of("count"), version_of("count", "tax")
+    adding, larger_order = version_of("count", "tax", "tip")
+    with threads.replicated("stock", deployed, version=2, timeout=60) as replica:
+        replica.upgrade(2)
+        replica.call(deployed.put, "a", order(1, 2))
+        assert not is_trimmed or tries_snapshot(threads, deployed, 2)
+        replica.call(deployed.clear, "a")
+    assert tries_snapshot(threads, removing, 2)
+
+    with threads.replicated("stock", adding, version=2, timeout=60) as replica:
+        replica.upgrade(2)  # not a new version, so old replicas may be left
+        replica.call(adding.put, "a", larger_order(1, 2, 3))
+        replica.call(adding.clear, "a")
+    assert not tries_snapshot(threads, deployed, 2)
+    with threads.replicated("stock", adding, version=2, timeout=60) as replica:
+        assert latest(replica).orders == {"a": larger_order(0, 2, 3)}
+
+
+def test_upgrade_by_code_of_a_later_version_stores_no_fields(threads: quorate.Client) -> None:
+    (deployed, _), (adding, order) = version_of("count"), version_of("count", "tip")
+    with threads.replicated("stock", adding, version=3, timeout=60) as replica:
+        replica.upgrade(2)
+        replica.call(adding.put, "a", order(1, 2))
+        replica.call(adding.clear, "a")
+    assert not tries_snapshot(threads, deployed, 2)
 
 
 def test_snapshot_that_lacks_a_field_is_replaced(

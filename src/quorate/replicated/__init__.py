@@ -12,7 +12,6 @@ nodes know nothing of objects, and run no code of users. Read the files in this 
     mistakes.py    what the definition of a class shows, such as a field without an annotation
     usage.py       whether commands use an attribute that is not a field; `bytecode.py` reads their code
     unknown.py     keeps the stored values for which the class has no field
-    copies.py      lets those values follow the copies that commands make
     records.py     the stored format
     storage.py     the reads and transactions on the keys of an object
     sender.py      gathers this process's commands into entries of the log

@@ -18,13 +18,11 @@ from typing import Any, Final, NamedTuple
 
 __all__ = [
     "CONSTRUCTORS",
-    "Binding",
     "Body",
     "assigned_attributes",
     "bodies_from",
     "classes_near",
-    "copiers_of",
-    "may_copy_otherwise",
+    "may_copy",
     "package_of",
     "popped_attributes",
     "special_methods",
@@ -33,8 +31,7 @@ __all__ = [
 CONSTRUCTORS: Final = frozenset({"__new__", "__init__", "__post_init__", "__attrs_post_init__"})
 
 _COPYING_PACKAGES: Final = frozenset({"dataclasses", "copy", "msgspec", "attr", "attrs"})
-_COPIERS: Final = frozenset({"replace", "evolve", "copy", "deepcopy"})
-_CONVERTERS: Final = frozenset({"asdict", "astuple", "to_builtins"})
+_COPIERS: Final = frozenset({"replace", "evolve", "copy", "deepcopy", "asdict", "astuple", "to_builtins"})
 _COPIES_RECORD: Final = frozenset({"vars", "__dict__", "__replace__"})
 _COPIES_DICT: Final = frozenset({"copy", "dict", "update", "DICT_UPDATE", "DICT_MERGE", "MAP_ADD"})
 _UNION: Final = frozenset({"|", "|=", "BINARY_OR", "INPLACE_OR"})  # Python 3.10 has the last two
@@ -45,28 +42,12 @@ _TABLE_ITEMS_MAX: Final = 256
 """A larger dict, list or tuple is taken for data, and not searched for functions."""
 
 
-class Binding(NamedTuple):
-    """A name in a module."""
-
-    namespace: dict[str, Any]
-    name: str
-
-    @property
-    def value(self) -> Any:
-        return _resolved(self.namespace.get(self.name))
-
-
 class Body(NamedTuple):
     """The code of a function. ``words`` has the names that it mentions, and those of its other instructions."""
 
     steps: list[dis.Instruction]
     words: set[str]
-    bindings: list[Binding]
-    others: list[Any]  # the values that it can reach without a name in a module
-
-    @property
-    def values(self) -> list[Any]:
-        return [*(binding.value for binding in self.bindings), *self.others]
+    values: list[Any]  # what it can reach
 
 
 def package_of(value: Any) -> str:
@@ -114,52 +95,36 @@ def bodies_from(methods: Collection[str], classes: list[type]) -> Iterator[Body]
         words = {step.argval if step.opcode in dis.hasname else step.opname for step in steps}
         words.update(step.argrepr for step in steps if step.opname == "BINARY_OP")
         imports = [sys.modules.get(step.argval) for step in steps if step.opname == "IMPORT_NAME"]
-        bindings, others = _meanings_of(words, function, imports)
-        body = Body(steps, words, bindings, others + [member for name, member in members if name in words])
+        values = _meanings_of(words, function, imports) + [member for name, member in members if name in words]
+        body = Body(steps, words, values)
         yield body
         pending |= set(_functions_in(body.values)) - seen
         seen |= pending
 
 
-def copiers_of(command: str, classes: list[type]) -> list[Binding]:
-    """Return the names in modules by which a command may call a function that returns a copy of its argument."""
-    bindings = [binding for body in _bodies_of(command, classes) for binding in body.bindings]
-    copiers = [binding for binding in bindings if _is_one_of(_COPIERS, binding.value)]
-    return list({(id(binding.namespace), binding.name): binding for binding in copiers}.values())
-
-
-def may_copy_otherwise(command: str, classes: list[type], copied: type) -> bool:
-    """Return whether a command may copy all fields of a record or a dict, and not through :func:`copiers_of`."""
+def may_copy(command: str, classes: list[type], copied: type) -> bool:
+    """Return whether a command may copy all fields of a record or a dict."""
     return any(
-        body.words & (_COPIES_DICT | _UNION if copied is dict else _COPIES_RECORD)
-        or any(_is_one_of(_CONVERTERS, value) for value in body.values)
-        or any(_is_one_of(_COPIERS, value) for value in body.others)
-        for body in _bodies_of(command, classes)
+        body.words & (_COPIES_DICT | _UNION if copied is dict else _COPIES_RECORD) or any(map(_is_copier, body.values))
+        for body in bodies_from({command, *special_methods(classes)}, classes)
     )
-
-
-def _bodies_of(command: str, classes: list[type]) -> Iterator[Body]:
-    return bodies_from({command, *special_methods(classes)}, classes)
 
 
 def _members_of(classes: list[type]) -> list[tuple[str, Any]]:
     return [item for cls in classes for base in cls.__mro__ for item in vars(base).items()]
 
 
-def _is_one_of(names: frozenset[str], value: Any) -> bool:
+def _is_copier(value: Any) -> bool:
     is_function = type(value) in (types.FunctionType, types.BuiltinFunctionType)
-    return is_function and value.__name__ in names and package_of(value) in _COPYING_PACKAGES
+    return is_function and value.__name__ in _COPIERS and package_of(value) in _COPYING_PACKAGES
 
 
-def _meanings_of(names: set[str], function: types.FunctionType, imports: list[Any]) -> tuple[list[Binding], list[Any]]:
-    """Return what some names mean in a function's module and in the modules there, and then what else it can reach.
-
-    The second part has the function's closure and defaults, and what the names mean in classes.
-    """
-    bindings = [Binding(function.__globals__, name) for name in names & function.__globals__.keys()]
-    others = [cell.cell_contents for cell in function.__closure__ or () if cell != types.CellType()]
-    others += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
-    pending, seen = [*imports, *others, *(binding.value for binding in bindings)], set()
+def _meanings_of(names: set[str], function: types.FunctionType, imports: list[Any]) -> list[Any]:
+    """Return a function's closure and defaults, and what some names mean in the modules and classes that it reaches."""
+    values = [_resolved(function.__globals__[name]) for name in names & function.__globals__.keys()]
+    values += [cell.cell_contents for cell in function.__closure__ or () if cell != types.CellType()]
+    values += [*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values()]
+    pending, seen = [*imports, *values], set()
     while pending:
         value = pending.pop()
         if package_of(type(value)) == _home_of(function):  # an object of the user, whose methods may be called
@@ -167,13 +132,10 @@ def _meanings_of(names: set[str], function: types.FunctionType, imports: list[An
         if id(value) in seen or not issubclass(type(value), (types.ModuleType, type)):
             continue
         seen.add(id(value))
-        present = names & vars(value).keys()
-        pending += (meanings := [_resolved(vars(value)[name]) for name in present])
-        if issubclass(type(value), type):
-            others += meanings
-        else:
-            bindings += [Binding(vars(value), name) for name in present]
-    return bindings, others
+        meanings = [_resolved(vars(value)[name]) for name in names & vars(value).keys()]
+        pending += meanings
+        values += meanings
+    return values
 
 
 def _resolved(value: Any) -> Any:

@@ -167,7 +167,8 @@ class Follower:
                 f"cannot upgrade {self.storage.name} to version {version}: this code has version {self._code_version}, "
                 f"and would stop; deploy a class with @quorate.command(since={version}), or pass version={version}"
             )
-        entry = records.encode_upgrade(version)
+        # Code of a later version may have fields that the code of this version has never had.
+        entry = records.encode_upgrade(version, self.machine.fields if version == self._code_version else {})
         if version > self.position.version:
             yield from self.storage.append(self._sender.new_key(), entry, self.storage.timeout)
             try:
@@ -346,40 +347,43 @@ class Follower:
 
     def _restore(self, snapshot: Snapshot, data: bytes) -> None:
         self._check_code(snapshot.version)
+        self._replace_state(snapshot, data)
+        self.position = Position(**{name: getattr(snapshot, name) for name in vars(self.position)})
+
+    def _replace_state(self, snapshot: Snapshot, data: bytes) -> None:
+        self.machine.upgraded_fields = snapshot.fields
         self.machine.restore(data, snapshot.commands, snapshot.shape)
         self._publish()
-        self.position = Position(**{name: getattr(snapshot, name) for name in vars(self.position)})
 
     def _adopt(self, snapshot: Snapshot, data: bytes, entries: list[bytes]) -> None:
         """Build the present state again, from an earlier snapshot and the entries that were applied after it."""
         if snapshot.entries + len(entries) != self.position.entries:
             return  # a later snapshot was loaded meanwhile
-        self.machine.restore(data, snapshot.commands, snapshot.shape)
-        self._publish()
+        self._replace_state(snapshot, data)
         indexes, version = itertools.count(snapshot.index + 1), snapshot.version
         for content in map(records.decode_entry, entries):
-            if not isinstance(content, int):
+            if isinstance(content, list):
                 for command in content:
                     self.machine.apply(next(indexes), command)
-            elif content > version:
-                version = content
-                self.machine.upgrade()
+            elif content.version > version:
+                version = content.version
+                self.machine.upgrade(content.fields)
 
     def _apply_entry(self, record: Record) -> None:
         position, machine = self.position, self.machine
         content = records.decode_entry(record.value)
         results = []
-        if not isinstance(content, int):
+        if isinstance(content, list):
             is_own = self._sender.awaits(record.key)
             for command in content:
                 result = machine.apply(position.index + 1, command)
                 position.index += 1
                 if is_own:
                     results.append(None if result is None else machine.detach(result))
-        elif content > position.version:
-            self._check_code(content)
-            position.version = content
-            machine.upgrade()
+        elif content.version > position.version:
+            self._check_code(content.version)
+            position.version = content.version
+            machine.upgrade(content.fields)
         self._snapshots.on_entry(record.value)
         position.entries += 1
         position.last_entry = record.key.decode()

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast, overload
 
 from quorate.errors import InvalidArgument
+from quorate.replicated.records import FieldNames
 
 __all__ = [
     "NEEDS_MSGSPEC",
@@ -142,6 +143,12 @@ class Machine:
     def __init__(self, state: Any) -> None:
         self.state = state
         self.used: set[str] = set()  # names of the commands that were applied since the last upgrade
+        self.upgraded_fields: FieldNames = {}  # what that upgrade has stored
+
+    @property
+    def fields(self) -> FieldNames:
+        """The fields of this code, for an upgrade to store."""
+        return {}
 
     @property
     def shape(self) -> str:
@@ -157,9 +164,10 @@ class Machine:
         """Return the likely mistakes in the class, before any command has run."""
         return []
 
-    def upgrade(self) -> None:
+    def upgrade(self, fields: FieldNames) -> None:
         """Forget what only code of earlier versions needs."""
         self.used.clear()
+        self.upgraded_fields = fields
 
     def encode(self, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, int]:
         """Return the command for a call, and the version that it needs."""

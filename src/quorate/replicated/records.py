@@ -10,7 +10,7 @@ import itertools
 import json
 import struct
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 FORMAT: Final = 1
 
@@ -29,6 +29,16 @@ ENTRY_OVERHEAD: Final = 128
 _COMMANDS: Final = 1
 _UPGRADE: Final = 2
 _HEAD: Final = struct.Struct("<BI")
+
+FieldNames: TypeAlias = dict[str, list[str]]
+"""The stored names of the fields of some classes, by the name of the class."""
+
+
+class Upgrade(NamedTuple):
+    """An entry that raises the object's version. ``fields`` are those of that version's code, if they are known."""
+
+    version: int
+    fields: FieldNames
 
 
 class Record(NamedTuple):
@@ -70,6 +80,7 @@ class Snapshot(Position):
     code: str = ""
     shape: str = ""
     commands: list[str] = field(default_factory=list)
+    fields: FieldNames = field(default_factory=dict)  # of the last upgrade
 
 
 @dataclass(frozen=True)
@@ -104,20 +115,20 @@ def encode_commands(commands: list[bytes]) -> bytes:
     return struct.pack(f"<BI{len(commands)}I", _COMMANDS, len(commands), *map(len, commands)) + b"".join(commands)
 
 
-def encode_upgrade(version: int) -> bytes:
+def encode_upgrade(version: int, fields: FieldNames) -> bytes:
     """Return an entry of the log that raises the object's version."""
-    return _HEAD.pack(_UPGRADE, version)
+    return _HEAD.pack(_UPGRADE, version) + json.dumps(fields, separators=(",", ":")).encode()
 
 
-def decode_entry(entry: bytes) -> list[bytes] | int:
-    """Return the commands of an entry, or the version of an upgrade.
+def decode_entry(entry: bytes) -> list[bytes] | Upgrade:
+    """Return the commands of an entry, or its upgrade.
 
-    >>> decode_entry(encode_commands([b"a", b"", b"bc"])), decode_entry(encode_upgrade(2))
-    ([b'a', b'', b'bc'], 2)
+    >>> decode_entry(encode_commands([b"a", b"", b"bc"])), decode_entry(encode_upgrade(2, {"Stock": ["counts"]}))
+    ([b'a', b'', b'bc'], Upgrade(version=2, fields={'Stock': ['counts']}))
     """
     kind, number = _HEAD.unpack_from(entry)
     if kind == _UPGRADE:
-        return int(number)
+        return Upgrade(number, json.loads(entry[_HEAD.size :] or b"{}"))
     if kind == _COMMANDS:
         lengths = struct.unpack_from(f"<{number}I", entry, _HEAD.size)
         offsets = list(itertools.accumulate(lengths, initial=_HEAD.size + 4 * number))

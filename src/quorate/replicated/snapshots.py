@@ -130,6 +130,7 @@ class Snapshots:
                 machine.check_snapshot(data)  # after the trim, it is the only copy
                 snapshot = Snapshot(**vars(position), size=len(data), checksum=checksum_of(data))
                 snapshot.code, snapshot.shape, snapshot.commands = machine.code, machine.shape, sorted(machine.used)
+                snapshot.fields = machine.upgraded_fields
                 captured.set((snapshot, data))
             elif machine.code:
                 self._next_audit = Audit(position, machine)

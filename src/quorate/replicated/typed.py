@@ -21,7 +21,8 @@ from quorate.replicated.codec import CODEC_ERRORS, SCALARS, classes_in, decoder_
 from quorate.replicated.comparison import Kind, attributes_of, differences, differing_fields
 from quorate.replicated.machine import NEEDS_MSGSPEC, Failure, Machine, Verdict, commands_of, failure_of, without_guard
 from quorate.replicated.mistakes import check_class_attributes, mistakes_in, remember_class_attributes
-from quorate.replicated.unknown import Survey, UnknownValues, split
+from quorate.replicated.records import FieldNames
+from quorate.replicated.unknown import Survey, UnknownValues, field_names, split
 from quorate.replicated.usage import Usage
 
 try:
@@ -160,6 +161,10 @@ class TypedMachine(Machine):
         remember_class_attributes(self._state_classes)
 
     @property
+    def fields(self) -> FieldNames:
+        return field_names(self._classes)
+
+    @property
     def shape(self) -> str:
         return self._shape + _AND_UNKNOWN if self._unknown else self._shape
 
@@ -177,8 +182,8 @@ class TypedMachine(Machine):
             texts.append(f"checking it raised {error!r}; keep plain data in its attributes")
         return texts
 
-    def upgrade(self) -> None:
-        super().upgrade()
+    def upgrade(self, fields: FieldNames) -> None:
+        super().upgrade(fields)
         self._unknown.clear()
 
     def encode(self, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> tuple[bytes, int]:
@@ -212,13 +217,12 @@ class TypedMachine(Machine):
         known = self._by_array[type(array)]
         self.used.add(known.name)
         if known.classes and not _encodes_to(array, command):
-            survey = Survey(known.classes)
+            survey = Survey(known.classes, self.upgraded_fields)
             for path, value, data in zip(known.paths, astuple(array), split(command)[1:], strict=False):
                 survey.visit(path, value, data)
             self._unknown.add(survey)
+        self._unknown.commands.add(known.name)
         try:
-            if self._unknown:
-                return self._unknown.run(known.name, known.call_with_keywords, self.state, astuple(array))
             if known.keywords:
                 return known.call_with_keywords(self.state, astuple(array))
             return known.method(self.state, *astuple(array))
@@ -276,7 +280,7 @@ class TypedMachine(Machine):
         return Verdict(fields, dropped, has_unknown)
 
     def _survey(self, state: Any, data: bytes, shape: str, *, is_thorough: bool = False) -> Survey:
-        survey = Survey(self._state_classes, is_thorough=is_thorough)
+        survey = Survey(self._state_classes, self.upgraded_fields, is_thorough=is_thorough)
         if shape != self._shape:
             survey.visit(self._class_name, state, data)
         return survey

@@ -1,12 +1,12 @@
 """Keeps the stored values for which this code has no field, and writes them into its snapshots again.
 
-A replica cannot tell a field that newer code has added from one that its own code has removed. Refusing to write
-snapshots would protect the first, but let the log grow for the second. So, as in Protocol Buffers, an unknown value
-stays with the object that it was decoded with, its *carrier*. It ends with that object, or at the next upgrade.
+As in Protocol Buffers, an unknown value stays with the object that it was decoded with, its *carrier*. It ends with
+that object, or at the next upgrade. But a copy of a carrier, as from ``dataclasses.replace`` or ``{**row}``, lacks the
+value, which code that knows the field would have copied.
 
-Code that knows the field would copy it with its object. So a copy from ``dataclasses.replace`` and its like becomes a
-carrier too. Other copies, such as ``{**row}``, cannot be observed. If a command may have made one, only the log still
-has the value, and this replica leaves snapshots to other code.
+Each upgrade stores the names of its code's fields. An unknown field among those was *removed* by this code, so a copy
+may lose its value. Any other one may have been *added* by newer code. If a command may have copied the carrier of such
+a value, only the log still has that value, and this replica leaves snapshots to other code.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
 from itertools import chain, product
 from typing import Any, Final, NamedTuple, final
 
-from quorate.replicated.bytecode import Binding, copiers_of, may_copy_otherwise
+from quorate.replicated.bytecode import may_copy
 from quorate.replicated.codec import CODEC_ERRORS, SCALARS, decoder_of, encode, fields_of, is_record
-from quorate.replicated.copies import watching_copies
 from quorate.replicated.machine import NEEDS_MSGSPEC
+from quorate.replicated.records import FieldNames
 
 try:
     import msgspec
 except ImportError as error:
     raise ImportError(NEEDS_MSGSPEC) from error
 
-__all__ = ["Survey", "UnknownValues", "split"]
+__all__ = ["Survey", "UnknownValues", "field_names", "split"]
 
 _EMPTY: Final = frozenset(map(encode, (None, "", b"", [], {})))
 """A new field usually has such a value until it is used, which is not worth a warning."""
@@ -40,6 +40,16 @@ _decode_array: Final = decoder_of(list[msgspec.Raw])
 _decode_any: Final = decoder_of(Any)
 
 _log = logging.getLogger("quorate.replicated")
+
+
+def field_names(classes: list[type]) -> FieldNames:
+    """Return the stored names of the fields of some classes, except of those that share their name."""
+    counts = Counter(cls.__name__ for cls in classes)
+    return {cls.__name__: _stored_names(cls) for cls in classes if counts[cls.__name__] == 1}
+
+
+def _stored_names(cls: type) -> list[str]:
+    return list(getattr(cls, "__struct_encode_fields__", fields_of(cls)))
 
 
 def _is_map(data: bytes) -> bool:
@@ -81,8 +91,7 @@ class _Layout(NamedTuple):
 def _layout_of(cls: Any) -> _Layout | None:
     if not is_record(cls):
         return None
-    fields = fields_of(cls)
-    names = dict(zip(map(encode, getattr(cls, "__struct_encode_fields__", fields)), fields, strict=True))
+    names = dict(zip(map(encode, _stored_names(cls)), fields_of(cls), strict=True))
     if (config := getattr(cls, "__struct_config__", None)) is None:
         return _Layout(names, [], True)
     tag = [] if config.tag is None else [encode(config.tag_field), encode(config.tag)]
@@ -92,6 +101,7 @@ def _layout_of(cls: Any) -> _Layout | None:
 class _Carrier(NamedTuple):
     value: Any  # keeps its id from being used again
     parts: list[bytes]  # to append to its encoding
+    has_added: bool  # whether a part may belong to a field of newer code
 
 
 @final
@@ -99,15 +109,17 @@ class Survey:
     """Finds where stored bytes have other fields than the values that were decoded from them.
 
     Only a thorough survey finds all missing fields, because msgspec may leave them out again when it encodes a value.
+    ``upgraded`` has the fields that the last upgrade has stored.
     """
 
-    def __init__(self, classes: list[type], *, is_thorough: bool = False) -> None:
+    def __init__(self, classes: list[type], upgraded: FieldNames, *, is_thorough: bool = False) -> None:
+        self._upgraded = upgraded
         self._is_thorough = is_thorough
         self.carriers: Final[dict[int, _Carrier]] = {}  # by the id of the value
-        self.unknown: Final[set[str]] = set()  # the paths of the unknown values that are not empty
+        self.unknown: Final[set[str]] = set()  # the paths of the values of added fields that are not empty
         self.missing: Final[set[str]] = set()  # the paths of the fields that the bytes lack
         self.stranded: Final[set[str]] = set()  # the paths of containers with unknown values that have no carrier
-        self._typed_dicts = [set(fields_of(cls)) for cls in classes if issubclass(cls, dict)]
+        self._typed_dicts = {cls: set(fields_of(cls)) for cls in classes if issubclass(cls, dict)}
 
     def visit(self, path: str, value: Any, data: bytes) -> None:
         """Compare a value with the bytes that it was decoded from."""
@@ -132,13 +144,14 @@ class Survey:
     def _visit_record(self, path: str, value: Any, data: bytes, layout: _Layout) -> None:
         if layout.is_map:
             members = _members(data)
-            self._keep(path, value, members, [*layout.names, *layout.tag[:1]])
+            self._keep(path, value, members, [*layout.names, *layout.tag[:1]], [type(value)])
         else:
             parts = split(data)[len(layout.tag) :]
             members = dict(zip(layout.names, parts, strict=False))
             if rest := parts[len(members) :]:
-                self.carriers[id(value)] = _Carrier(value, rest)
-                if not _EMPTY.issuperset(rest):
+                has_added = len(parts) > len(self._upgraded.get(type(value).__name__, ()))
+                self.carriers[id(value)] = _Carrier(value, rest, has_added)
+                if has_added and not _EMPTY.issuperset(rest):
                     self.unknown.add(f"{path}[{len(members)}]")
         for key, name in layout.names.items():
             if key in members:
@@ -148,9 +161,9 @@ class Survey:
 
     def _visit_dict(self, path: str, value: dict[Any, Any], members: dict[bytes, bytes]) -> None:
         keys = self._visit_keys(path, value, members)
-        if fitting := [names for names in self._typed_dicts if value.keys() <= names]:
-            self._keep(path, value, members, list(keys))
-            self.missing.update(f"{path}.{name}" for names in fitting for name in names - value.keys())
+        if fitting := {cls: names for cls, names in self._typed_dicts.items() if value.keys() <= names}:
+            self._keep(path, value, members, list(keys), list(fitting))
+            self.missing.update(f"{path}.{name}" for names in fitting.values() for name in names - value.keys())
         for stored, key in keys.items():
             self.visit(f"{path}[]", value[key], members[stored])
 
@@ -181,10 +194,17 @@ class Survey:
                 break
         return matched
 
-    def _keep(self, path: str, value: Any, members: dict[bytes, bytes], known: list[bytes]) -> None:
+    def _keep(
+        self, path: str, value: Any, members: dict[bytes, bytes], known: list[bytes], classes: list[type]
+    ) -> None:
+        """Make a value a carrier if it has unknown members. It is an instance of one of the classes."""
         if rest := {key: part for key, part in members.items() if key not in known}:
-            self.carriers[id(value)] = _Carrier(value, list(chain.from_iterable(rest.items())))
-            self.unknown.update(f"{path}.{_decode_any(key)}" for key, part in rest.items() if part not in _EMPTY)
+            added = [key for key in rest if not self._was_removed(_decode_any(key), classes)]
+            self.carriers[id(value)] = _Carrier(value, list(chain.from_iterable(rest.items())), bool(added))
+            self.unknown.update(f"{path}.{_decode_any(key)}" for key in added if rest[key] not in _EMPTY)
+
+    def _was_removed(self, name: object, classes: list[type]) -> bool:
+        return all(name in self._upgraded.get(cls.__name__, ()) for cls in classes)
 
 
 def _annotation_of(key: Any) -> Any:
@@ -197,10 +217,9 @@ class UnknownValues:
 
     def __init__(self, classes: list[type]) -> None:
         self.obstacle = ""  # why a snapshot of this state would destroy values
-        self._commands: set[str] = set()  # applied since the last snapshot, and since the first carrier came
+        self.commands: Final[set[str]] = set()  # applied since the last snapshot, and since the first carrier came
         self._classes = classes
         self._carriers: dict[int, _Carrier] = {}
-        self._copiers: dict[str, list[Binding]] = {}  # by the name of the command
         self._reported: set[str] = set()
 
     def __bool__(self) -> bool:
@@ -209,7 +228,7 @@ class UnknownValues:
     def add(self, survey: Survey) -> None:
         """Keep the values that a survey has found, and report each field once."""
         if not self._carriers:
-            self._commands.clear()
+            self.commands.clear()
         self._carriers.update(survey.carriers)
         for path in sorted(survey.unknown - self._reported):
             self._reported.add(path)
@@ -222,20 +241,6 @@ class UnknownValues:
         for path in survey.stranded:
             self._obstruct(f"this code cannot keep the unknown fields in {path}")
 
-    def run(self, command: str, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Run a command while there are carriers, and let their values follow the copies that it makes."""
-        self._commands.add(command)
-        if command not in self._copiers:
-            self._copiers[command] = copiers_of(command, self._classes)
-        if not self._copiers[command]:
-            return function(*arguments)
-        with watching_copies(self._copiers[command], self._on_copy):
-            return function(*arguments)
-
-    def _on_copy(self, original: int, copy: Any) -> None:
-        if (carrier := self._carriers.get(original)) is not None and type(copy) is type(carrier.value):
-            self._carriers[id(copy)] = _Carrier(copy, carrier.parts)
-
     def clear(self) -> None:
         """Drop all values."""
         self.obstacle, self._carriers = "", {}
@@ -246,11 +251,13 @@ class UnknownValues:
             return encode(state)
         encoder = _Encoder(self._carriers, is_deep=self._carriers.keys() != {id(state)})
         data = encoder.encode(state)
-        suspects = {type(carrier.value) for carrier in self._carriers.values()} & encoder.bare_classes
-        for name, cls in product(sorted(self._commands), suspects):
-            if may_copy_otherwise(name, self._classes, cls):
+        suspects = {
+            type(carrier.value) for carrier in self._carriers.values() if carrier.has_added
+        } & encoder.bare_classes
+        for name, cls in product(sorted(self.commands), suspects):
+            if may_copy(name, self._classes, cls):
                 self._obstruct(f"the command {name} may have copied {cls.__name__} values without their unknown fields")
-        self._commands.clear()
+        self.commands.clear()
         self._carriers = encoder.carriers
         return data
 

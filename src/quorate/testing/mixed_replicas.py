@@ -57,7 +57,7 @@ class MixedReplicas(Generic[Old, New]):
         if check_version(version) > self._version:
             self._version = version
             self._machines.pop("old", None)
-            self._machines["new"].upgrade()
+            self._machines["new"].upgrade(self._machines["new"].fields)
 
     def _call(self, caller: str, method: Any, arguments: tuple[Any, ...], named: dict[str, Any]) -> Any:
         command, version = self._machines[caller].encode(method, arguments, named)
