@@ -7,7 +7,6 @@ import logging
 import math
 import os
 import random
-import warnings
 from collections import Counter, deque
 from collections.abc import Callable
 from datetime import date, datetime, timezone
@@ -186,14 +185,13 @@ def test_value_is_kept_exactly_or_reported(
     value = item.make()
     caplog.set_level(logging.INFO, "quorate.replicated")
     cls = class_of(item.new, [copy.deepcopy(value)])
-    with threads.replicated("stock", cls, timeout=60) as replica, warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always", RuntimeWarning)
+    with threads.replicated("stock", cls, timeout=60) as replica:
         try:
             replica.call(cls.add, value)
         except quorate.InvalidArgument:
             assert replica.index == 0
         else:
-            is_reported = bool(caught) or "arrives in another form" in caplog.text
+            is_reported = "arrives in another form" in caplog.text
             assert is_reported == (describe(latest(replica).values) != describe([value]))
         replica.call(cls.rotate, True)
         replica.call(cls.create, 0)

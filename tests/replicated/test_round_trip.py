@@ -21,6 +21,7 @@ import msgspec
 import pytest
 
 import quorate
+from polling import until
 from quorate.replicated.classes import machine_of
 from replicated.objects import HOME, compact, latest, stored
 
@@ -333,79 +334,19 @@ def test_snapshot_is_refused_if_a_command_only_sometimes_empties_an_attribute() 
         check(shop)
 
 
-def memoize(shop: Any) -> None:
-    if "a" not in shop.table:
-        shop.table["a"] = 1
-
-
-def memoize_by_get(shop: Any) -> None:
-    if shop.table.get("a") is None:
-        shop.table["a"] = 1
-
-
-def count_in_table(shop: Any) -> None:
-    shop.table["a"] = shop.table.get("a", 0) + 1
-
-
-def count_beside_a_generator(shop: Any) -> None:
-    shop.table["a"] = shop.table.get("a", 0) + all(order for order in shop.orders)
-
-
-def count_beside_a_pattern(shop: Any) -> None:
-    match shop.table.get("a", 0), {"step": 1}:
-        case int(count), {"step": step}:
-            shop.table["a"] = count + step
-
-
-def count_in_number(shop: Any) -> None:
-    type(shop).number += 1
-
-
-def class_with_variables(change: Callable[[Any], None]) -> Any:
-    @dataclass
-    class Variables(Shop):
-        table: ClassVar[dict[str, int]] = {}
-        number: ClassVar[int] = 0
-        names: ClassVar[list[str]] = []
-
-    cls = with_command(Variables, change)
-    check(cls())
-    return cls
-
-
-@pytest.mark.parametrize("change", [memoize, memoize_by_get, lambda shop: shop.table.pop("a", shop.number)])
-def test_class_variable_may_be_a_cache_of_commands(change: Callable[[Any], None], caplog: Any) -> None:
-    cls = class_with_variables(change)
-    cls().run()
-    cls.table["b"] = cls.number = 2
-    cls.names.append("b")
-    check(cls())
-    assert [name for name in ("table", "number", "names") if f"{name} is treated as a cache" in caplog.text] == [
-        "table"
-    ]
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        count_in_table,
-        count_beside_a_generator,
-        count_beside_a_pattern,
-        count_in_number,
-        lambda shop: shop.names.append("a"),
-    ],
-)
-def test_snapshot_is_refused_if_commands_keep_data_in_a_class_variable(change: Callable[[Any], None]) -> None:
-    cls = class_with_variables(change)
-    cls().run()
-    with pytest.raises(quorate.InvalidArgument, match="has changed, and would be lost"):
-        check(cls())
-
-
 @pytest.mark.parametrize("fields", [{"anything": (1,)}, {"weights": {1: set()}}, {"weights": {1.0: {2}}}])
 def test_change_of_a_type_alone_is_a_warning(fields: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
     check(Workshop(**fields))
     assert [record.levelname for record in caplog.records if "decoding turns the" in record.message] == ["WARNING"]
+
+
+def test_all_replicas_load_a_snapshot_that_changes_a_type(threads: quorate.Client) -> None:
+    cls = with_command(Workshop, lambda shop: setattr(shop, "anything", (1, 2)))
+    with threads.replicated("stock", cls, timeout=60) as reader:
+        with threads.replicated("stock", cls, log_bytes=1, timeout=60) as writer:
+            writer.call(cls.run)
+            until(lambda: latest(writer).anything == latest(reader).anything == [1, 2])
+        assert stored(threads, cls).anything == [1, 2]
 
 
 def test_field_without_an_annotation_is_reported_and_keeps_the_log(
@@ -421,7 +362,7 @@ def test_field_without_an_annotation_is_reported_and_keeps_the_log(
 
         @quorate.command
         def add(self, item: str) -> None:
-            self.counts[item] = self.total = 0
+            self.total = len(self.counts) + 1
 
     with threads.replicated("stock", Careless, timeout=60) as replica:
         assert [name for name in ("counts", "total", "limit", "rates", "tally") if f".{name}" in caplog.text] == [
@@ -429,7 +370,7 @@ def test_field_without_an_annotation_is_reported_and_keeps_the_log(
         ]  # fmt: skip
         replica.call(Careless.add, "pen")
     threads.replicated("stock", Careless, log_bytes=1, timeout=60).close()
-    assert "the class attribute Careless.counts has changed" in caplog.text
+    assert "total would be lost" in caplog.text
     assert threads.count(prefix=f"{HOME}live/log/") == 1
 
 
@@ -473,21 +414,21 @@ def test_argument_that_only_changes_its_form_causes_no_warning(annotation: Any, 
         assert machine.encode(cls.take, (value,), {}) == machine.encode(cls.take, (value,), {})
 
 
-def test_loss_is_reported_after_a_harmless_change_of_the_same_parameter() -> None:
+def test_loss_is_refused_after_a_harmless_change_of_the_same_parameter() -> None:
     machine = machine_of(Mall)
     machine.encode(Mall.expect, ({"sales": (1,)},), {})
-    with pytest.warns(RuntimeWarning, match="turns the dict"):
+    with pytest.raises(quorate.InvalidArgument, match="turns the dict"):
         machine.encode(Mall.expect, ({"sales": [1], "note": "lost"},), {})
 
 
 @pytest.mark.parametrize("value", [Decimal("1.50"), uuid.UUID(int=1), (1, Decimal(2)), [Price()]])
-def test_changed_argument_is_one_warning_for_each_parameter(threads: quorate.Client, value: Any) -> None:
+def test_argument_that_would_lose_something_is_refused(threads: quorate.Client, value: Any) -> None:
     with threads.replicated("stock", Workshop, timeout=60) as replica:
-        replica.call(Workshop.double, [1, math.nan, NOON, {"a": None}])  # a warning would fail the test
-        with pytest.warns(RuntimeWarning, match=r"Workshop.double\((value|other)\)") as caught:
-            results = [replica.call(Workshop.double, value, other=value) for _ in range(3)]
-    assert [warning.filename for warning in caught] == 2 * [__file__]
-    assert results == 3 * [msgspec.msgpack.decode(msgspec.msgpack.encode(value)) * 2]
+        replica.call(Workshop.double, [1, math.nan, NOON, {"a": None}])
+        for _ in range(2):
+            with pytest.raises(quorate.InvalidArgument, match=r"Workshop.double\(other\)"):
+                replica.call(Workshop.double, 1, other=value)
+        assert replica.index == 1
 
 
 @dataclass

@@ -140,11 +140,20 @@ def test_replica_that_differs_continues_from_the_snapshot_without_going_back(
     assert "differ in counts after command 1" in caplog.text
 
 
-def test_pop_from_a_set_is_reported_and_replicas_agree_again(
+def test_class_that_pops_from_a_set_is_refused(threads: quorate.Client) -> None:
+    class Plain(Pool):
+        @quorate.command
+        def take(self) -> int:
+            return self.free.pop()
+
+    with pytest.raises(quorate.InvalidArgument, match=r"Plain.take calls pop\(\) on the set free"):
+        threads.replicated("stock", Plain)
+
+
+def test_hidden_pop_from_a_set_is_reported_and_replicas_agree_again(
     threads: quorate.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     with threads.replicated("stock", Pool, timeout=60) as replica:
-        assert "Pool.take calls pop() on the set free" in caplog.text
         for number in range(4):
             replica.call(Pool.give, number)
         replica.call(Pool.give, replica.call(Pool.take))  # the set remembers where pop() has stopped

@@ -10,6 +10,7 @@ nodes know nothing of objects, and run no code of users. Read the files in this 
     codec.py       the encoding of fields and arguments
     comparison.py  finds what decoding has changed, and how two replicas differ; `_exact.pyx` is its quick part
     mistakes.py    what the definition of a class shows, such as a field without an annotation
+    class_attributes.py  refuses commands that keep data in a class
     usage.py       whether commands use an attribute that is not a field; `bytecode.py` reads their code
     unknown.py     keeps the stored values for which the class has no field
     records.py     the stored format

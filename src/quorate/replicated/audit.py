@@ -38,7 +38,10 @@ class Audit:
 
     def is_settled_by(self, snapshot: Snapshot) -> bool:
         """Return whether a snapshot has the same bytes. Other bytes prove nothing, because sets have any order."""
-        return checksum_of(self._state) == snapshot.checksum and not self._machine.lacks_values
+        return checksum_of(self._state) == snapshot.checksum and not self._must_load(snapshot)
+
+    def _must_load(self, snapshot: Snapshot) -> bool:
+        return snapshot.changes_form or bool(self._machine.lacks_values)
 
     def run(self, storage: Storage, snapshot: Snapshot, adopt: Adopt) -> Flow[bool]:
         """Continue from the snapshot if it differs. Return False if this replica has to replace it instead."""
@@ -64,6 +67,6 @@ class Audit:
                 ", ".join(verdict.differing),
                 snapshot.index,
             )
-        if verdict.differing or verdict.has_unknown or self._machine.lacks_values:
+        if verdict.differing or verdict.has_unknown or self._must_load(snapshot):
             yield from adopt(snapshot, theirs, self.entries)
         return True

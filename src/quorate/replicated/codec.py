@@ -18,7 +18,7 @@ try:
 except ImportError as error:
     raise ImportError(NEEDS_MSGSPEC) from error
 
-__all__ = ["CODEC_ERRORS", "SCALARS", "classes_in", "decoder_of", "encode", "fields_of", "has_deque", "is_record"]
+__all__ = ["CODEC_ERRORS", "SCALARS", "classes_in", "decoder_of", "encode", "fields_of", "is_record"]
 
 CODEC_ERRORS: Final = (msgspec.MsgspecError, TypeError, ValueError, OverflowError)
 SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
@@ -48,15 +48,6 @@ encode: Final = Encoder(enc_hook=_encode_deque).encode
 def decoder_of(annotation: Any) -> Callable[[Any], Any]:
     """Return the function that decodes values of a type."""
     return Decoder(annotation, dec_hook=_decode_deque).decode
-
-
-def has_deque(value: Any) -> bool:
-    """Return whether a value that :data:`encode` accepts contains a deque."""
-    try:
-        msgspec.msgpack.encode(value)
-    except TypeError:
-        return True
-    return False
 
 
 def is_record(cls: type) -> bool:

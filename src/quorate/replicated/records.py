@@ -81,6 +81,7 @@ class Snapshot(Position):
     shape: str = ""
     commands: list[str] = field(default_factory=list)
     fields: FieldNames = field(default_factory=dict)  # of the last upgrade
+    changes_form: bool = False  # decoding changes types or an order, so all replicas have to load it
 
 
 @dataclass(frozen=True)

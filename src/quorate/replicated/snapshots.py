@@ -127,10 +127,12 @@ class Snapshots:
         try:
             if record.value == self._own_claim:
                 data = machine.snapshot()
-                machine.check_snapshot(data)  # after the trim, it is the only copy
+                keeps_form = machine.check_snapshot(data)  # after the trim, it is the only copy
                 snapshot = Snapshot(**vars(position), size=len(data), checksum=checksum_of(data))
                 snapshot.code, snapshot.shape, snapshot.commands = machine.code, machine.shape, sorted(machine.used)
-                snapshot.fields = machine.upgraded_fields
+                snapshot.fields, snapshot.changes_form = machine.upgraded_fields, not keeps_form
+                if snapshot.changes_form:
+                    self._next_audit = Audit(position, machine)
                 captured.set((snapshot, data))
             elif machine.code:
                 self._next_audit = Audit(position, machine)

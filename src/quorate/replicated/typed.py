@@ -14,13 +14,13 @@ from typing import Any, Final, final
 
 import xxhash
 
-from quorate._switches import warn_caller
 from quorate.errors import InvalidArgument
 from quorate.replicated._exact import is_exact
-from quorate.replicated.codec import CODEC_ERRORS, SCALARS, classes_in, decoder_of, encode, fields_of, has_deque
+from quorate.replicated.class_attributes import ClassAttributes
+from quorate.replicated.codec import CODEC_ERRORS, SCALARS, classes_in, decoder_of, encode, fields_of
 from quorate.replicated.comparison import Kind, attributes_of, differences, differing_fields
 from quorate.replicated.machine import NEEDS_MSGSPEC, Failure, Machine, Verdict, commands_of, failure_of, without_guard
-from quorate.replicated.mistakes import check_class_attributes, mistakes_in, remember_class_attributes
+from quorate.replicated.mistakes import mistakes_in, refuse_pop_from_set
 from quorate.replicated.records import FieldNames
 from quorate.replicated.unknown import Survey, UnknownValues, field_names, split
 from quorate.replicated.usage import Usage
@@ -62,17 +62,13 @@ class _Command:
         )
         self.classes = classes_in(annotation for _, annotation, _ in fields)
         self.paths = [f"{cls.__name__}.{name}({parameter.name})" for parameter in parameters]
-        self._unreported = dict(enumerate(self.paths))
         self._logged: set[int] = set()  # the places of parameters
 
-    def report_changes(
+    def check_arguments(
         self, passed: tuple[Any, ...], decoded: tuple[Any, ...], records: dict[type, Any], usage: Usage
     ) -> None:
-        """Warn of arguments that lose something, once for each parameter. Existing programs may rely on the loss.
-
-        A change of the form alone, as from 5 to 5.0, is only logged, because a program may turn warnings into errors.
-        """
-        for place, path in dict(self._unreported).items():
+        """Raise InvalidArgument if an argument loses something. A change of the form, as from 5 to 5.0, is logged."""
+        for place, path in enumerate(self.paths):
             original, arrived = passed[place], decoded[place]
             if is_exact(original, arrived, records):
                 continue
@@ -80,11 +76,7 @@ class _Command:
                 continue
             for difference in differences(path, original, arrived, usage):
                 if difference.kind is Kind.VALUE and not difference.keeps_data:
-                    if has_deque(original):  # so no such program exists
-                        raise InvalidArgument(f"an argument would not arrive as it was passed: {difference.text}")
-                    warn_caller(f"an argument does not arrive as it was passed: {difference.text}")
-                    self._unreported.pop(place, None)
-                    break
+                    raise InvalidArgument(f"an argument would not arrive as it was passed: {difference.text}")
                 if difference.kind is not Kind.UNKNOWN and place not in self._logged:
                     self._logged.add(place)
                     _log.info("an argument arrives in another form: %s", difference.text)
@@ -158,7 +150,8 @@ class TypedMachine(Machine):
         self._unknown = UnknownValues(self._classes)
         self._usage = Usage(cls, self._classes)
         self._reported: set[str] = set()
-        remember_class_attributes(self._state_classes)
+        self._class_attributes = ClassAttributes(self._state_classes, self._usage)
+        refuse_pop_from_set(self.state)
 
     @property
     def fields(self) -> FieldNames:
@@ -200,7 +193,7 @@ class TypedMachine(Machine):
         except CODEC_ERRORS as error:
             raise InvalidArgument(f"invalid arguments for {command.name}{command.signature}: {error}") from None
         if not is_exact(arguments, decoded, self._records):
-            command.report_changes(arguments, decoded, self._records, self._usage)
+            command.check_arguments(arguments, decoded, self._records, self._usage)
         return data, command.since
 
     def check(self, command: bytes) -> int:
@@ -228,6 +221,9 @@ class TypedMachine(Machine):
             return known.method(self.state, *astuple(array))
         except Exception as error:
             return failure_of(error)
+        finally:
+            for attribute in self._class_attributes.watched:
+                attribute.check()
 
     def detach(self, result: Any) -> Any:
         """Copy a result, because it may be a part of the state, which later commands change."""
@@ -239,19 +235,19 @@ class TypedMachine(Machine):
     def snapshot(self) -> bytes:
         return self._unknown.encode(self.state)
 
-    def check_snapshot(self, data: bytes) -> None:
+    def check_snapshot(self, data: bytes) -> bool:
         if self._unknown.obstacle:
             raise InvalidArgument(self._unknown.obstacle)
-        warnings = check_class_attributes(self._state_classes, self._usage)
-        decoded = self._decode_state(data)
+        self._class_attributes.check_deeply()
+        decoded, keeps_form = self._decode_state(data), True
         for difference in differences(self._class_name, self.state, decoded, self._usage, sharing=True):
             if difference.kind is Kind.VALUE:
                 raise InvalidArgument(difference.text)
-            warnings.append(difference.text)
-        for text in warnings:
-            if text not in self._reported:
-                self._reported.add(text)
-                _log.warning("a replica that loads a snapshot may behave differently: %s", text)
+            keeps_form &= difference.kind is Kind.UNKNOWN
+            if difference.text not in self._reported:
+                self._reported.add(difference.text)
+                _log.warning("commands may behave differently after a snapshot: %s", difference.text)
+        return keeps_form
 
     def restore(self, data: bytes, used: list[str], shape: str = "") -> None:
         # Such a command would have stopped this replica. Its effects may be in fields that decoding would drop.

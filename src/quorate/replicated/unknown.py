@@ -251,10 +251,8 @@ class UnknownValues:
             return encode(state)
         encoder = _Encoder(self._carriers, is_deep=self._carriers.keys() != {id(state)})
         data = encoder.encode(state)
-        suspects = {
-            type(carrier.value) for carrier in self._carriers.values() if carrier.has_added
-        } & encoder.bare_classes
-        for name, cls in product(sorted(self.commands), suspects):
+        extended = {type(carrier.value) for carrier in self._carriers.values() if carrier.has_added}
+        for name, cls in product(sorted(self.commands), extended & encoder.bare_classes):
             if may_copy(name, self._classes, cls):
                 self._obstruct(f"the command {name} may have copied {cls.__name__} values without their unknown fields")
         self.commands.clear()

@@ -7,11 +7,19 @@ without it. But what commands keep in such an attribute exists only in the log.
 from __future__ import annotations
 
 import dis
-import itertools
-from typing import Final, final
+from collections.abc import Iterator
+from typing import Final, NamedTuple, final
 
 from quorate._cached import cached_property
-from quorate.replicated.bytecode import CONSTRUCTORS, Body, bodies_from, classes_near, special_methods
+from quorate.replicated.bytecode import (
+    CONSTRUCTORS,
+    Body,
+    assigned_attributes,
+    bodies_from,
+    classes_near,
+    special_methods,
+)
+from quorate.replicated.codec import fields_of
 from quorate.replicated.machine import commands_of
 
 __all__ = ["Usage"]
@@ -23,8 +31,8 @@ _ADDS: Final = frozenset({"STORE_SUBSCR", "setdefault", "update", "append", "add
 _EVICTS: Final = frozenset({"clear", "pop"})
 _LITERALS: Final = frozenset({"LOAD_CONST", "LOAD_COMMON_CONSTANT", "LOAD_SMALL_INT", "BUILD_MAP", "BUILD_LIST"})
 _REMOVES: Final = frozenset({"pop", "DELETE_SUBSCR"})
-_TESTS_FOR_NONE: Final = frozenset({"IS_OP", "POP_JUMP_IF_NONE", "POP_JUMP_IF_NOT_NONE"})
-_MATCHES: Final = frozenset({"MATCH_CLASS", "MATCH_KEYS"})
+_CHANGES_ITEMS: Final = _ADDS | _EVICTS | {"appendleft", "extend", "insert", "discard", "remove", "popitem", "popleft"}
+_ENDS_AUGMENTED_ASSIGNMENT: Final = frozenset({"SWAP", "ROT_THREE"})
 
 
 @final
@@ -67,13 +75,26 @@ class Usage:
 
     def may_change(self, name: str, *, is_immutable: bool) -> bool:
         """Return whether a command may change an attribute of a class."""
-        bodies = self._bodies_with_constructors
-        return any(_may_store(body, name) or (not is_immutable and _may_load(body, name)) for body in bodies)
+        uses_any = not is_immutable and any(
+            body.words & _READS_ANY_NAME or _names_as_text(body, name) for body in self._bodies_with_constructors
+        )
+        return uses_any or self.depends_on(name, is_immutable=is_immutable)
 
-    def treats_as_cache(self, name: str) -> bool:
-        """Return whether all code of commands that uses a dict either checks for a miss, or only evicts from it."""
-        bodies = [body for body in self._bodies_with_constructors if _may_load(body, name) or _may_store(body, name)]
-        return all(_treats_as_cache(body, name) for body in bodies)
+    def depends_on(self, name: str, *, is_immutable: bool) -> bool:
+        """Return whether a command assigns an attribute of a class, or does more with a mutable one than to evict."""
+        return any(
+            _may_store(body, name) or not (is_immutable or all(use.evicts for use in _uses_of(body, name)))
+            for body in self._bodies_with_constructors
+        )
+
+    def is_shadowed(self, name: str) -> bool:
+        """Return whether a name may also mean an attribute of an instance."""
+        return any(name in fields_of(cls) or name in assigned_attributes(cls) for cls in classes_near(self._classes))
+
+    def changes_items_of(self, name: str) -> bool:
+        """Return whether a command adds, assigns or removes items of an attribute."""
+        uses = (use for body in self._bodies_with_constructors for use in _uses_of(body, name))
+        return any(use.attribute in _CHANGES_ITEMS or use.changes_item for use in uses)
 
 
 def _may_load(body: Body, name: str) -> bool:
@@ -116,29 +137,27 @@ def _is_empty_literal(step: dis.Instruction) -> bool:
     return step.opname in _LITERALS and not step.argval  # a constant, or the number of items
 
 
-def _treats_as_cache(body: Body, name: str) -> bool:
-    """Judge by what follows each mention of the attribute: the name of a method, or else of an instruction."""
-    if body.words & _READS_ANY_NAME or _may_store(body, name):
-        return False
-    uses = {
-        second.argval if second.opname in _LOADS else second.opname
-        for first, second in itertools.pairwise(body.steps)
-        if first.opname in _LOADS and first.argval == name
-    }
-    checks_for_miss = "CONTAINS_OP" in uses or "KeyError" in body.words or ("get" in uses and _tests_for_none(body))
-    return checks_for_miss or uses <= _EVICTS
+class _Use(NamedTuple):
+    """What happens to a value after it is loaded."""
+
+    attribute: str  # that is looked up on it, if any
+    changes_item: bool  # by an assignment or a `del`
+    evicts: bool  # it loses items in a way that tells the command nothing about them
 
 
-def _tests_for_none(body: Body) -> bool:
-    """Return whether the source has an ``is`` or an ``is not``. The compiler adds such tests of its own."""
+def _uses_of(body: Body, name: str) -> Iterator[_Use]:
+    """Follow each load of an attribute to the instruction that takes its value from the stack."""
     steps = [step for step in body.steps if step.opname != "EXTENDED_ARG"]
-    for first, second, test in zip(steps, steps[1:], steps[2:], strict=False):
-        checks_a_match = first.opname in _MATCHES and second.opname == "COPY"
-        # From Python 3.14 on, `any(x for x in y)` and the like first check that the name means the built-in function.
-        checks_a_builtin = (first.opname, second.opname) == (
-            "COPY",
-            "LOAD_COMMON_CONSTANT",
-        ) and second.argrepr != "None"
-        if test.opname.replace("_FORWARD", "") in _TESTS_FOR_NONE and not (checks_a_match or checks_a_builtin):
-            return True
-    return False
+    for start in [place + 1 for place, step in enumerate(steps) if step.opname in _LOADS and step.argval == name]:
+        end, depth = start, 0  # the number of values above it
+        while end < len(steps) - 2 and (after := depth + _stack_effect(steps[end])) > 0:
+            end, depth = end + 1, after
+        attribute = steps[start].argval if steps[start].opname in _LOADS else ""
+        is_container = depth == 1 or steps[end - 1].opname in _ENDS_AUGMENTED_ASSIGNMENT
+        changes_item = is_container and steps[end].opname in ("STORE_SUBSCR", "DELETE_SUBSCR")
+        ignores_item = attribute == "pop" and steps[end].arg == 2 and steps[end + 1].opname == "POP_TOP"
+        yield _Use(attribute, changes_item, attribute == "clear" or ignores_item)
+
+
+def _stack_effect(step: dis.Instruction) -> int:
+    return dis.stack_effect(step.opcode, step.arg, jump=False)
