@@ -93,6 +93,15 @@ def test_other_entry_points_refuse_it_too(use):
         use()
 
 
+@pytest.mark.parametrize("container", [set, frozenset])
+def test_order_of_a_set_decides_nothing(container):
+    for kind in (Jump, JumpBack):
+        with pytest.raises(TypeError, match="order of a set"):
+            kind(container(KEYS))
+    for kind in (Ring, Rendezvous, Maglev, SlotMap, Ketama):
+        assert kind(container(KEYS)).fingerprint == kind(sorted(KEYS)).fingerprint
+
+
 @pytest.mark.parametrize(("kind", "form", "owners"), STORED, ids=[row[0].__name__ for row in STORED])
 def test_stored_placement_keeps_its_owners_and_can_be_changed(kind, form, owners):
     placement = kind.from_bytes(bytes.fromhex(form))

@@ -13,12 +13,13 @@ cdef Member member_of(object node):
 
 
 cdef list checked_members(object nodes):
-    """Validate the nodes, and return them as Members in the given order."""
+    """Validate the nodes, and return them as Members in the given order. A set is sorted, so that all processes agree."""
     if isinstance(nodes, (str, bytes, bytearray, memoryview)):
         raise TypeError(f"nodes must be an iterable of names or Members, not one {type(nodes).__name__}")
     if isinstance(nodes, Mapping):
         return [Member(name, weight) for name, weight in nodes.items()]
-    return [member_of(node) for node in nodes]
+    members = [member_of(node) for node in nodes]
+    return sorted(members) if isinstance(nodes, (set, frozenset)) else members
 
 
 def restored(kind, form):

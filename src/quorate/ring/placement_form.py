@@ -8,6 +8,9 @@ All numbers are little-endian::
     1  flags, 0            4  number of nodes            1  length of the zone (0: none), the zone in UTF-8
                            4  length of the payload  then the payload, and at the end 8: XXH3-64 of all bytes before
 
+The parameter of a Ketama is its dialect: 1 libketama, 2 libmemcached with names hashed as they are written,
+3 uhashring, 4 libmemcached with at least one name that pylibmc rewrites.
+
 The bytes are untrusted, so every length is checked before it is used. A decoded placement must encode to the same
 bytes.
 """

@@ -35,6 +35,10 @@ cdef class _Numbered(Placed):
     """Base class of Jump and JumpBack, whose nodes are numbered buckets."""
 
     def __init__(self, nodes=(), *, seed=0, epoch=0):
+        if isinstance(nodes, (set, frozenset)):  # sorting it would move most keys when a node is added in the middle
+            raise TypeError(
+                f"{type(self).__name__} numbers its nodes, but the order of a set differs between processes; pass a list"
+            )
         self.set_members(nodes, seed, epoch, False)
         for member in self.members:
             if member.weight != 1.0:
@@ -60,8 +64,8 @@ cdef class Jump(_Numbered):
     """Jump consistent hash: even shares without a table, in O(log n). Only the last node can leave; there are no weights.
 
     ``nodes`` is an iterable of names or Members, and their order matters. A different ``seed`` (64 bits) places all keys
-    differently. Raises TypeError for nodes of other types, and :class:`quorate.errors.InvalidArgument` for duplicate or
-    empty names, weights other than 1 and numbers out of range.
+    differently. Raises TypeError for a set and for nodes of other types, and :class:`quorate.errors.InvalidArgument` for
+    duplicate or empty names, weights other than 1 and numbers out of range.
 
     Source: J. Lamping, E. Veach, "A Fast, Minimal Memory, Consistent Hash Algorithm", 2014, Figure 1.
 
