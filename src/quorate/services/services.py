@@ -49,7 +49,7 @@ class _ServiceCache:
         self.is_used = True
         self._service = service
         self._directory = Directory(service)
-        self._pickers: dict[str | None, Picker | None] = {}
+        self._pickers: dict[str | None, Picker] = {}
         prefix = SERVICES if service is None else prefix_of(service)
         if catalog := _catalog_of(context):
             self.follower = catalog.CatalogFollower(context, service, spawner, self)
@@ -75,12 +75,10 @@ class _ServiceCache:
         """Pick a healthy instance."""
         self.is_used = True
         pickers = self._pickers
-        if tag not in pickers:
-            healthy = _selected(self.live.value, tag, include_unavailable=False)
-            pickers[tag] = Picker(healthy) if healthy else None
-        picker = pickers[tag]
-        if picker is None:
-            raise Unreachable(self._describe_shortage(tag))
+        if (picker := pickers.get(tag)) is None:
+            if not (healthy := _selected(self.live.value, tag, include_unavailable=False)):
+                raise Unreachable(self._describe_shortage(tag))
+            picker = pickers[tag] = Picker(healthy)
         if key is not None:
             return picker.owner(key)
         return picker.next() if strategy == "round_robin" else picker.least_outstanding()
