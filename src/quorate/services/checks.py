@@ -10,9 +10,11 @@ import asyncio
 import functools
 import inspect
 import math
+import numbers
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any, Final, final
 
 from quorate._fork_delay import lazy_import
@@ -99,7 +101,9 @@ class TCPCheck(Check):
 
 @dataclass(frozen=True)
 class CallCheck(Check):
-    """Passes if ``function()`` returns anything but False and does not raise.
+    """Passes if ``function()`` does not raise, and returns neither False nor a false object such as a failed response.
+
+    None, numbers and empty containers pass.
 
     With asyncio, an awaitable result is awaited in the event loop. With threads, such a result fails the check.
     """
@@ -225,4 +229,16 @@ def _failure_of(result: Any) -> str | None:
         return str(result)
     if isinstance(result, Exception):
         return f"{type(result).__name__}: {result}"
-    return "the check returned False" if result is False else None
+    if result is False:
+        return "the check returned False"
+    return f"the check returned a false {type(result).__name__}" if _is_false_verdict(result) else None
+
+
+def _is_false_verdict(result: Any) -> bool:
+    """Return whether a result is false, and not just None, 0 or empty, which functions also return after a success."""
+    if result is None or isinstance(result, (numbers.Number, timedelta, Sized)):
+        return False
+    try:
+        return not result
+    except Exception:  # it has no truth value
+        return False
