@@ -395,3 +395,33 @@ int command_part_next(const command *transaction, uint32_t *position, command_pa
     *position = transaction->body.length - (uint32_t)input.left;
     return input.wrong == NULL;
 }
+
+static int transaction_frees(const uint8_t *bytes, size_t length) {
+    command transaction;
+    command_part part;
+    uint32_t position = 0;
+    int newer, deletes = 0;
+    if (command_decode(bytes, length, COMMAND_VERSION, &transaction, &newer) != NULL) return 0;
+    while (command_part_next(&transaction, &position, &part)) {
+        if (part.operation == OPERATION_DELETE || part.operation == OPERATION_DELETE_RANGE) deletes = 1;
+        else if (part.operation != OPERATION_GET && part.operation != OPERATION_RANGE) return 0;
+    }
+    return deletes || transaction.body.length == 0;
+}
+
+int command_frees(const uint8_t *bytes, size_t length) {
+    if (length < COMMAND_HEAD) return 0;
+    switch (bytes[1]) {
+    case OPERATION_DELETE:
+    case OPERATION_DELETE_RANGE:
+    case OPERATION_SESSION_OPEN:
+    case OPERATION_SESSION_END:
+    case OPERATION_RELEASE:
+    case OPERATION_CANCEL:
+    case OPERATION_FORCE_RELEASE:
+    case OPERATION_EXPIRE_KEYS:
+    case OPERATION_COMPACT_HISTORY: return 1;
+    case OPERATION_TRANSACTION: return transaction_frees(bytes, length);
+    default: return 0;
+    }
+}

@@ -182,22 +182,10 @@ static inline int command_has_numbers(const uint8_t *bytes, size_t length) {
 int command_compare_next(const command *transaction, uint32_t *position, command_part *out);
 int command_part_next(const command *transaction, uint32_t *position, command_part *out);
 
-/* Return whether an encoded command only frees memory or disk space. A leader whose disk is full still accepts such
- * commands. */
-static inline int command_frees(const uint8_t *bytes, size_t length) {
-    if (length < COMMAND_HEAD) return 0;
-    switch (bytes[1]) {
-    case OPERATION_DELETE:
-    case OPERATION_DELETE_RANGE:
-    case OPERATION_SESSION_END:
-    case OPERATION_RELEASE:
-    case OPERATION_CANCEL:
-    case OPERATION_FORCE_RELEASE:
-    case OPERATION_EXPIRE_KEYS:
-    case OPERATION_COMPACT_HISTORY: return 1;
-    default: return 0;
-    }
-}
+/* Return whether an encoded command only frees memory or disk space, or is what a client needs before it can do so: the
+ * opening of its session, or an empty transaction in place of a refused command. A leader whose disk is full still
+ * accepts such commands. */
+int command_frees(const uint8_t *bytes, size_t length);
 
 /* Return how many comparisons and operations an encoded transaction claims to have, and 0 for any other bytes. */
 static inline uint32_t command_parts(const uint8_t *bytes, size_t length) {

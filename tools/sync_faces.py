@@ -4,7 +4,8 @@ Only the asyncio classes are written by hand. Their twins for threads have the s
 in a file of the same name in the package's ``_sync`` folder. The client's twin is ``api/client.py``.
 
 Code that really differs has its own classes, named Task… and Thread…, or a comment ``# threads:`` with the line for
-threads. In a docstring, a paragraph that begins with "asyncio:" is left out.
+threads. An ``if`` with the comment ``# only asyncio`` and one statement is left out. So is a paragraph of a
+docstring that begins with "asyncio:".
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ EXTRA_IMPORTS = "from quorate.recipes._grant import thread_owner, thread_owner_n
 """Names that the rules bring in. Those that a file does not need are dropped."""
 
 RULES = [
+    (r"(?m)^ *if .*:  # only asyncio\n.*\n", ""),
+    (r"(?m)^( *)(\w+) = (.*)\n\1return \2$", r"\1return \3"),
     (r"(?m)^( *)\S.*# threads: (.*)$", r"\1\2"),
     (r"-> Opening\[(.*)\]:", r"-> \1:"),
     (r"\n *@opening(?=\n)", ""),

@@ -1,15 +1,17 @@
-"""Thousands of waits of one client, which must not block the write that ends them."""
+"""Thousands of waits of one client, which must not block the write that ends them, nor outlive their callers."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 
 import quorate
 import quorate.aio
-from node.clusters import free_sockets
+from node.clusters import free_sockets, until
+from quorate.api.aio_node import client_of
 
 WATCHES = 10_000
 LOCKS = 6_000
@@ -22,6 +24,33 @@ def url() -> Iterator[str]:
     with quorate.Node("a", members=members, listen=listener, durability="memory") as node:
         node.wait_ready(30)
         yield f"quorate://{node.address}?timeout=60"
+
+
+@pytest.mark.parametrize("way", ["embedded", "remote"])
+def test_canceled_waits_are_withdrawn(way: str) -> None:
+    async def body(node: quorate.Node) -> None:
+        url = f"quorate://{node.address}?timeout=60"
+        async with client_of(node) if way == "embedded" else quorate.aio.connect(url) as client:
+            await client.put("begin", b"")
+            watches = [client.watch(f"key/{number}") for number in range(300)]
+            waiting = [asyncio.ensure_future(watch.next(3600)) for watch in watches]
+            while node.status()["queues"]["parked"] < len(waiting):
+                await asyncio.sleep(0.01)
+            for task in waiting[1:150]:
+                task.cancel()
+            for watch in watches[150:]:
+                await watch.close()
+            await asyncio.wait(waiting[1:])
+            until(lambda: node.status()["queues"]["parked"] == 1, 60)
+            await client.put("key/0", b"v")
+            assert (await waiting[0]).value == b"v"
+
+    with (
+        mock.patch("quorate.api.watch.POLL_SECONDS", 3600.0),
+        quorate.Node("a", members={"a": "127.0.0.1:0"}, durability="memory") as node,
+    ):
+        node.wait_ready(30)
+        asyncio.run(body(node))
 
 
 @pytest.mark.slow

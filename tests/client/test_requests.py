@@ -16,6 +16,7 @@ import quorate
 import quorate.aio
 from quorate import op
 from quorate._system import wait_readable
+from quorate.api.aio_node import client_of
 from quorate.client.flow import Flow, Pause, run
 from quorate.client.native import NativeBackend
 from quorate.client.runner import AsyncRunner
@@ -61,7 +62,8 @@ class HeldReplies:
 
     def _poll(self) -> Flow[Any]:
         key = b"held/%d" % len(self.replies)
-        reply = next(self.client._core.backend.events(key, key + b"\0", self.revision, False, LONG))
+        poll = self.client._core.backend.events(key, key + b"\0", self.revision, False, LONG)
+        reply = next(poll)  # the flow must live on, or it withdraws its request
         assert isinstance(reply, PendingReply)
         self.replies.append(reply)
         return (yield reply)
@@ -331,3 +333,25 @@ def test_get_sends_the_query_of_the_protocol(local: bool) -> None:
 def test_get_reports_an_answer_that_cannot_be_decoded() -> None:
     with pytest.raises(ConnectionLost, match="invalid answer from the node"):
         run(ScriptedEngine(b"short").get(b"k", False, LONG))
+
+
+def test_write_without_time_says_so(node: quorate.Node) -> None:
+    with node.client() as client:
+        for _ in range(2):  # before and after its session is open
+            with pytest.raises(quorate.NotHappened, match="the timeout ended before the request could be sent"):
+                client.put("k", b"v", timeout=0)
+            client.put("k", b"v", timeout=60)
+
+
+@pytest.mark.parametrize("read", ["get", "range", "count"])
+def test_local_reads_let_other_tasks_run(node: quorate.Node, read: str) -> None:
+    async def body() -> None:
+        async with client_of(node) as client:
+            await client.put("k", b"v", timeout=60)
+            await client.get("k", consistency="local", timeout=60)
+            other = asyncio.ensure_future(asyncio.sleep(0))
+            for _ in range(5000):
+                await getattr(client, read)("k", consistency="local")
+            assert other.done()
+
+    asyncio.run(body())

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 import quorate
-from node.client_wire import DONE, KIND_ASK, OVERLOADED, WireClient, ask_frame, client_hello, frame
+from node.client_wire import DONE, KIND_ASK, OVERLOADED, WireClient, ask_frame, frame
 from node.clusters import Cluster, until
 from quorate.engine import messages
 from quorate.engine.messages import Kind
@@ -82,15 +82,12 @@ def test_frame_that_arrives_byte_by_byte_is_cut_off(node: NativeNode) -> None:
 def test_one_client_cannot_use_all_sessions(node: NativeNode) -> None:
     node.execute(commands.set_limits({Limit.SESSIONS: 20}))
 
-    def opened(client: WireClient, number: int, label: bytes) -> int:
-        body = commands.session_open(number.to_bytes(16, "little"), 10_000, label=label)
-        return client.answer(client.ask(Kind.PROPOSE, body)).outcome
-
-    with WireClient(node) as greedy, WireClient(node, hello=client_hello(label=b"honest")) as honest:
-        outcomes = [opened(greedy, number, b"greedy") for number in range(1, 21)]
-        assert outcomes[:10] == [DONE] * 10
-        assert outcomes[-1] == OVERLOADED
-        assert opened(honest, 100, b"honest") == DONE
+    with quorate.connect(f"quorate://{node.address}", timeout=60) as client, ExitStack() as stack:
+        for _ in range(11):
+            stack.enter_context(client.session(label="greedy"))
+        with pytest.raises(quorate.LimitExceeded, match="SESSIONS exceeded; one client may have half"):
+            client.session(label="greedy")
+        stack.enter_context(client.session(label="honest"))
 
 
 @pytest.mark.slow

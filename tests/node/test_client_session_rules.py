@@ -27,7 +27,7 @@ from quorate.store.views import Limit, Result, ResultFlag, SessionEnd, Status
 rig = pytest.importorskip("quorate.testing._session_rig", reason="not in release builds; `nox -s sanitize` runs this")
 Came, SessionRig = rig.Came, rig.SessionRig
 
-PROVEN = {"no_leader", "not_leader", "overloaded", "transferring", "stalled", "replaced", "refused"}
+PROVEN = {"no_leader", "not_leader", "overloaded", "transferring", "disk_full", "stalled", "replaced", "refused"}
 FINAL = ("denied", "malformed", "rejected")
 PROPOSE, RENEW = 1, 6
 SECOND = 1_000_000
@@ -43,6 +43,7 @@ class World:
         self.in_flight: list[tuple[int, int, bytes]] = []  # sent and not answered
         self.delayed: list[bytes] = []  # reported as unknown, but may still be applied
         self.short_results = 0
+        self.refusals = sorted(PROVEN - {"disk_full"} if seed % 2 else PROVEN)
         self.refusal = FINAL[
             seed % 3
         ]  # of a command with the value b"forbidden", which a lost request may have escaped
@@ -101,7 +102,7 @@ class World:
         if chance < 0.55:
             self.deliver(key, kind, body)
         elif chance < 0.70:
-            self.rig.answer(key, self.random.choice(sorted(PROVEN)))
+            self.rig.answer(key, self.random.choice(self.refusals))
         elif chance < 0.80:  # the request or its answer is lost, or the request arrives later
             if kind == PROPOSE and self.random.random() < 0.5:
                 self.apply(body)
@@ -174,7 +175,7 @@ def check(world: World, submitted: list[tuple[str, Any]]) -> dict[str, int]:
                 assert (
                     isinstance(cause, Indeterminate)
                     or came == "expired"
-                    or (is_forbidden and came == "connection_lost")
+                    or ((is_forbidden or "disk_full" in world.refusals) and came == "connection_lost")
                 ), outcome
                 totals["unknown"] += 1
     return totals
@@ -201,6 +202,8 @@ def run_steps(seed: int, steps: int) -> dict[str, int]:
             else:
                 body = commands.put(key, b"forbidden" if key.endswith("7") else b"x")
             submitted.append((key, world.rig.submit(client_session, body, timeout)))
+            if step % 5 == 0:  # a full disk refuses the commands before it
+                world.rig.submit(client_session, commands.delete("nothing"), timeout)
         elif chance < 0.28:
             keys = [f"m{step}/{number}" for number in range(rng.randrange(20))]
             pending = world.rig.submit_many(
@@ -739,4 +742,23 @@ def test_command_that_a_node_cannot_read_does_not_hold_up_the_session(earlier: s
     world.heal()
     with pytest.raises(error, match="connection_lost" if error is Came else "older version"):
         too_new.wait(0.0)
+    assert outcome_of(following).status is Status.OK
+
+
+def test_commands_that_a_full_disk_refused_leave_no_entries() -> None:
+    world = World(1)
+    client_session = opened(world)
+    puts = [world.rig.submit(client_session, commands.put(f"k{n}", ""), 0.5 * n) for n in range(1, 9)]
+    sent = set()
+    while not puts[-1].done:
+        world.rig.now += 50_000
+        world.run()
+        while world.in_flight:
+            key, _, body = world.in_flight.pop(0)
+            sent.add(body[1])
+            world.rig.answer(key, "disk_full")
+    assert {outcome_of(put).outcome for put in puts} == {"disk_full"}
+    assert sent == {commands.put("k", "")[1]}, "empty transactions would use up the reserve"
+    following = world.rig.submit(client_session, commands.put("next", ""), 1000.0)
+    world.heal()
     assert outcome_of(following).status is Status.OK

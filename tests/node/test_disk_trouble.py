@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import quorate
 from node.clusters import PATIENT, Cluster, until
 from quorate.errors import Indeterminate, NodeFailed, NotHappened, Overloaded, StorageError
 from quorate.node.node import NativeNode
@@ -168,6 +169,34 @@ def test_cluster_with_full_disks_keeps_its_leader_and_accepts_deletes(tmp_path: 
             cluster.faults[name].clear()
         until(lambda: written(follower, "again"), 30.0)
         until(lambda: not any(full(node) for node in cluster.nodes.values()), 30.0)
+
+
+def test_any_client_can_free_something_on_a_full_disk(tmp_path: Path) -> None:
+    with Cluster(1, path=tmp_path, faults=True, config=LONG) as cluster:
+        node = cluster.leader()
+        url = f"quorate://{node.address}?timeout=20"
+        with quorate.connect(url) as client:
+            for key in "abcd":
+                client.put(key, b"x")
+            lock = client.lock("lock")
+            lock.acquire()
+            fill_disks(cluster, node.name)
+            grow_until(node, lambda: full(node))
+            until(lambda: refused(node, 999_999), 20.0)
+            with pytest.raises(Overloaded, match="space"):
+                client.put("refused", b"x", timeout=0.5)
+            assert client.delete("a")
+            waiting = client.submit(quorate.op.put("waiting", b"x"), timeout=3600)
+            assert client.transaction().when(quorate.op.exists("b")).then(quorate.op.delete("b")).commit().succeeded
+            with pytest.raises(Overloaded, match="space"):
+                waiting.result()
+            lock.release()
+            with quorate.connect(url) as newcomer:
+                assert newcomer.delete("c")
+            assert [row.key for row in client.range("a", "e")] == [b"d"]
+            assert client.get("refused") is client.get("waiting") is None
+            cluster.faults[node.name].clear()
+            client.put("again", b"x")
 
 
 def test_leader_with_a_full_disk_transfers_its_leadership(tmp_path: Path) -> None:

@@ -360,7 +360,10 @@ class Client:
         before.
         """
         if consistency == "local" and (reader := self._core.backend.copy()) is not None:
-            return read_key(reader, key, self._core.prefix)
+            row = read_key(reader, key, self._core.prefix)
+            if self._runner.is_turn_over(0):  # only asyncio
+                await asyncio.sleep(0)
+            return row
         return await self._runner.run(self._core.get(key, consistency, timeout))
 
     async def range(
@@ -379,7 +382,10 @@ class Client:
         ``more`` (the limit left out keys) and ``revision``. It shows one revision, unless it is larger than one answer
         (8 MiB).
         """
-        return await self._runner.run(self._core.range(start, end, prefix, limit, consistency, timeout))
+        rows = await self._runner.run(self._core.range(start, end, prefix, limit, consistency, timeout))
+        if consistency == "local" and self._runner.is_turn_over(len(rows)):  # only asyncio
+            await asyncio.sleep(0)
+        return rows
 
     async def count(
         self,
@@ -391,7 +397,10 @@ class Client:
         timeout: float | None = None,
     ) -> int:
         """Return how many keys have start <= key < end, or a prefix."""
-        return await self._runner.run(self._core.count(start, end, prefix, consistency, timeout))
+        count = await self._runner.run(self._core.count(start, end, prefix, consistency, timeout))
+        if consistency == "local" and self._runner.is_turn_over(count):  # only asyncio
+            await asyncio.sleep(0)
+        return count
 
     def watch(
         self, key: Key, *, prefix: bool = False, revision: int | None = None, timeout: float | None = None

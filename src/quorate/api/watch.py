@@ -1,11 +1,13 @@
 """Watches: iterators over changes that can be closed and resumed, and that report lost history.
 
 Each look at the history is a query of its own (`Backend.events`), so a watch survives elections, lost connections and
-changes of nodes: the other side keeps no state.
+changes of nodes. A node also indexes the changes of the keys that it was asked for, so that changes of other keys do
+not end a watch between two queries (`node/native/requests/watched_ranges.pxi`).
 """
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections import deque
 from dataclasses import dataclass
@@ -29,6 +31,7 @@ POLL_SECONDS: Final = 30.0
 """How long one query for further changes stays open."""
 RETRY_SECONDS: Final = 0.05
 """Pause when no node can answer."""
+NO_ANSWER: Final = (NotLeader, NoQuorum, Overloaded, Indeterminate)
 
 
 @dataclass(frozen=True)
@@ -75,7 +78,7 @@ class WatchedHistory:
         return self._start, self._end
 
     def begin(self, timeout: float) -> Flow[None]:
-        """Watch from now on, unless a revision was given."""
+        """Watch from now on, unless a revision was given, and let the node index the changes of these keys."""
         if self._fetched is None:
             self._fetched = self.returned = yield from self._backend.barrier(timeout)
             self._mark = HistoryMark(self._backend)
@@ -84,6 +87,12 @@ class WatchedHistory:
                 page = yield from self._backend.events(self._start, self._end, self._fetched, False, 0.0)
                 if page.compacted:
                     self._fetched = self.returned = page.first_available
+        if self._backend.capabilities.service == "quorate":
+            with contextlib.suppress(*NO_ANSWER):  # the first fetch asks again
+                page = yield from self._backend.events(self._start, self._end, self._fetched, False, 0.0)
+                if page.events:
+                    self._fetched = page.complete
+                    self.events.extend(page.events)
 
     def fetch(self, timeout: float) -> Flow[None]:
         """Wait up to ``timeout`` seconds for changes."""
@@ -96,7 +105,7 @@ class WatchedHistory:
             self._check_history()
             try:
                 page = yield from self._backend.events(self._start, self._end, self._fetched, False, left)
-            except (NotLeader, NoQuorum, Overloaded, Indeterminate):
+            except NO_ANSWER:
                 # No node can answer now. Nothing is missed, because the next query begins at the same revision.
                 yield Pause(max(min(RETRY_SECONDS, left), 0.0))
                 continue

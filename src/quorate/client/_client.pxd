@@ -163,6 +163,8 @@ cdef int inflight_leader_changed(ClientLoop *loop, uint64_t old_leader, uint64_t
 cdef uint64_t inflight_check_connections(ClientLoop *loop, uint64_t now) except? 0 nogil
 cdef uint64_t inflight_deadline(ClientLoop *loop, uint64_t now) noexcept nogil
 cdef int inflight_expire(ClientLoop *loop, uint64_t now) except -1 nogil
+# Ends the long polls whose callers have given up, here and on their nodes.
+cdef int inflight_withdraw(ClientLoop *loop, uint64_t now) except -1 nogil
 cdef void inflight_stop(ClientLoop *loop) noexcept nogil
 
 # revision.pxi: does the cluster still have the history that the client has seen?
@@ -279,6 +281,8 @@ cdef cppclass ClientLoop:
     vector[uint32_t] free_inflight
     deque[uint64_t] waiting[2]         # by route: ids of requests that wait for a connection; some may be over
     uint64_t expiry_at                 # no request expires earlier
+    uint32_t given_up                  # requests_given_up() when long polls were withdrawn last
+    uint64_t withdrawn_at
     # The newest revision in any reply. Local reads never return an older state, unless the cluster has gone back.
     uint64_t revision
     cbool revision_unverified          # a barrier has to be sent

@@ -44,6 +44,7 @@ cdef enum:
     # With so many requests in flight, the engine is woken once for all that a pass of the event loop sends. With fewer, the
     # first request would only wait longer.
     CORK_ABOVE = 16
+    ROWS_PER_TURN = 1024  # that local reads return before other tasks run: a few hundred microseconds
 
 
 # The cluster's limit for values, unless it was changed. Larger values are compared with the cluster's limit first.
@@ -363,11 +364,20 @@ cdef class BaseRunner:
     """The compiled part of :class:`~quorate.client.runner.AsyncRunner`."""
 
     cdef public LoopAnswers _answers  # None until the first request, and after close()
+    cdef Py_ssize_t rows_read
 
     cdef LoopAnswers current_answers(self):
         if self._answers is None or not self._answers.is_of_running_loop():
             self._attach_to_loop()
         return self._answers
+
+    def is_turn_over(self, Py_ssize_t rows):
+        """Count the rows of a local read, which may not have waited. Return whether the task should let others run now."""
+        self.rows_read += rows + 1
+        if self.rows_read < ROWS_PER_TURN:
+            return False
+        self.rows_read = 0
+        return True
 
     def launch(self, flow):
         """Run a flow that handles its own errors and is never canceled. Its first request is sent at once.

@@ -132,9 +132,10 @@ class EmbeddedBackend(NativeBackend):
         """Return a reader of the node's copy, once the copy is new enough."""
         self._check_open()
         reader: Reader = self._engine().reader
-        if local and (reader is self._reader or self._reader is None):
-            self._reader = reader
+        if local and reader is self._reader:
             return reader
+        if local and self._reader is None:
+            return (yield from self._first_reader(timeout))
         # A linearizable read (dissertation §6.4). A local read needs the same after a restart of the node, whose copy
         # may be older than the last read.
         while True:
@@ -144,6 +145,21 @@ class EmbeddedBackend(NativeBackend):
                 newest: Reader = engine.reader
                 self._reader = newest
                 return newest
+
+    def _first_reader(self, timeout: float) -> Flow[Reader]:
+        """Return a reader once the node has caught up. Before that, its copy lacks keys that exist."""
+        deadline = time.monotonic() + timeout
+        while not (run := self._engine()).has_caught_up:
+            if time.monotonic() >= deadline:
+                raise NoQuorum(
+                    f"node {self.node.name} has never caught up with its cluster, so it has no copy to read; a "
+                    "majority of the members must run and reach it"
+                )
+            yield Pause(RETRY_SECONDS)
+            self._check_open()
+        reader: Reader = run.reader
+        self._reader = reader
+        return reader
 
     def get(self, key: bytes, local: bool, timeout: float) -> Flow[KeyValue | None]:
         """See :class:`~quorate.client.backend.Backend`."""

@@ -20,6 +20,7 @@ cdef enum:
     INFLIGHT_MAX = 65536          # requests without an answer; beyond, they stay in the queue
     CONNECTION_REQUESTS_MAX = 4096
     CONNECTION_POLLS_MAX = 32768  # long polls on one connection: as many as a node keeps for one client
+    WITHDRAW_BATCH = 1024         # so many long polls that were given up are withdrawn without a pause
     STALE_IDS_MAX = 1024          # ids in ClientLoop.waiting of requests that are over
     CONNECTIONS_LOST_MAX = 8      # a request that loses so many connections may be the cause, and is not sent again
 
@@ -31,6 +32,7 @@ cdef uint64_t PROBE_AFTER_US = 500000       # a node that owes a reply is probed
 cdef uint64_t POLL_PROBE_AFTER_US = 2000000 # the same if it owes only replies to long polls
 cdef uint64_t PROBE_TIMEOUT_US = 2000000    # then the connection is closed
 cdef uint64_t LAGGING_US = 5000000          # a node that was late with a local read gets no other one for so long
+cdef uint64_t WITHDRAW_PAUSE_US = 100000    # between two searches for fewer of them
 cdef uint64_t RECHECK_US = 20000
 
 
@@ -320,6 +322,15 @@ cdef int inflight_reply_dropped(ClientLoop *loop, uint32_t slot) except -1 nogil
     return finish(loop, <uint32_t> (id & SLOT_MASK), outcome_without_memory(inflight.kind), 0, NULL)
 
 
+cdef bint may_leader_have_history(
+    ClientLoop *loop, const InflightRequest *inflight, uint32_t slot, const frame *reply
+) noexcept nogil:
+    """Whether a follower lacks the history for a watch, and the leader can be asked. The watch may have begun there."""
+    if inflight.kind != REQUEST_WATCH or inflight.route != ROUTE_FOLLOWER or reply.length == REPLY_HEAD:
+        return False
+    return reply.payload[REPLY_HEAD] != 0 and loop.leader != 0 and connection_to(loop, loop.leader) not in (-1, <int> slot)
+
+
 cdef int inflight_reply(ClientLoop *loop, uint32_t slot, const frame *reply, uint64_t now) except -1 nogil:
     cdef NodeConnection *connection = &loop.connections[slot]
     cdef const uint8_t *at = reply.payload
@@ -344,6 +355,8 @@ cdef int inflight_reply(ClientLoop *loop, uint32_t slot, const frame *reply, uin
     if inflight == NULL or inflight.connection != <int> slot:
         return 0  # it has expired, or was sent to another node
     connection.has_answered = True
+    if leader == 0 and loop.leader and loop.follower_connection == <int> slot and inflight.request == NULL:
+        avoid_lagging_node(loop, slot, now)  # the probe has found it cut off, so its watches would miss changes
     number = <uint32_t> (id & SLOT_MASK)
     may_retry = now + RETRY_MARGIN_US < inflight.expires_at
     detach(loop, inflight)
@@ -355,6 +368,9 @@ cdef int inflight_reply(ClientLoop *loop, uint32_t slot, const frame *reply, uin
         else:
             loop.paused_until[ROUTE_LEADER] = max(loop.paused_until[ROUTE_LEADER], now + ROUTE_PAUSE_US)
         return finish(loop, number, outcome, index, NULL)
+    if outcome == OUTCOME_DONE and may_retry and may_leader_have_history(loop, inflight, slot, reply):
+        inflight.route = ROUTE_LEADER
+        return requeue(loop, number)
     if outcome == OUTCOME_DONE:
         if index < inflight.min_revision and (inflight.kind == REQUEST_READ or inflight.kind == REQUEST_QUERY):
             loop.revision_unverified = True
@@ -553,8 +569,9 @@ cdef int inflight_expire(ClientLoop *loop, uint64_t now) except -1 nogil:
         if not inflight.used:
             continue
         is_sent = inflight.connection >= 0  # or in the output, which may be written at any moment
-        # The node ends a long poll, with a reply.
-        at = inflight.expires_at + (LONG_POLL_GRACE_US if is_sent and is_long_poll(inflight.kind) else 0)
+        at = inflight.expires_at
+        if is_long_poll(inflight.kind) and (is_sent or route_connection(loop, inflight.route, now) >= 0):
+            at += LONG_POLL_GRACE_US  # the node ends it with a reply, even if its timeout is 0
         if at > now:
             next_expiry = min(next_expiry, at)
             continue
@@ -577,6 +594,52 @@ cdef int inflight_expire(ClientLoop *loop, uint64_t now) except -1 nogil:
     drop_stale_ids(loop)
     # At most once in a millisecond, however many requests there are.
     loop.expiry_at = max(next_expiry, now + 1000) if next_expiry != NEVER else NEVER
+    return 0
+
+
+cdef int send_withdrawal(ClientLoop *loop, uint32_t slot, vector[uint64_t] *ids, uint64_t now) except -1 nogil:
+    """Tell a node to end these long polls. Nothing waits for its answer, whose id is that of the first one."""
+    cdef NodeConnection *connection = &loop.connections[slot]
+    cdef size_t i, start = connection.out.size()
+    cdef frame_part part
+    cdef uint8_t *at
+    part.length = REQUEST_HEAD + 8 * ids.size()
+    if not output_fits(connection.out, FRAME_HEADER + part.length):
+        return 0  # they end at their timeouts
+    connection.out.resize(start + FRAME_HEADER + part.length)
+    at = connection.out.data() + start + FRAME_HEADER
+    store_le64(at, ids.front())
+    store_le32(at + 8, PROBE_TIMEOUT_US // 1000)
+    at[12] = REQUEST_WITHDRAW
+    for i in range(ids.size()):
+        store_le64(at + REQUEST_HEAD + 8 * i, ids[0][i])
+    part.bytes = at
+    frame_encode(connection.out.data() + start, KIND_ASK, 0, &part, 1)
+    connection.used_at = now
+    connection_queue_flush(loop, slot)
+    return 0
+
+
+cdef int inflight_withdraw(ClientLoop *loop, uint64_t now) except -1 nogil:
+    cdef uint32_t given_up = requests_given_up() - loop.given_up
+    cdef vector[vector[uint64_t]] ids
+    cdef InflightRequest *inflight
+    cdef size_t i
+    if given_up == 0 or (given_up < WITHDRAW_BATCH and now < loop.withdrawn_at + WITHDRAW_PAUSE_US):
+        return 0
+    loop.given_up += given_up
+    loop.withdrawn_at = now
+    ids.resize(CONNECTIONS_MAX)
+    for i in range(loop.inflight.size()):
+        inflight = &loop.inflight[i]
+        if inflight.used and is_long_poll(inflight.kind) and request_abandoned(inflight.request):
+            if inflight.connection >= 0:
+                ids[inflight.connection].push_back(id_of(inflight, i))
+            detach(loop, inflight)
+            finish(loop, i, OUTCOME_EXPIRED, 0, NULL)
+    for i in range(ids.size()):
+        if not ids[i].empty():
+            send_withdrawal(loop, i, &ids[i], now)
     return 0
 
 

@@ -31,6 +31,7 @@ cdef int loop_turn(ClientLoop *loop) except -1 nogil:
         process_input(loop, unread[i], now)
     inflight_take(loop, now)
     inflight_expire(loop, now)
+    inflight_withdraw(loop, now)
     # In this order: the check of connections may find that a node lags, and then another one gets the local reads.
     due = inflight_check_connections(loop, now)
     loop.check_at = min(due, connections_maintain(loop, now))

@@ -26,6 +26,7 @@ from quorate.client.capabilities import QUORATE
 from quorate.client.flow import Answer, Flow, Pause, run, wait_for
 from quorate.client.outcomes import RETRY_MARGIN_SECONDS, check_repeatable, checked, error_of, invalid_answer
 from quorate.engine import messages
+from quorate.engine._engine import PendingReply
 from quorate.engine.messages import Kind
 from quorate.engine.slot import Slot, Turn
 from quorate.errors import (
@@ -205,11 +206,18 @@ class NativeBackend(BaseBackend):
         while True:
             self._check_open()
             engine = self._engine()
+            answer = None
             try:
-                return (yield send(engine, max(deadline - time.monotonic(), 0.0)))
+                answer = send(engine, max(deadline - time.monotonic(), 0.0))
+                return (yield answer)
             except QuorateError as error:
                 if not _may_retry(error, deadline - time.monotonic(), idempotent):
                     raise
+            except BaseException:
+                # The caller has given up. The node would keep a long poll until its timeout.
+                if isinstance(answer, PendingReply) and engine.alive:
+                    answer.expire()
+                raise
             yield Pause(RETRY_SECONDS)
 
     def _query_again(self, error: QuorateError, body: bytes, seconds_left: float) -> Flow[Any]:

@@ -50,7 +50,7 @@ _ADVICE: Final = {
     Limit.STORE_BYTES: "delete data that is no longer needed, or give nodes with a memory limit more memory",
     Limit.TRANSACTION_OPERATIONS: "split the transaction",
     Limit.DELETE_RANGE_KEYS: "delete smaller ranges",
-    Limit.SESSIONS: "close sessions that are no longer needed, or share one",
+    Limit.SESSIONS: "one client may have half of them; close sessions that are no longer needed, or share one",
     Limit.SESSION_KEYS: "use another session for further keys",
     Limit.SESSION_PERMITS: "use another session for further locks",
     Limit.SESSION_TTL_MIN_MS: "choose a longer lease or ttl; the minimum is 0.5 s unless the cluster has another limit",

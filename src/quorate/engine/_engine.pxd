@@ -76,6 +76,7 @@ cdef enum: # RequestKind
     REQUEST_MEMBERS = 8
     REQUEST_CHANGE = 9
     REQUEST_TRANSFER = 10
+    REQUEST_WITHDRAW = 11  # long polls whose callers have given up; sent by the loop of a client
     # From here on, they never leave the process: requests of Python threads to a client session.
     REQUEST_SESSION_OPEN = 200     # answered with the result of opening it
     REQUEST_SESSION_COMMAND = 201  # tag: how many bytes of its result the cluster may retain, and TAG_LINGERS
@@ -109,6 +110,7 @@ cdef enum: # Outcome. A new one gets the next number.
     OUTCOME_REJECTED = 19             # the result is a text that says why
     OUTCOME_DENIED = 20               # the client lacks a right; the result may be a text that says which
     OUTCOME_UNSUPPORTED = 21          # a command of a session is too new for the cluster; the result may be a text that says why
+    OUTCOME_NO_TIME = 22              # the timeout ended before the command could be sent, although nothing held it up
 
 # threads.pxi: native threads, and waiting for them
 
@@ -199,6 +201,7 @@ cdef cppclass Request:
     void *owner             # for the two functions
     uint64_t tag            # for the owner
     const cbool *abandoned  # if it becomes true, the answer is not needed
+    int is_given_up         # atomic: the caller has ended its wait with PendingReply.expire
 
     # For a caller that waits for a descriptor; under the lock.
     CompletionList *completions  # one reference
@@ -234,6 +237,8 @@ cdef void request_answer(
 ) noexcept nogil
 # Whether no caller needs the answer any more.
 cdef bint request_abandoned(Request *request) noexcept nogil
+# How many requests the callers in this process have given up. It wraps around; loops compare it to find when to look for them.
+cdef uint32_t requests_given_up() noexcept nogil
 
 
 # A request that Python has sent, and its answer.
@@ -405,6 +410,7 @@ cdef cppclass NativeSession:
     uint64_t open_sent_at     # when `nonce` was first sent; 0: not yet
     uint32_t attempt          # of opening or closing
     uint8_t refusal           # the last outcome that kept the session from sending
+    cbool met_full_disk       # a command was refused for that since the session last sent
 
     # Invariant: commands[i] has the number first_number + i, for i < numbered. Everything before is answered.
     deque[SessionCommand] commands

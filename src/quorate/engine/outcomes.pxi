@@ -41,6 +41,8 @@ cdef object client_session_error(uint8_t outcome):
                            outcome=Indeterminate("sent, and possibly applied before the session ended"))
     if outcome == OUTCOME_NOT_SENT:
         return NotHappened("not sent within the timeout: earlier requests of this session are still unanswered")
+    if outcome == OUTCOME_NO_TIME:
+        return NotHappened("the timeout ended before the request could be sent; every request needs a timeout above 0")
     return None
 
 

@@ -12,6 +12,8 @@ If a caller stops waiting, it gets what is known: the outcome is unknown if any 
 command did not happen, and an empty transaction takes its number, so that the following ones can continue. It also takes the
 number of a command that a node has refused for good, whatever became of earlier transmissions.
 
+A full disk refuses all commands but those that free something, so these must not wait behind the others: see window_make_way.
+
 This file neither sends nor keeps sessions alive: it returns the next command to send, and processes the answers.
 """
 
@@ -235,6 +237,7 @@ cdef int window_answered(
             command.maybe_applied = True
         elif not is_final_refusal(outcome):  # which is no reason for other commands to have waited
             command.refusal = session.refusal = outcome
+            session.met_full_disk = session.met_full_disk or outcome == OUTCOME_DISK_FULL
         if is_latest:
             window_back_off(session, outcome)
             window_resend(sessions, session, number)
@@ -324,9 +327,52 @@ cdef int window_add(ClientSessions *sessions, NativeSession *session, Request *r
     return 0
 
 
+cdef inline bint frees_something(const SessionCommand *command) noexcept nogil:
+    return command.command != NULL and command_frees(<const uint8_t *> command.command.bytes, command.command.length)
+
+
+cdef int window_make_way(ClientSessions *sessions, NativeSession *session) except -1 nogil:
+    """The disk is full: refuse the commands that hold up one which frees something, without waiting for their timeouts.
+
+    The last commands give their numbers back if none of them can have been applied. Then those that nobody waits for need no
+    empty transactions, which would use up the last space of the log.
+    """
+    cdef SessionCommand *command
+    cdef size_t i, kept, freeing = session.commands.size()
+    session.met_full_disk = False
+    while freeing and not (session.commands[freeing - 1].request != NULL and frees_something(&session.commands[freeing - 1])):
+        freeing -= 1
+    while session.numbered:
+        command = &session.commands[session.numbered - 1]
+        if command.state == COMMAND_DONE or may_be_applied(command):
+            break
+        session.weight -= command.weight
+        session.numbered -= 1
+    session.next_to_send = min(session.next_to_send, session.numbered)
+    kept = session.numbered
+    for i in range(session.commands.size()):
+        command = &session.commands[i]
+        if i < freeing and command.state != COMMAND_DONE and not command.in_flight and not frees_something(command):
+            answer_command(session, command, OUTCOME_CONNECTION_LOST if command.maybe_applied else OUTCOME_DISK_FULL, NULL, NULL)
+            if i < session.numbered:
+                replace_by_nothing(session, command)
+        if i < session.numbered:
+            continue
+        if command.request == NULL:
+            buffer_release(command.command)
+            sessions.queued -= 1
+        else:
+            session.commands[kept] = command[0]
+            kept += 1
+    session.commands.resize(kept)
+    return 0
+
+
 cdef int window_prepare_next(ClientSessions *sessions, NativeSession *session) except -1 nogil:
     cdef SessionCommand *command
     cdef buffer *copy
+    if session.met_full_disk:
+        window_make_way(sessions, session)
     while (session.next_to_send < session.commands.size()
             and session.commands[session.next_to_send].state == COMMAND_DONE):
         session.next_to_send += 1
@@ -366,9 +412,21 @@ cdef void window_sent(NativeSession *session) noexcept nogil:
     session.next_to_send += 1
 
 
+cdef uint8_t reason_for_delay(const ClientSessions *sessions, const NativeSession *session, size_t position) noexcept nogil:
+    """Return the outcome of a command that has not been applied when its timeout ends."""
+    if session.commands[position].refusal:
+        return session.commands[position].refusal
+    if (not sessions.connected or not session.session_id) and is_proven(session.refusal):
+        return session.refusal
+    if not sessions.connected:
+        return OUTCOME_NO_LEADER
+    if session.commands.front().refusal == OUTCOME_DISK_FULL:
+        return OUTCOME_DISK_FULL
+    return OUTCOME_NOT_SENT if session.numbered else OUTCOME_NO_TIME
+
+
 cdef int window_expire(ClientSessions *sessions, NativeSession *session, uint64_t now) except -1 nogil:
     cdef SessionCommand *command
-    cdef uint8_t refusal
     cdef size_t i = 0
     cdef size_t kept
     session.expiry_at = NEVER
@@ -381,8 +439,7 @@ cdef int window_expire(ClientSessions *sessions, NativeSession *session, uint64_
                 answer_command(session, command, OUTCOME_EXPIRED, NULL, NULL)
             else:
                 # It keeps its number, because the following commands may be in flight with theirs.
-                refusal = command.refusal if command.refusal else <uint8_t> OUTCOME_NOT_SENT
-                answer_command(session, command, refusal, NULL, NULL)
+                answer_command(session, command, reason_for_delay(sessions, session, i), NULL, NULL)
                 replace_by_nothing(session, command)
         i += 1
     kept = i
@@ -394,10 +451,7 @@ cdef int window_expire(ClientSessions *sessions, NativeSession *session, uint64_
                 session.commands[kept] = command[0]
             kept += 1
         else:
-            refusal = session.refusal if not sessions.connected or not session.session_id else <uint8_t> OUTCOME_NOT_SENT
-            if not is_proven(refusal):
-                refusal = OUTCOME_NO_LEADER if not sessions.connected else <uint8_t> OUTCOME_NOT_SENT
-            answer_command(session, command, refusal, NULL, NULL)
+            answer_command(session, command, reason_for_delay(sessions, session, i), NULL, NULL)
             buffer_release(command.command)
             sessions.queued -= 1
         i += 1

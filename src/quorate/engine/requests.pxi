@@ -1,7 +1,7 @@
 """Requests from Python threads to the native loop of a node or client: a bounded queue in, a condition variable back.
 
 A caller needs the GIL neither to put a request into the queue nor to wait for the answer. It handles signals many times a
-second, so that Ctrl-C works. If a caller gives up, its request stays with the loop, which drops it later.
+second, so that Ctrl-C works. If a caller gives up, its request stays with the loop, which soon drops it.
 """
 
 cdef extern from *:
@@ -16,6 +16,8 @@ cdef extern from *:
 
 cdef double REPLY_SLICE_SECONDS = 0.05     # how long a signal may have to wait
 cdef double LONG_POLL_GRACE_SECONDS = 5.0  # how late the answer to a long poll may be
+
+cdef uint32_t given_up_count = 0  # atomic
 
 
 cdef Request *request_new(uint8_t kind, buffer *command, uint64_t expires_at) except NULL nogil:
@@ -141,7 +143,11 @@ cdef void request_answer(
 cdef bint request_abandoned(Request *request) noexcept nogil:
     if request.abandoned != NULL:
         return request.abandoned[0]
-    return request.callback == NULL and reference_count(&request.references) == 1
+    return request.callback == NULL and (reference_count(&request.references) == 1 or flag_get(&request.is_given_up))
+
+
+cdef uint32_t requests_given_up() noexcept nogil:
+    return reference_count(&given_up_count)
 
 
 cdef uint8_t request_wait(Request *request, double seconds) noexcept nogil:
@@ -211,7 +217,9 @@ cdef class PendingReply:
         completions.add(self, attached)
 
     def expire(self):
-        """End the wait now with RequestTimeout, unless the answer is there. Any thread may call this."""
+        """End the wait now with RequestTimeout, unless the answer is there, and withdraw a long poll. Any thread may call this."""
+        flag_set(&self.request.is_given_up)
+        reference_take(&given_up_count)
         reference_take(&self.request.references)  # the loop still has its own
         request_answer(self.request, OUTCOME_EXPIRED, 0, 0, 0, NULL)
 

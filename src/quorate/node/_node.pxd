@@ -8,6 +8,7 @@ microseconds of clock_microseconds(), unless a name says otherwise.
 from libc.stdint cimport int32_t, int64_t, uint16_t, uint32_t, uint64_t, uint8_t
 from libcpp cimport bool as cbool
 from libcpp.deque cimport deque
+from libcpp.list cimport list as linked_list
 from libcpp.map cimport map as ordered_map
 from libcpp.map cimport multimap
 from libcpp.set cimport set as ordered_set
@@ -211,6 +212,8 @@ cdef enum: # DigestState
     DIGEST_HASHING = 2       # Client.backup holds the version
     DIGEST_COMPLETE = 3
 
+cdef cppclass Waiter
+
 # Its slot and each of its unanswered requests hold a reference.
 cdef cppclass Client:
     uint32_t references
@@ -218,7 +221,7 @@ cdef cppclass Client:
     Clients *clients
     Connection connection
     uint32_t unanswered      # requests
-    uint32_t waiting         # those of them that are parked until something happens
+    unordered_map[uint64_t, Waiter *] waiting  # those of them that are parked until something happens, by id
     uint64_t requests        # that it has sent
     uint64_t large_bytes     # of unanswered large commands (large_writes.pxi)
     uint64_t large_since     # reading has been paused since then because of them; 0: not paused
@@ -311,6 +314,8 @@ cdef cppclass Applied:
     cbool unreported                 # the core does not know that index yet
     sink results                     # of one batch; its memory is used again
     vector[size_t] result_ends
+    uint64_t known_commit            # the highest commit index that this node had heard of before it caught up
+    int has_caught_up                # atomic: it has once applied all of that, so it may answer local reads
 
 # disk.pxi: writes that wait for the log
 
@@ -417,8 +422,29 @@ cdef cppclass Queries:
     uint64_t seen_revision                   # which is this revision
     uint64_t sweep_at
     uint64_t abandoned                       # about how many waiters have lost their reader
+    uint32_t given_up                        # requests_given_up() when they were counted last
     uint64_t received                        # requests of all kinds but proposals and barriers
     uint64_t refused
+
+# watched_ranges.pxi: the changes of the keys and prefixes that watches have asked for
+
+cdef struct RangeChange:
+    uint64_t position             # in the history, which may have dropped it
+    uint64_t revision
+
+cdef cppclass WatchedRange:
+    string name
+    cbool is_prefix
+    uint64_t since                # `changes` has all changes after this revision
+    vector[RangeChange] changes
+    uint64_t used_at              # the revision at which a watch last asked for it, or was answered
+    linked_list[uint64_t].iterator by_use
+
+cdef cppclass WatchedRanges:
+    unordered_map[uint64_t, WatchedRange] by_hash
+    linked_list[uint64_t] by_use              # of hashes: the range that was used longest ago is first
+    ordered_map[uint32_t, uint32_t] prefixes  # length of a prefix -> ranges with a prefix of that length
+    size_t bytes
 
 # counts.pxi: counts of large ranges
 
@@ -896,6 +922,7 @@ cdef cppclass Loop:
     Requests requests             # proposals.pxi, apply.pxi, answers.pxi
     Applied applied               # apply.pxi
     Queries queries               # queries.pxi, waiters.pxi, answers.pxi
+    WatchedRanges watched_ranges  # watched_ranges.pxi
     Counts counts                 # counts.pxi
     Latency latency               # latency.pxi
     Speeds speeds                 # speeds.pxi

@@ -209,6 +209,7 @@ from quorate.store._store cimport (
     EVENT_GRANT,
     Event as StoreEvent,
     History,
+    LIMIT as STATUS_LIMIT,
     LIMITS_END,
     LIMIT_SESSIONS,
     LIMIT_VALUE_BYTES,
@@ -276,6 +277,7 @@ from quorate.errors import (
     NotHappened,
     StorageError,
 )
+from quorate.node import predecessor
 from quorate.node.cluster.membership import Membership
 from quorate.node.reports.rollbacks import outvoted_error
 from quorate.raft._raft import decode_configuration
@@ -342,6 +344,7 @@ include "native/ttl/first_use.pxi"               # the first write with a time t
 
 include "native/requests/member_requests.pxi"    # how requests about members reach the leader
 include "native/requests/waiters.pxi"            # requests that wait until the store changes
+include "native/requests/watched_ranges.pxi"     # which changes in the history belong to watched keys
 include "native/requests/counts.pxi"             # counts of large ranges, spread over turns
 include "native/requests/queries.pxi"            # reads, watches and status, answered from the store
 include "native/requests/proposals.pxi"          # from requests to log entries

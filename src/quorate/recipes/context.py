@@ -165,6 +165,7 @@ class TaskRunner:
         self._waker = waker or AsyncRunner()
         self.write = self._waker.write
         self.launch = self._waker.launch
+        self.is_turn_over = self._waker.is_turn_over
         self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: set[asyncio.Future[Any]] = set()  # keeps running callbacks from being collected
 

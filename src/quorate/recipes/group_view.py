@@ -22,6 +22,8 @@ from quorate.store.views import EventKind, WatchEvent
 __all__ = ["Change", "GroupMember", "GroupView", "decode_member", "encode_member", "member_key"]
 
 PREFIX: Final = b"m/"
+CATCH_UP_SECONDS: Final = 0.05
+"""How long a query waits for a revision that the leader has."""
 
 
 @dataclass(frozen=True)
@@ -92,7 +94,7 @@ class GroupView:
         self.members: dict[str, GroupMember] = {}
         self.revision = 0
         self.last_change = 0  # the revision of the last change, or of the last full read
-        self.updated_at = 0.0  # when this view was last known to be current, in seconds of time.monotonic()
+        self.confirmed_at = 0.0  # the view has all changes before this time of time.monotonic()
         self._context = context
         self._mark = HistoryMark(context.backend)
         self._start, self._end = name.span(PREFIX)
@@ -102,7 +104,7 @@ class GroupView:
         rows: list[KeyValue] = []
         start = self._start
         revisions = []
-        mark = HistoryMark(self._context.backend)
+        mark, began = HistoryMark(self._context.backend), time.monotonic()
         while True:
             page = yield from self._context.backend.range(start, self._end, 0, False, timeout)
             rows += page.rows
@@ -118,7 +120,7 @@ class GroupView:
         while self.revision < revisions[-1]:  # the pages have several revisions; the history brings them to one
             yield from self.next_changes(timeout)
         self.last_change = self.revision
-        self.updated_at = time.monotonic()
+        self.confirmed_at = began
         return list(self._differences(before))
 
     def next_changes(self, seconds: float) -> Flow[list[Change]]:
@@ -135,9 +137,19 @@ class GroupView:
             return (yield from self.read(self._context.timeout))
         changes = [change for event in page.events if (change := self._apply(event)) is not None]
         self.revision = max(self.revision, page.complete)
-        self.updated_at = time.monotonic()
         if changes:
             self.last_change = changes[-1].revision
+        return changes
+
+    def confirm(self, timeout: float) -> Flow[list[Change]]:
+        """Return the changes up to the leader's revision. The answer of a node that is cut off confirms nothing."""
+        began = time.monotonic()
+        revision = yield from self._context.backend.barrier(timeout)
+        changes: list[Change] = []
+        while self.revision < revision and not changes and time.monotonic() < began + timeout:
+            changes = yield from self.next_changes(CATCH_UP_SECONDS)
+        if self.revision >= revision:
+            self.confirmed_at = max(self.confirmed_at, began)
         return changes
 
     def _member(self, key: bytes, value: bytes, joined: int, changed: int, session: int) -> GroupMember:

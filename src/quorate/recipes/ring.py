@@ -120,9 +120,14 @@ class RingFollower:
 
     def follow(self) -> Flow[None]:
         """Follow the group until this is closed."""
+        confirm_at = self.view.confirmed_at + POLL_SECONDS
         while not self.closed:
             try:
-                changes = yield from self.view.next_changes(POLL_SECONDS)
+                if (seconds := confirm_at - time.monotonic()) > 0:
+                    changes = yield from self.view.next_changes(seconds)
+                else:
+                    confirm_at = time.monotonic() + POLL_SECONDS
+                    changes = yield from self.view.confirm(POLL_SECONDS / 2)
                 if changes:
                     self._changed.update(dict.fromkeys(change.member.name for change in changes))
                     self._publish()
@@ -221,7 +226,7 @@ class RingFollower:
             self._task.cancel()
 
     def __repr__(self) -> str:
-        state = "closed" if self.closed else f"as of {max(time.monotonic() - self.view.updated_at, 0.0):.1f} s ago"
+        state = "closed" if self.closed else f"as of {max(time.monotonic() - self.view.confirmed_at, 0.0):.1f} s ago"
         return f"of the group {self.name}: {len(self.ring)} members, epoch {self.ring.epoch}, {state}"
 
 
@@ -300,8 +305,8 @@ class LiveRingView:
 
     @property
     def age(self) -> float:
-        """Seconds since the ring was last known to be current. Above 10, the cluster cannot be reached."""
-        return max(time.monotonic() - self._follower.view.updated_at, 0.0)
+        """Seconds since a leader confirmed that the ring is current. Above 10, the cluster cannot be reached."""
+        return max(time.monotonic() - self._follower.view.confirmed_at, 0.0)
 
     def on_change(self, callback: OnChange) -> Callable[[], None]:
         """Call ``callback(old, new, moves)`` after each change of the ring. Return a function that removes the

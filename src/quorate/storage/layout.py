@@ -9,6 +9,7 @@ HISTORY        node/native/snapshots/notes.pxi      the history of the newest sn
 ACKNOWLEDGED   node/native/snapshots/notes.pxi      the last entry that this node has lost
 OUTVOTED       node/native/snapshots/notes.pxi      the entries of this node that the majority lacks
 AGES           node/native/snapshots/notes.pxi      how long ago the revisions were written
+PROCESS        node/predecessor.py                  the process that runs the node, until it stops the node
 WAITING        node/cluster/unused_directory.py     nothing; it marks a node that has only waited
 PEERS          node/autopilot/files.py              what a node with the setting `peers` has promised or learned
 left-*/        node/autopilot/files.py              the files of a cluster that this node has left
@@ -28,6 +29,7 @@ HISTORY: Final = "HISTORY"
 ACKNOWLEDGED: Final = "ACKNOWLEDGED"
 OUTVOTED: Final = "OUTVOTED"
 AGES: Final = "AGES"
+PROCESS: Final = "PROCESS"
 WAITING: Final = "WAITING"
 PEERS: Final = "PEERS"
 LEFT_PREFIX: Final = "left-"
@@ -40,5 +42,5 @@ NOTES: Final = (HISTORY, ACKNOWLEDGED, OUTVOTED, AGES)
 """Small files without which a node still works."""
 CLUSTER_FILES: Final = (LOG, SNAPSHOTS, *NOTES, WAITING, IDENTITY)
 """What belongs to one cluster. IDENTITY is last, so a node that moves these aside can continue after a crash."""
-FIRST_FILES: Final = frozenset({LOG, SNAPSHOTS, f"{IDENTITY}.new", PEERS, SHARE, SHARERS, SOCKET})
+FIRST_FILES: Final = frozenset({LOG, SNAPSHOTS, f"{IDENTITY}.new", PEERS, PROCESS, SHARE, SHARERS, SOCKET})
 """What may exist without IDENTITY and LOCK, after a power failure during the first start."""

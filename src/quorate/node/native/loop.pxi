@@ -101,7 +101,7 @@ cdef int leadership_changed(Loop *loop, const Update *update) except -1 nogil:
 
 
 cdef bint only_frees(const Message *message) noexcept nogil:
-    """Return whether a forwarded proposal only ends sessions or releases permits, so that it may use the reserve."""
+    """Return whether a forwarded proposal only frees something, so that it may use the reserve."""
     cdef const EntryRef *proposed
     cdef size_t i
     for i in range(message.entries.size()):
@@ -164,6 +164,8 @@ cdef int receive_messages(Loop *loop, uint32_t slot) except -1 nogil:
             continue
         if loop.core.log_full and message.type == APPEND_ENTRIES and needs_room(&message):
             continue  # as if it were lost: heartbeats go on, and the leader sends the entries again
+        if message.type == APPEND_ENTRIES or message.type == HEARTBEAT:
+            check_caught_up(loop, message.commit)
         event.message = &message
         event.mode = 0
         if message.type == FORWARD_PROPOSAL:

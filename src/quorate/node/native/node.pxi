@@ -256,6 +256,7 @@ cdef class NodeRun:
         follow_configuration(loop)
         check_not_outvoted(loop, storage)
         load_ages(loop, storage)
+        check_caught_up(loop, loop.core.commit_index)
         publish_stats(loop)
         _listening.add(self)
         # Last, because the caller closes these if anything above fails.
@@ -307,9 +308,17 @@ cdef class NodeRun:
         self.check_process()
         if self.closed:
             return
+        self.succeed_predecessor()
         self.thread_name = ("quorate-" + name).encode("ascii", "replace")[:15]
         loop_start(self.loop, self.thread_name)
         _running.add(self)
+
+    cdef int succeed_predecessor(self) except -1:
+        """Record this process in the data directory. If the last one died there, end its sessions."""
+        directory = self.storage.directory
+        if directory is not None and (dead := predecessor.replace_record(directory, self.loop.peers.started)) is not None:
+            add_exited_member(self.loop, dead[0], dead[1])
+        return 0
 
     def enter_cluster(self, storage, voters, dict endpoints):
         """Replace the empty storage with which this run has waited for a cluster by an empty one of that cluster.
@@ -339,6 +348,7 @@ cdef class NodeRun:
                     loop.members.given[other] = endpoint
                 open_snapshots(loop, storage, raft.config, loop.queries.seed, loop.snapshots.growth_max)
                 follow_configuration(loop)
+                self.succeed_predecessor()
             finally:
                 loop_resume(loop, self.thread_name)
 
@@ -398,6 +408,8 @@ cdef class NodeRun:
                     loop_stop(self.loop)
                 self.find_failure()
                 close_peers(&self.loop.peers)
+                if self.storage.directory is not None:
+                    predecessor.remove_record(self.storage.directory)
                 self.storage.close()
                 if self.first_storage is not None:
                     self.first_storage.close()
@@ -471,6 +483,11 @@ cdef class NodeRun:
     def alive(self):
         """Whether the thread runs."""
         return not self.forked and not self.closed and not flag_get(&self.loop.thread.ended)
+
+    @property
+    def has_caught_up(self):
+        """Whether the copy of the store has been complete since the start."""
+        return flag_get(&self.loop.applied.has_caught_up) != 0
 
     @property
     def failed(self):

@@ -293,6 +293,23 @@ cdef int process_exited(Loop *loop, uint64_t token) except -1 nogil:
     return 0
 
 
+cdef int add_exited_member(Loop *loop, uint32_t number, uint64_t birth) except -1 nogil:
+    """End the sessions of the process that ran this node before. node/predecessor.py has the proof of its exit."""
+    cdef Processes *processes = &loop.processes
+    cdef Process *process
+    if birth == 0 or process_birth(number) == birth:
+        return 0  # it lives, so its record was restored from a backup, or could not be removed
+    processes.slots.resize(processes.slots.size() + 1)
+    process = &processes.slots.back()
+    process.used = process.exited = process.has_member = True
+    process.fd = -1
+    process.number = number
+    process.birth = birth
+    process.forget_at = clock_microseconds() + EXITED_PROCESS_US
+    processes.exited += 1
+    return orphan_marked_sessions(loop, mark_of_process(number, birth))
+
+
 cdef int orphaned_sessions(Loop *loop, uint64_t now, size_t most, vector[uint64_t] *sessions) except -1 nogil:
     """Return up to `most` sessions whose process has exited; none if they were returned a moment ago."""
     cdef Processes *processes = &loop.processes

@@ -131,7 +131,7 @@ cdef int flush_client(Loop *loop, Client *client, uint64_t now) except -1 nogil:
         encode_topology(loop)
         queue_topology(client, KIND_NEWS)  # sent in the next turn
     if (
-        client.paused and client.unanswered - client.waiting <= CLIENT_REQUESTS_MAX // 2
+        client.paused and client.unanswered - client.waiting.size() <= CLIENT_REQUESTS_MAX // 2
         and queued_output(client) <= CLIENT_OUTPUT_ENOUGH // 2 and client.large_bytes <= CLIENT_LARGE_ENOUGH // 2
         and not rests(client, now)
     ):
@@ -161,14 +161,20 @@ cdef int flush_clients(Loop *loop, uint64_t now) except -1 nogil:
     return 0
 
 
-cdef void count_waiter(Request *request, int change) noexcept nogil:
-    """Count a request that was parked (1) or unparked (-1). Thousands of long polls must not keep out the write that ends them."""
-    cdef Client *client = <Client *>request.owner
-    if request.callback != client_request_answered:
-        return  # a request of this process
-    client.waiting += change
+cdef int note_parked(Waiter *waiter) except -1 nogil:
+    """Note a parked request of a client. Thousands of long polls must not keep out the write that ends them."""
+    cdef Client *client = <Client *>waiter.request.owner
+    if waiter.request.callback != client_request_answered:
+        return 0  # a request of this process
+    client.waiting[waiter.request.tag] = waiter
     if client.paused and not client.closed:
         queue_client(client)  # it may be read from again
+    return 0
+
+
+cdef void note_unparked(Waiter *waiter) noexcept nogil:
+    if waiter.request.callback == client_request_answered:
+        (<Client *>waiter.request.owner).waiting.erase(waiter.request.tag)
 
 
 cdef inline bint is_read_from(const Client *client) noexcept nogil:

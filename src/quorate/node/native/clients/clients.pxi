@@ -190,7 +190,7 @@ cdef int receive_from_client(Loop *loop, Client *client) except -1 nogil:
 
 cdef inline bint is_saturated(const Client *client) noexcept nogil:
     """Return whether a client has so many unanswered requests or so much output that it is not read from."""
-    return client.unanswered - client.waiting >= CLIENT_REQUESTS_MAX or queued_output(client) > CLIENT_OUTPUT_ENOUGH
+    return client.unanswered - client.waiting.size() >= CLIENT_REQUESTS_MAX or queued_output(client) > CLIENT_OUTPUT_ENOUGH
 
 
 cdef bint client_may_wait(const Request *request, uint64_t free) noexcept nogil:
@@ -200,7 +200,7 @@ cdef bint client_may_wait(const Request *request, uint64_t free) noexcept nogil:
     """
     if request.callback != client_request_answered:
         return True  # a request of this process
-    return (<Client *>request.owner).waiting < min(<uint64_t>CLIENT_WAITERS_MAX, free)
+    return (<Client *>request.owner).waiting.size() < min(<uint64_t>CLIENT_WAITERS_MAX, free)
 
 
 cdef int close_slowest_sender(Loop *loop) except -1 nogil:
@@ -318,7 +318,7 @@ cdef int receive_request(Loop *loop, Client *client, const frame *received, uint
         and exceeds_session_share(loop, &decoded)
     ):
         clients.counters[CLIENT_OVERLOADED] += 1
-        request_answer(request, OUTCOME_OVERLOADED, 0, loop.raft.term, loop.raft.leader, NULL)
+        refuse_session(loop, request)
     elif is_urgent(header.kind, body) and clients.urgent.size() < CLIENT_REQUESTS_OF_ALL:
         clients.urgent.push_back(request)
     elif loop.requests.pending + clients.requests.size() - clients.first_request >= CLIENT_REQUESTS_OF_ALL + <size_t> (
@@ -333,7 +333,7 @@ cdef int receive_request(Loop *loop, Client *client, const frame *received, uint
 
 cdef bint is_urgent(uint8_t kind, const buffer *body) noexcept nogil:
     """Return whether a request needs no majority. The first byte of a query says whether it is local."""
-    return kind in (REQUEST_STATUS, REQUEST_MEMBERS, REQUEST_RENEW) or (
+    return kind in (REQUEST_STATUS, REQUEST_MEMBERS, REQUEST_RENEW, REQUEST_WITHDRAW) or (
         kind == REQUEST_QUERY and body.length and body.bytes[0] == 1
     )
 

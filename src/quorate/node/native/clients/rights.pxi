@@ -47,7 +47,7 @@ cdef int check_right(Loop *loop, rights_check *check, uint8_t kind, const buffer
         return RIGHT_GRANTED if identity_owns(check.client, label) else RIGHT_OPERATOR
     if kind == REQUEST_MEMBERS and body.length > 1 and body.bytes[0] == MEMBERS_BULLETIN:
         return RIGHT_OPERATOR  # a message makes the node act
-    return RIGHT_GRANTED if kind in (REQUEST_READ, REQUEST_STATUS, REQUEST_MEMBERS) else RIGHT_OPERATOR
+    return RIGHT_GRANTED if kind in (REQUEST_READ, REQUEST_STATUS, REQUEST_MEMBERS, REQUEST_WITHDRAW) else RIGHT_OPERATOR
 
 
 cdef bint exceeds_session_share(Loop *loop, const command *decoded) noexcept nogil:
@@ -73,6 +73,16 @@ cdef bint exceeds_session_share(Loop *loop, const command *decoded) noexcept nog
         if held > free:
             return True
     return False
+
+
+cdef void refuse_session(Loop *loop, Request *request) noexcept nogil:
+    """Answer a client that exceeds its share as the store does when all places are taken, so that it does not try again."""
+    cdef buffer *result = buffer_new(RESULT_HEAD)
+    if result != NULL:
+        memset(result.bytes, 0, RESULT_HEAD)
+        result.bytes[0] = STATUS_LIMIT
+        store_le64(result.bytes + RESULT_NUMBER, LIMIT_SESSIONS)
+    request_answer(request, OUTCOME_DONE if result != NULL else OUTCOME_OVERLOADED, 0, loop.raft.term, loop.raft.leader, result)
 
 
 cdef string grant_name(const Connection *connection) noexcept nogil:

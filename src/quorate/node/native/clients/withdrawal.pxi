@@ -23,7 +23,7 @@ cdef int withdraw(Loop *loop) except -1 nogil:
         loop_step(loop, &event)
         for i in range(loop.clients.slots.size()):
             client = loop.clients.slots[i]
-            if client != NULL and client.waiting:
+            if client != NULL and not client.waiting.empty():
                 send_elsewhere(loop, client)
     if loop.core.leader:  # the core refuses this until the leader's lease has ended
         event.type = FORGET_LEADER

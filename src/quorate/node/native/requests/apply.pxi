@@ -22,6 +22,7 @@ cdef int apply_entries(Loop *loop, Update *update) except -1 nogil:
     apply_and_hold(loop, first, <const entry *>update.apply.data(), count, &loop.applied.results, &loop.applied.result_ends)
     loop.applied.index = first + count - 1
     loop.applied.unreported = True
+    check_caught_up(loop, loop.core.commit_index)
     track_sessions(loop)
     while not loop.requests.proposals.empty():
         at = loop.requests.proposals.begin()
@@ -64,6 +65,15 @@ cdef int report_applied(Loop *loop) except -1 nogil:
         event.index = loop.applied.index
         loop_step(loop, &event)
     return 0
+
+
+cdef void check_caught_up(Loop *loop, uint64_t commit) noexcept nogil:
+    """Take note of a commit index, of this node or of a leader. A node has caught up once it has applied all that it heard of."""
+    cdef Applied *applied = &loop.applied
+    if not applied.has_caught_up:
+        applied.known_commit = max(applied.known_commit, commit)
+        if 0 < applied.known_commit <= applied.index:
+            flag_set(&applied.has_caught_up)
 
 
 cdef int skip_to_snapshot(Loop *loop, uint64_t index) except -1 nogil:

@@ -23,6 +23,7 @@ cdef enum:
     CLIENT_RANK_COST = 64           # of one client, in bytes of answers
 
 cdef uint64_t SWEEP_US = 500000
+cdef uint64_t POLL_MIN_US = 1000  # the shortest timeout of a client's request; such a watch does not wait
 
 
 # Answers
@@ -195,6 +196,8 @@ cdef int take_query(Loop *loop, Request *request) except -1 nogil:
     if REQUEST_MEMBERS <= kind <= REQUEST_TRANSFER:
         take_member_request(loop, request)
         return QUERY_HANDLED
+    if kind == REQUEST_WITHDRAW:
+        return take_withdrawal(loop, request)
     # A new kind needs one line here.
     return refuse_query(loop, request, OUTCOME_MALFORMED)
 
@@ -291,7 +294,8 @@ cdef int take_read(Loop *loop, Request *request) except -1 nogil:
     cdef Waiter *waiter
     if request.command == NULL or request_query(request.command.bytes, request.command.length, &decoded) != 0:
         return refuse_query(loop, request, OUTCOME_MALFORMED)
-    if not decoded.local:
+    # A copy that was never complete would deny keys that exist. A digest names its own index.
+    if not decoded.local or not (loop.applied.has_caught_up or decoded.what == QUERY_DIGEST):
         return QUERY_NEEDS_ROUND
     if decoded.min_revision <= loop.applied.index:
         return QUERY_HANDLED if defer_query(loop, request) else answer_query(loop, request, &decoded)
@@ -322,15 +326,63 @@ cdef int answer_read(Loop *loop, Request *request) except -1 nogil:
     return answer_query(loop, request, &decoded)
 
 
-cdef int take_watch(Loop *loop, Request *request) except -1 nogil:
-    """Answer a watch with events that are there already, or park it."""
+cdef inline bint has_enough_events(const Waiter *watch, uint64_t bytes_) noexcept nogil:
+    return watch.positions.size() > watch.events_most or bytes_ > watch.bytes_most
+
+
+cdef int collect_indexed(Loop *loop, Waiter *watch, const WatchedRange *watched, uint64_t *complete) except -1 nogil:
+    """Give a watch its events from the index of its range. Lower `complete` if more follow. Return 0 if one was dropped."""
+    cdef StoreState *store = loop.store
+    cdef size_t i, first = first_change_after(watched, watch.after)
+    cdef uint64_t bytes_ = 0
+    if first < watched.changes.size() and watched.changes[first].revision <= watch_first_available(store):
+        return 0
+    for i in range(first, watched.changes.size()):
+        if has_enough_events(watch, bytes_) and watched.changes[i - 1].revision != watched.changes[i].revision:
+            complete[0] = watched.changes[i - 1].revision
+            break
+        watch.positions.push_back(watched.changes[i].position)
+        bytes_ += item_cost(event_at(store, watched.changes[i].position).row)
+    return 1
+
+
+cdef int collect_scanned(Loop *loop, Waiter *watch, uint64_t *complete) except -1 nogil:
+    """The same by reading the history. Return 0 if any event after the revision of the watch was dropped."""
     cdef StoreState *store = loop.store
     cdef History *history = &store.history
-    cdef watch_request decoded
-    cdef Waiter *waiter
     cdef const StoreEvent *event
     cdef uint64_t low = history.first, high = history.end, middle
-    cdef uint64_t complete, scanned = 0, bytes_ = 0
+    cdef uint64_t scanned = 0, bytes_ = 0
+    if watch.after < watch_first_available(store):
+        return 0
+    while low < high:  # the first event above `after`
+        middle = low + (high - low) // 2
+        if event_at(store, middle).revision <= watch.after:
+            low = middle + 1
+        else:
+            high = middle
+    while low < history.end:
+        event = event_at(store, low)
+        if scanned >= EVENTS_SCANNED_MAX or has_enough_events(watch, bytes_):
+            if event_at(store, low - 1).revision != event.revision:
+                complete[0] = event_at(store, low - 1).revision
+                break
+        if watch_matches(watch, event):
+            watch.positions.push_back(low)
+            bytes_ += item_cost(event.row)
+        low += 1
+        scanned += 1
+    loop.queries.produced += scanned * EVENT_SCAN_COST
+    return 1
+
+
+cdef int take_watch(Loop *loop, Request *request) except -1 nogil:
+    """Answer a watch with events that are there already, or park it."""
+    cdef watch_request decoded
+    cdef Waiter *waiter
+    cdef const WatchedRange *watched
+    cdef uint64_t complete = loop.applied.index
+    cdef bint is_kept
     if request.command == NULL or request_watch(request.command.bytes, request.command.length, &decoded) != 0:
         return refuse_query(loop, request, OUTCOME_MALFORMED)
     if not has_room(loop, request):
@@ -347,31 +399,16 @@ cdef int take_watch(Loop *loop, Request *request) except -1 nogil:
     waiter.start_length = decoded.start.length
     waiter.end = decoded.end.bytes
     waiter.end_length = decoded.end.length
-    if waiter.after < watch_first_available(store):
-        answer_watch(loop, waiter, True, waiter.after)
-        del waiter
-        return QUERY_HANDLED
-    while low < high:  # the first event above `after`
-        middle = low + (high - low) // 2
-        if event_at(store, middle).revision <= waiter.after:
-            low = middle + 1
-        else:
-            high = middle
-    complete = loop.applied.index
-    while low < history.end:
-        event = event_at(store, low)
-        if scanned >= EVENTS_SCANNED_MAX or (waiter.positions.size() > waiter.events_most or bytes_ > waiter.bytes_most):
-            if event_at(store, low - 1).revision != event.revision:
-                complete = event_at(store, low - 1).revision
-                break
-        if watch_matches(waiter, event):
-            waiter.positions.push_back(low)
-            bytes_ += item_cost(event.row)
-        low += 1
-        scanned += 1
-    loop.queries.produced += scanned * EVENT_SCAN_COST
-    if not waiter.positions.empty() or low < history.end:
-        answer_watch(loop, waiter, False, complete)
+    watched = use_watched_range(loop, waiter)
+    if watched != NULL and watched.since <= waiter.after:
+        is_kept = collect_indexed(loop, waiter, watched, &complete)
+    else:
+        is_kept = collect_scanned(loop, waiter, &complete)
+    if (
+        not is_kept or not waiter.positions.empty() or complete < loop.applied.index
+        or request.expires_at <= clock_microseconds() + POLL_MIN_US
+    ):
+        answer_watch(loop, waiter, not is_kept, complete if is_kept else waiter.after)
         del waiter
         return QUERY_HANDLED
     if not index_watch(&loop.queries, waiter):
@@ -419,6 +456,25 @@ cdef int take_await(Loop *loop, Request *request) except -1 nogil:
     return park_waiter(loop, waiter)
 
 
+cdef int take_withdrawal(Loop *loop, Request *request) except -1 nogil:
+    """End parked requests of a client, by their ids. Some may have been answered meanwhile."""
+    cdef Client *client = <Client *>request.owner
+    cdef index_iterator position
+    cdef Waiter *waiter
+    cdef uint32_t i
+    if request.callback != client_request_answered or request.command.length % 8:
+        return refuse_query(loop, request, OUTCOME_MALFORMED)
+    for i in range(request.command.length // 8):
+        position = client.waiting.find(load_le64(<const uint8_t *>request.command.bytes + 8 * i))
+        if position != client.waiting.end():
+            waiter = dereference(position).second
+            unpark_waiter(loop, waiter)
+            answer(loop, waiter.request, OUTCOME_EXPIRED, 0)
+            del waiter
+    answer(loop, request, OUTCOME_DONE, 0)
+    return QUERY_HANDLED
+
+
 # Waking
 
 
@@ -442,9 +498,12 @@ cdef int wake_waiters(Loop *loop) except -1 nogil:
     cdef Waiter *waiter
     cdef uint64_t position, seen
     cdef size_t i
-    cdef bint gap
+    cdef bint gap = watch_first_available(store) > queries.seen_revision or history.first > queries.seen_position
+    if gap:
+        forget_watched_ranges(&loop.watched_ranges, 0)
+    else:
+        note_changes(loop, queries.seen_position)
     if queries.waiters:
-        gap = watch_first_available(store) > queries.seen_revision or history.first > queries.seen_position
         if gap:
             # Some events are missing, as after a snapshot was installed. Each waiter has to check for itself.
             waiter = queries.first
@@ -461,6 +520,9 @@ cdef int wake_waiters(Loop *loop) except -1 nogil:
         for i in range(queries.due.size()):
             waiter = queries.due[i]
             waiter.is_due = False
+            if waiter.request.kind == REQUEST_WATCH:
+                # If it is taken again, it continues after the events that it was compared with.
+                store_le64(waiter.request.command.bytes, max(waiter.after, seen))
             if gap:
                 retry_waiter(loop, waiter)
             elif waiter.request.kind == REQUEST_WATCH:
@@ -468,10 +530,9 @@ cdef int wake_waiters(Loop *loop) except -1 nogil:
                 if request_abandoned(waiter.request):
                     answer(loop, waiter.request, OUTCOME_EXPIRED, 0)
                 elif queries.produced >= WORK_PER_TURN:
-                    # Continue in the next turn, after the events that it was compared with.
-                    store_le64(waiter.request.command.bytes, max(waiter.after, seen))
                     queries.ready_watches.push_back(waiter.request)
                 else:
+                    use_watched_range(loop, waiter)
                     answer_watch(loop, waiter, False, loop.applied.index)
                 del waiter
             elif answer_await(loop, waiter, False):
@@ -505,6 +566,7 @@ cdef int expire_waiter(Loop *loop, Waiter *waiter) except -1 nogil:
     else:
         unpark_waiter(loop, waiter)
         if waiter.request.kind == REQUEST_WATCH:
+            use_watched_range(loop, waiter)
             answer_watch(loop, waiter, False, loop.applied.index)
         else:
             answer(loop, waiter.request, OUTCOME_EXPIRED, 0)
@@ -532,7 +594,11 @@ cdef int sweep_waiters(Loop *loop, uint64_t most) except -1 nogil:
 cdef int queries_tick(Loop *loop, uint64_t now) except -1 nogil:
     """Answer parked requests that have timed out. Once a turn."""
     cdef Queries *queries = &loop.queries
+    cdef uint32_t given_up = requests_given_up()
+    count_abandoned(queries, given_up - queries.given_up)
+    queries.given_up = given_up
     if queries.waiters == 0:
+        queries.abandoned = 0
         return 0
     while not queries.by_deadline.empty() and dereference(queries.by_deadline.begin()).first <= now:
         expire_waiter(loop, dereference(queries.by_deadline.begin()).second)

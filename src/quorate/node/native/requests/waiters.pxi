@@ -62,10 +62,17 @@ cdef int index_add(Queries *queries, Waiter *waiter, uint64_t hash) except -1 no
     return 0
 
 
+cdef void uncount_prefix(ordered_map[uint32_t, uint32_t] *prefixes, uint32_t length) noexcept nogil:
+    """Count one prefix of this length less."""
+    cdef prefix_iterator counted = prefixes.find(length)
+    dereference(counted).second -= 1
+    if dereference(counted).second == 0:
+        prefixes.erase(counted)
+
+
 cdef void index_remove(Queries *queries, Waiter *waiter) noexcept nogil:
     """Remove a waiter from the index, or from the list of other ranges."""
     cdef index_iterator position
-    cdef prefix_iterator counted
     if waiter.other_range:
         queries.other_ranges_count -= 1
     if waiter.next != NULL:
@@ -81,11 +88,16 @@ cdef void index_remove(Queries *queries, Waiter *waiter) noexcept nogil:
         else:
             queries.index.erase(position)
     if waiter.prefix:
-        counted = queries.prefixes.find(waiter.start_length)
-        dereference(counted).second -= 1
-        if dereference(counted).second == 0:
-            queries.prefixes.erase(counted)
+        uncount_prefix(&queries.prefixes, waiter.start_length)
     waiter.indexed = waiter.other_range = waiter.prefix = False
+
+
+cdef bint is_one_key(const Waiter *watch) noexcept nogil:
+    """Return whether the range has only the name `start`."""
+    return (
+        watch.end_length == watch.start_length + 1 and watch.end[watch.start_length] == 0
+        and memcmp(watch.start, watch.end, watch.start_length) == 0
+    )
 
 
 cdef bint is_prefix(const Waiter *watch) noexcept nogil:
@@ -103,10 +115,7 @@ cdef bint is_prefix(const Waiter *watch) noexcept nogil:
 
 cdef int index_watch(Queries *queries, Waiter *watch) except -1 nogil:
     """Index a watch by its range. Return 0 if there are too many watches of other ranges."""
-    if (
-        watch.end_length == watch.start_length + 1 and watch.end[watch.start_length] == 0
-        and memcmp(watch.start, watch.end, watch.start_length) == 0
-    ):
+    if is_one_key(watch):
         index_add(queries, watch, xxh3_64(watch.start, watch.start_length, queries.seed ^ HASH_KEY))
         return 1
     if is_prefix(watch):
@@ -144,7 +153,7 @@ cdef int park_waiter(Loop *loop, Waiter *waiter) except -1 nogil:
     cdef pair[uint64_t, Waiter *] entry
     count_pending(loop, -1)
     queries.waiters += 1
-    count_waiter(waiter.request, 1)
+    note_parked(waiter)
     list_append(queries, waiter)
     entry.first = waiter.request.expires_at
     entry.second = waiter
@@ -167,7 +176,7 @@ cdef void unpark_waiter(Loop *loop, Waiter *waiter) noexcept nogil:
     cdef Queries *queries = &loop.queries
     count_pending(loop, 1)
     queries.waiters -= 1
-    count_waiter(waiter.request, -1)
+    note_unparked(waiter)
     list_remove(queries, waiter)
     queries.by_deadline.erase(waiter.by_deadline)
     if waiter.waits_for_revision:
