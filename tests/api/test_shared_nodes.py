@@ -16,6 +16,7 @@ import pytest
 
 import quorate
 import quorate.aio
+from quorate.raft import BUILD
 
 WORKER = """
 import sys, quorate
@@ -114,6 +115,45 @@ def test_no_acknowledged_write_is_lost_while_the_node_changes_processes(
         is_over.set()
         thread.join()
         assert client.count(prefix="n/") == len(written)
+
+
+@pytest.mark.skipif(BUILD in ("sanitize", "thread"), reason="the sanitizer has an allocator of its own")
+@pytest.mark.parametrize("size", [10_000, 200_000])
+def test_forked_worker_keeps_no_copy_of_the_store_and_can_take_over(tmp_path: Path, size: int) -> None:
+    program = """
+        import os, sys, time, quorate
+
+        def resident():
+            with open("/proc/self/statm") as file:
+                _, pages, of_files, *_ = map(int, file.read().split())
+            return (pages - of_files) * os.sysconf("SC_PAGE_SIZE")
+
+        size = int(sys.argv[2])
+        value = b"x" * size
+        node = quorate.Node("a", data_dir=sys.argv[1], shared=True).start()
+        node.wait_ready(100)
+        client = node.client()
+        for batch in range(40):
+            puts = [quorate.op.put(f"key/{batch}/{part}", value) for part in range(1_000_000 // size)]
+            client.transaction().then(*puts).commit(timeout=100)
+        row, in_parent = client.get("key/0/0"), resident()
+        reading, writing = os.pipe()
+        if os.fork() == 0:
+            print(in_parent - resident(), flush=True)
+            os.write(writing, b"!")
+            while not node.running:
+                time.sleep(0.01)
+            print(row.value == client.get("key/39/0", timeout=100).value == value, flush=True)
+            os._exit(0)
+        os.read(reading, 1)
+        assert client.get("key/20/0").value == value
+        node.stop()
+        os.wait()
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program), str(tmp_path / "data"), str(size)]
+    saved, is_whole = subprocess.check_output(command, text=True, timeout=100).split()
+    assert int(saved) > 36_000_000
+    assert is_whole == "True"
 
 
 def test_forked_workers_continue_when_their_parent_is_killed(tmp_path: Path) -> None:

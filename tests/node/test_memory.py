@@ -1,6 +1,8 @@
 """Reading a memory limit, and fitting the store into it. test_memory_cgroups.py has real limits."""
 
+import contextlib
 import dataclasses
+import itertools
 import json
 import random
 
@@ -8,19 +10,26 @@ import pytest
 
 import quorate
 from cli.running import PATIENCE
-from node.clusters import PATIENT, Cluster
+from node.clusters import PATIENT, Cluster, free_sockets
 from polling import until
 from quorate.errors import ConfigError, LimitExceeded, Overloaded, Rejected
-from quorate.node import memory
+from quorate.node import memory, memory_guard
 from quorate.node.cluster.own_keys import replace_own_key
-from quorate.node.memory import MIB, MemoryBudget, read_memory_limit
-from quorate.node.memory_guard import MemoryRecord, guarding_memory, plan_limit
-from quorate.node.node import NativeNode
+from quorate.node.memory import MIB, MemoryBudget, read_memory_limit, read_memory_use
+from quorate.node.memory_guard import SAMPLES, MemoryGuard, MemoryRecord, ProgramShare, plan_limit
+from quorate.node.node import NativeNode, address_of
 from quorate.store import commands
 from quorate.store.views import Status
 
 SMALL = MemoryBudget(64 * MIB)
 V1, V2 = "cgroup cgroup rw,memory", "cgroup2 cgroup2 rw"
+
+
+def write_cgroups(folder, group, root, kind, files):
+    mount = f"40 36 0:36 {root} {folder}/c\\040g rw shared:4 - {kind}"
+    for name, text in {"cgroup": group, "mountinfo": mount, **{f"c g/{name}": files[name] for name in files}}.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text + "\n", encoding="utf-8")
 
 
 @pytest.mark.parametrize(
@@ -38,11 +47,27 @@ V1, V2 = "cgroup cgroup rw,memory", "cgroup2 cgroup2 rw"
 )
 def test_limit_is_read_from_either_version(tmp_path, group, root, kind, files, expected):
     assert read_memory_limit(tmp_path) is None
-    mount = f"40 36 0:36 {root} {tmp_path}/c\\040g rw shared:4 - {kind}"
-    for name, text in {"cgroup": group, "mountinfo": mount, **{f"c g/{name}": files[name] for name in files}}.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text + "\n", encoding="utf-8")
+    write_cgroups(tmp_path, group, root, kind, files)
     assert read_memory_limit(tmp_path) == expected
+
+
+@pytest.mark.parametrize(
+    ("group", "kind", "limit", "inner", "outer"),
+    [
+        ("0::/a/b", V2, "memory.max", "anon 1", "anon 30\nfile 500\nshmem 4"),
+        (
+            "4:memory:/a/b",
+            V1,
+            "memory.limit_in_bytes",
+            "hierarchical_memory_limit 99\ntotal_rss 1",
+            "rss 0\nshmem 0\ntotal_cache 500\ntotal_rss 30\ntotal_shmem 4",
+        ),
+    ],
+)
+def test_use_is_that_of_the_group_with_the_limit(tmp_path, group, kind, limit, inner, outer):
+    assert read_memory_use(tmp_path) == 0
+    write_cgroups(tmp_path, group, "/", kind, {f"a/{limit}": "99", "a/memory.stat": outer, "a/b/memory.stat": inner})
+    assert (read_memory_use(tmp_path), read_memory_use(tmp_path, with_tmpfs=False)) == (34, 30)
 
 
 def test_limit_of_the_operator_survives_changes_and_crashes():
@@ -74,9 +99,8 @@ def client(first):
 
 
 def newcomer(first, folder, budget):
-    return NativeNode(
-        "b", None, {}, join=[first.address], listen=f"unix:{folder}/s", data_dir=folder / "b", memory=budget
-    )
+    options = {"data_dir": folder / "b", "memory": budget, "memory_guard": MemoryGuard()}
+    return NativeNode("b", None, {}, join=[first.address], listen=f"unix:{folder}/s", **options)
 
 
 def fill(client, count):
@@ -86,25 +110,24 @@ def fill(client, count):
 
 def test_smallest_member_limits_the_store_until_it_has_grown(first, client, tmp_path_factory):
     folder = tmp_path_factory.mktemp("b")
-    with newcomer(first, folder, SMALL) as node, guarding_memory(node):
+    with newcomer(first, folder, SMALL) as node:
         client.add_member("b", node.address, promote=False)
         until(lambda: client.limits()["store_bytes"] < SMALL.capacity)
         client.set_limits(store_bytes=100 * MIB)
         until(lambda: client.limits()["store_bytes"] < SMALL.capacity)
     with pytest.raises(LimitExceeded, match="more memory"):
         fill(client, 5)
-    with newcomer(first, folder, None) as node, guarding_memory(node):
+    with newcomer(first, folder, None) as node:
         until(lambda: client.limits()["store_bytes"] == 100 * MIB)
 
 
 def test_small_member_that_has_left_limits_the_store_no_more(first, client, tmp_path_factory):
     wanted = client.limits()["store_bytes"]
-    with guarding_memory(first._native):
-        with newcomer(first, tmp_path_factory.mktemp("b"), SMALL) as node, guarding_memory(node):
-            client.add_member("b", node.address, promote=False)
-            until(lambda: client.limits()["store_bytes"] < SMALL.capacity)
-        client.remove_member("b")
-        until(lambda: client.limits()["store_bytes"] == wanted)
+    with newcomer(first, tmp_path_factory.mktemp("b"), SMALL) as node:
+        client.add_member("b", node.address, promote=False)
+        until(lambda: client.limits()["store_bytes"] < SMALL.capacity)
+    client.remove_member("b")
+    until(lambda: client.limits()["store_bytes"] == wanted)
     fill(client, 9)
 
 
@@ -117,25 +140,69 @@ def test_small_newcomer_is_refused(first, client, tmp_path_factory):
         newcomer(first, tmp_path_factory.mktemp("b"), SMALL).start()
 
 
-def test_node_with_a_budget_does_not_warn_of_its_reserve(monkeypatch, caplog):
-    monkeypatch.setattr(memory, "read_memory_limit", lambda: SMALL.limit)
+def test_node_with_a_budget_does_not_warn_of_its_reserve(caplog):
     with (
         Cluster(1, memory=SMALL) as cluster,
         quorate.connect(f"quorate://{cluster.leader().address}") as client,
     ):
         fill(client, 5)
         assert client.status()["store"]["bytes"] > SMALL.capacity
-        cluster.leader()._warnings._check_memory(client.status()["store"]["bytes"], is_durable=False)
+        cluster.leader()._warnings._check_memory(client.status()["store"]["bytes"])
         assert "may run out of memory" not in caplog.text
         fill(client, 9)
         until(lambda: "may run out of memory" in caplog.text)
 
 
-def test_embedded_node_only_warns(client, monkeypatch, caplog):
-    monkeypatch.setattr(memory, "read_memory_limit", lambda: SMALL.limit)
-    fill(client, 5)
-    until(lambda: "may run out of memory" in caplog.text)
-    fill(client, 6)
+@pytest.mark.parametrize("kind", ["plain", "shared", "peers", "local"])
+def test_embedded_store_gets_what_its_program_leaves(monkeypatch, tmp_path_factory, kind):
+    limit = in_use = 512 * MIB
+    monkeypatch.setattr(memory, "read_memory_limit", lambda: limit)
+    monkeypatch.setattr(memory_guard, "read_memory_use", lambda with_tmpfs: in_use)
+    with contextlib.ExitStack() as stack:
+        if kind == "local":
+            client = stack.enter_context(quorate.local())
+        else:
+            listener = free_sockets(1)[0]
+            peers = {"peers": address_of(listener), "size": 1} if kind == "peers" else {}
+            folder = tmp_path_factory.mktemp("a")
+            node = quorate.Node("a", data_dir=folder, listen=listener, shared=kind == "shared", **peers)
+            stack.enter_context(node).wait_ready(PATIENCE)
+            client = stack.enter_context(node.client())
+        wanted = client.limits()["store_bytes"]
+        assert client.get(memory_guard.KEY) is None
+        fill(client, 2)
+        until(lambda: client.limits()["store_bytes"] < 8 * MIB)
+        with pytest.raises(LimitExceeded, match="more memory"):
+            fill(client, 9)
+        in_use = 0
+        until(lambda: 16 * MIB < client.limits()["store_bytes"] < min(limit // 3, wanted))
+        fill(client, 9)
+
+
+def test_share_of_the_program_ignores_peaks_and_the_node_itself(monkeypatch):
+    budget = MemoryBudget(1024 * MIB)
+    share, clock = ProgramShare(budget), itertools.count()
+
+    def capacity_after(seconds, in_use, *, store=0, receiving=False):
+        monkeypatch.setattr(memory_guard, "read_memory_use", lambda with_tmpfs: in_use * MIB)
+        snapshot = {"making": False, "receiving": receiving}
+        for _ in range(seconds):
+            status = {"snapshot": snapshot, "store": {"bytes": store * MIB}, "memory": {"log_bytes": 0}}
+            share.measure(status, next(clock))
+        return share.capacity
+
+    assert capacity_after(SAMPLES, 500, store=300) == budget.capacity
+    assert capacity_after(SAMPLES, 900, store=300, receiving=True) == budget.capacity
+    assert capacity_after(SAMPLES - 1, 576) == budget.capacity
+    assert capacity_after(1, 576) == capacity_after(SAMPLES, 590) == MemoryBudget(512 * MIB).capacity
+    assert capacity_after(SAMPLES, 1024) == MemoryBudget(128 * MIB).capacity
+    assert capacity_after(1, 50) == budget.capacity
+
+
+def test_embedded_node_fits_the_settings_that_the_program_has_not_chosen(monkeypatch):
+    monkeypatch.setattr(memory, "read_memory_limit", lambda: 256 * MIB)
+    node = quorate.Node("a", durability="memory", config=quorate.RaftConfig(snapshot_log_bytes=20 * MIB))
+    assert (node._native.config.snapshot_log_bytes, node._native.config.max_uncommitted_bytes) == (20 * MIB, 8 * MIB)
 
 
 def test_full_store_admits_the_keys_of_nodes(first, client):

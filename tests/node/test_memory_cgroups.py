@@ -166,6 +166,28 @@ def test_no_node_is_killed(folder, confined, size, setting, limit_mib):
         stop(cluster, "abc")
 
 
+EMBEDDED = """
+import itertools, sys, quorate
+ballast = b"x" * (int(sys.argv[2]) << 20)
+with quorate.Node("a", data_dir=sys.argv[1]) as node, node.client() as client:
+    node.wait_ready(100)
+    try:
+        for number in itertools.count():
+            client.put(f"key/{number}", bytes(500_000), timeout=100)
+    except quorate.LimitExceeded:
+        for again in range(3 * number):
+            client.put(f"key/{again % number}", bytes(500_000), timeout=100)
+        print(client.status()["store"]["bytes"])
+"""
+
+
+@pytest.mark.parametrize("program_mib", [0, 300])
+def test_embedded_node_refuses_writes_and_is_not_killed(tmp_path, confined, program_mib):
+    command = [confined("a", 512 * MIB), "-c", EMBEDDED, str(tmp_path / "a"), str(program_mib)]
+    expected = MemoryBudget((512 - program_mib) * MIB).capacity
+    assert expected - 2 * MIB < int(subprocess.check_output(command)) < expected + 32 * MIB
+
+
 OLD_CLIENT = "import sys, quorate; quorate.connect(sys.argv[1], timeout=60).put('old', bytes(1 << 20))"
 
 

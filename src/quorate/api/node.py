@@ -29,6 +29,8 @@ from quorate.node.autopilot.settings import warn_of_unused
 from quorate.node.cluster.membership import first_members
 from quorate.node.cluster.split_brain import SplitBrainGuard
 from quorate.node.cluster.unused_directory import binding_identity
+from quorate.node.memory import find_budget
+from quorate.node.memory_guard import MemoryGuard
 from quorate.node.node import RETRY_SECONDS, NativeNode
 from quorate.recipes.candidates import step_down_before
 from quorate.recipes.endless import wait_limit
@@ -106,11 +108,13 @@ class Node:
             data_dir = expand_home(data_dir)
         if shared and data_dir is not None and os.fspath(data_dir).strip():
             data_dir = os.path.abspath(data_dir)  # the working directory may change before this process takes over
+        identity = binding_identity(data_dir)
+        if config is None:
+            config = _QUICK if peers is None and join is None and members is None else RaftConfig()
         kept: dict[str, Any] = {
             "data_dir": data_dir, "durability": durability, "insecure": insecure, "secret": secret,
-            "split_brain_guard": SplitBrainGuard(),
+            "split_brain_guard": SplitBrainGuard(), **_within_memory(config, durability, data_dir),
         }  # fmt: skip
-        identity = binding_identity(data_dir)
         self._secret = pin_secret(secret)
         self._release_queues: WeakValues[int, ReleaseQueue] = WeakValues()  # of the clients of this node
         self._socket = socket_path(data_dir) if shared else None
@@ -133,9 +137,7 @@ class Node:
             with lazy_import():
                 from quorate.node.autopilot.node import PeerNode
 
-            self._native = PeerNode(
-                name, peers, members=members, join=join, listen=listen, config=config, **policy, **kept
-            )
+            self._native = PeerNode(name, peers, members=members, join=join, listen=listen, **policy, **kept)
             self._share(data_dir)
             return
         if name is None:
@@ -150,7 +152,7 @@ class Node:
                 raise ConfigError("a node that joins has to listen where the others find it: listen='host:port'")
             others = [join] if isinstance(join, str) else list(join)
             id = identity.node if identity is not None else None
-            self._native = NativeNode(name, id, {}, join=others, listen=listen, config=config, **kept)
+            self._native = NativeNode(name, id, {}, join=others, listen=listen, **kept)
             self._share(data_dir)
             return
         alone = members is None
@@ -166,9 +168,8 @@ class Node:
         where: str | socket.socket | None = "" if listen is None else listen
         if alone:
             where = listen
-            config = config or _QUICK
         id, numbered = first_members(name, members, identity)
-        self._native = NativeNode(name, id, numbered, listen=where, config=config, **kept)
+        self._native = NativeNode(name, id, numbered, listen=where, **kept)
         self._share(data_dir)
 
     def _share(self, data_dir: str | os.PathLike[str] | None) -> None:
@@ -312,6 +313,13 @@ class Node:
         return repr(self._native).replace("NativeNode", "Node", 1)
 
 
+def _within_memory(config: RaftConfig, durability: str, data_dir: str | os.PathLike[str] | None) -> dict[str, Any]:
+    """Return the arguments that keep a node within what its program leaves of the memory limit."""
+    budget = find_budget(is_durable=durability != "memory", data_dir=data_dir)
+    config = config if budget is None else budget.fit(config)
+    return {"config": config, "memory": budget, "memory_guard": MemoryGuard(shares_limit=True)}
+
+
 def local() -> Client:
     """Return a client of a single node in this process that stores nothing on disk, for development and tests.
 
@@ -322,7 +330,6 @@ def local() -> Client:
     ...     client.put("k", b"v") > 0
     True
     """
-    node = NativeNode(
-        "local", 1, {1: ("local", "unix:/nowhere")}, durability="memory", listen=None, config=_QUICK
-    )  # fmt: skip
+    options = _within_memory(_QUICK, "memory", None)
+    node = NativeNode("local", 1, {1: ("local", "unix:/nowhere")}, durability="memory", listen=None, **options)
     return Client(Core(EmbeddedBackend(node.start(), owns=True)))

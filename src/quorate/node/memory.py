@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from quorate._system import is_in_memory
 from quorate.config import RaftConfig
@@ -15,11 +16,13 @@ from quorate.config import RaftConfig
 __all__ = [
     "CAPACITY_MIN",
     "MIB",
+    "PROCESS_BYTES",
     "RESERVE_BYTES",
     "MemoryBudget",
     "describe_shortage",
     "find_budget",
     "read_memory_limit",
+    "read_memory_use",
 ]
 
 MIB: Final = 1 << 20
@@ -77,6 +80,12 @@ class MemoryBudget(NamedTuple):
         names = "snapshot_log_bytes", "max_uncommitted_bytes", "compaction_tail_bytes", "max_inflight_bytes"
         return {name: min(getattr(RaftConfig, name), self.limit // 32) for name in names}
 
+    def fit(self, config: RaftConfig) -> RaftConfig:
+        """Return the settings with :meth:`raft_defaults` in place of the usual defaults."""
+        defaults: dict[str, Any] = self.raft_defaults()
+        unset = {name: size for name, size in defaults.items() if getattr(config, name) == getattr(RaftConfig, name)}
+        return dataclasses.replace(config, **unset)
+
 
 def describe_shortage(room: int, store_bytes: int) -> str:
     """Say that a node is too small for the store, and what to do."""
@@ -96,14 +105,28 @@ def find_budget(*, is_durable: bool, data_dir: str | os.PathLike[str] | None = N
 
 def read_memory_limit(process: Path = Path("/proc/self")) -> int | None:
     """Return the smallest memory limit of a process's cgroup and its ancestors, or None."""
+    limit = min(map(_limit_of, _cgroup_folders(process)), default=_UNLIMITED)
+    return limit if limit < _UNLIMITED else None
+
+
+def read_memory_use(process: Path = Path("/proc/self"), *, with_tmpfs: bool = True) -> int:
+    """Return how much of that limit all its processes use. Cached files do not count, because the kernel drops them."""
+    # With cgroups 1, a group shows the limits of its ancestors too. So the outermost group with the limit has it.
+    folder = min(reversed(list(_cgroup_folders(process))), key=_limit_of, default=None)
+    stat = "" if folder is None else _read(folder / "memory.stat")
+    sizes = {name: int(size) for name, size in re.findall(r"(?m)^(\w+) (\d+)$", stat)}
+    private, tmpfs = ("total_rss", "total_shmem") if "total_rss" in sizes else ("anon", "shmem")
+    return sizes.get(private, 0) + (sizes.get(tmpfs, 0) if with_tmpfs else 0)
+
+
+def _limit_of(folder: Path) -> int:
     limits = [_UNLIMITED]
-    for folder in _cgroup_folders(process):
-        # Beyond memory.high, a process is slowed down until it is as good as dead.
-        for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
-            limits += map(int, re.findall(r"^\d+$", _read(folder / name)))
-        # With cgroups 1, this includes the ancestors that a container cannot see.
-        limits += map(int, re.findall(r"hierarchical_memory_limit (\d+)", _read(folder / "memory.stat")))
-    return None if min(limits) == _UNLIMITED else min(limits)
+    # Beyond memory.high, a process is slowed down until it is as good as dead.
+    for name in ("memory.max", "memory.high", "memory.limit_in_bytes"):
+        limits += map(int, re.findall(r"^\d+$", _read(folder / name)))
+    # With cgroups 1, this includes the ancestors that a container cannot see.
+    limits += map(int, re.findall(r"hierarchical_memory_limit (\d+)", _read(folder / "memory.stat")))
+    return min(limits)
 
 
 def _cgroup_folders(process: Path) -> Iterator[Path]:

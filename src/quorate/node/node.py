@@ -73,6 +73,13 @@ def cluster_of(members: Mapping[int, tuple[str, Address]]) -> bytes:
     return hashlib.blake2b(text.encode(), digest_size=16, person=b"quorate cluster").digest()
 
 
+class Guard(Protocol):
+    """Looks after a node while it runs."""
+
+    def begin(self, node: NativeNode) -> None: ...
+    def end(self) -> None: ...
+
+
 class NativeNode:
     """One member of a cluster, in this process.
 
@@ -93,7 +100,8 @@ class NativeNode:
       it, and is encrypted. ``insecure`` allows connections without it, and, if there is no secret, an address that
       other hosts can reach.
     * ``split_brain_guard``: asks the other members before this node forms a cluster, and reports a second one.
-    * ``memory``: the budget of a node that has a memory limit to itself. It joins no cluster that is too large.
+    * ``memory``: the budget of a node that has a memory limit. It joins no cluster that is too large.
+    * ``memory_guard``: keeps the store within that budget, and within those of the other members.
     * ``faults``: makes the disk fail, for tests.
 
     Raises ConfigError for settings that cannot work. A context manager: :meth:`start` and :meth:`stop`.
@@ -129,6 +137,7 @@ class NativeNode:
         segment_bytes: int | None = None,
         split_brain_guard: SplitBrainGuard | None = None,
         memory: MemoryBudget | None = None,
+        memory_guard: Guard | None = None,
         faults: Faults | None = None,
     ) -> None:
         if id is None:
@@ -187,6 +196,7 @@ class NativeNode:
         self._faults = faults
         self.split_brain_guard: Final = split_brain_guard
         self.memory: Final = memory
+        self._memory_guard = memory_guard
         self._listen = listen
         self._resolved: Address | None = None  # what wait_for_own_name() has found, for the next start
         self._listen_address = ""  # the address of the listening socket, once the node has started
@@ -247,13 +257,13 @@ class NativeNode:
             addresses = [self._listen_address] if self._listen_address else []
             addresses += [f"unix:{self._beside}"] if self._beside else []
             losses = LossReporter(self.name, self.data_dir, addresses)
-            self._warnings = WarningLog(
-                self._run, self.name, losses, self._expected_refusals, self.data_dir, has_budget=self.memory is not None
-            )
+            self._warnings = WarningLog(self._run, self.name, losses, self._expected_refusals, self.memory)
             if self._secret_watch is not None:  # of a run that has failed
                 self._secret_watch.end()
             self._secret_watch = self._run.secret and SecretWatch(self._run, self.name, self._secret_path)
             self._started_at = time.monotonic()
+            if self._memory_guard is not None:
+                self._memory_guard.begin(self)
             if self._stops != stops:  # a signal handler called stop() before there was a node to stop
                 self.stop()
 
@@ -426,6 +436,8 @@ class NativeNode:
                 self._warnings.end()
             if self._secret_watch is not None:
                 self._secret_watch.end()
+            if self._memory_guard is not None:
+                self._memory_guard.end()
             if self._run is not None:
                 if hand_over > 0 and self.running:
                     self._hand_over(self._run, hand_over)
@@ -436,6 +448,11 @@ class NativeNode:
             return
         with contextlib.suppress(QuorateError):
             run.ask(REQUEST_TRANSFER, bytes(8), patience).wait()
+
+    def discard_inherited_store(self) -> None:
+        """In a forked child that has no reader and no row of the parent's store: give up the copy of that store."""
+        if self._run is not None:
+            self._run.discard_store()
 
     def __enter__(self) -> NativeNode:
         return self.start()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import queue
 import time
 import weakref
@@ -20,7 +19,7 @@ from quorate.engine.queues import get_within
 from quorate.errors import QuorateError
 from quorate.node.cluster.hand_over import HandOver
 from quorate.node.cluster.membership import ASK_SECONDS, OWN_VIEW, REQUEST_MEMBERS, Membership
-from quorate.node.memory import CAPACITY_MIN, describe_shortage, find_budget
+from quorate.node.memory import MemoryBudget, describe_shortage
 from quorate.node.reports.lost_files import LossReporter
 from quorate.node.reports.rollbacks import HistoryLog
 from quorate.node.reports.snapshots import SnapshotLog
@@ -110,15 +109,12 @@ class WarningLog:
         name: str,
         losses: LossReporter,
         expected: Collection[str] = (),
-        data_dir: str | os.PathLike[str] | None = None,
-        *,
-        has_budget: bool = False,
+        memory: MemoryBudget | None = None,
     ) -> None:
-        self._data_dir = data_dir
-        self._has_budget = has_budget  # then the cluster limits the store, which may still use its reserve
+        self._memory = memory
         self._expected = expected  # counters that are no cause for a warning
         self._losses = losses
-        self._check_memory_above = CAPACITY_MIN
+        self._check_memory_above = 0 if memory is None else memory.store_bytes_max
         self._run = weakref.ref(run)
         self._name = name
         self._ended: queue.SimpleQueue[None] = queue.SimpleQueue()  # an Event must not be set in signal handlers
@@ -155,7 +151,7 @@ class WarningLog:
                 hand_over.check(run)
                 status = run.status()
                 self._losses.check(run)
-                self._check_memory(status["store"]["bytes"], is_durable=status["disk"]["durable"])
+                self._check_memory(status["store"]["bytes"])
                 history_log.check(status["history"], run.name_of)
                 snapshot_log.check(status, time.monotonic())
                 if (status["standing"] == "refused") != refused:
@@ -171,13 +167,11 @@ class WarningLog:
                 return  # the node has stopped
             del run
 
-    def _check_memory(self, store_bytes: int, *, is_durable: bool) -> None:
-        """Warn if the store has outgrown the memory limit, and again whenever it has grown by a tenth."""
-        if store_bytes > self._check_memory_above:
+    def _check_memory(self, store_bytes: int) -> None:
+        """Warn of a store that was too large before the memory limit was set, and whenever it has grown by a tenth."""
+        if self._memory is not None and store_bytes > self._check_memory_above:
             self._check_memory_above = store_bytes + store_bytes // 10
-            budget = find_budget(is_durable=is_durable, data_dir=self._data_dir)
-            if budget is not None and store_bytes > (budget.store_bytes_max if self._has_budget else budget.capacity):
-                self._warn(f"this process may run out of memory: {describe_shortage(budget.capacity, store_bytes)}")
+            self._warn(f"this process may run out of memory: {describe_shortage(self._memory.capacity, store_bytes)}")
 
     def _warn_of_lost_data(self, run: Any) -> bool:
         """Say which members came back with other data, and what to do. Return whether there are any."""

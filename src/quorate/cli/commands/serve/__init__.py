@@ -31,7 +31,7 @@ from quorate.node.cluster.membership import first_members
 from quorate.node.cluster.split_brain import SplitBrainGuard
 from quorate.node.cluster.unused_directory import binding_identity
 from quorate.node.memory import MemoryBudget, find_budget
-from quorate.node.memory_guard import guarding_memory
+from quorate.node.memory_guard import MemoryGuard
 from quorate.node.node import NativeNode
 from quorate.node.reports.metrics import metrics_available
 
@@ -177,6 +177,7 @@ def serve(
     options: dict[str, Any] = {
         "listen": listen, "data_dir": data_dir, "durability": durability, "secret": secret, "insecure": insecure,
         "max_clients": max_clients, "config": RaftConfig(**defaults | dict(raft)), "memory": memory,
+        "memory_guard": MemoryGuard(shares_limit=attend is not None),  # with the workers of its parent
     }  # fmt: skip
     node: NativeNode
     if peers is not None:
@@ -202,7 +203,6 @@ def serve(
             stack.push(node.start(lambda: signals.wait(0.0)))
         if signals.wait(0.0):
             return
-        stack.enter_context(guarding_memory(node))
         started.set()
         if attend is not None:
             ParentWatch(
@@ -241,6 +241,7 @@ def make_node(
     max_clients: int,
     config: RaftConfig,
     memory: MemoryBudget | None = None,
+    memory_guard: MemoryGuard | None = None,
 ) -> NativeNode:
     """Return the node for these settings, or raise ConfigError that says which setting to change."""
     identity = binding_identity(data_dir)
@@ -271,6 +272,7 @@ def make_node(
         max_clients=max_clients,
         split_brain_guard=SplitBrainGuard(),
         memory=memory,
+        memory_guard=memory_guard,
     )
 
 
