@@ -123,6 +123,7 @@ def test_callback_that_could_never_run_is_refused(threads: quorate.Client, callb
             lambda callback: threads.election("x", on_lost=callback),
             lambda callback: threads.group("g").join("me", on_lost=callback),
             session.on_lost,
+            threads.on_state,
             ring.on_change,
         ):
             with pytest.raises(quorate.InvalidArgument, match=r"invalid (on_lost|on_suspect|callback)"):

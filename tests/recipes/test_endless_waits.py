@@ -39,9 +39,9 @@ def start_waits(client: Any, lease: float, before: Callable[[], Any] = lambda: N
         lambda: client.queue("queue", lease=lease).get(math.inf),
         lambda: client.barrier("barrier", 2, lease=lease).wait(math.inf) in (0, 1),
         lambda: (party.enter(math.inf), party.leave(math.inf)),
-        lambda: client.group("group").watch().next(math.inf),
-        lambda: watch.next(math.inf),
-        lambda: settings.next(math.inf),
+        lambda: client.group("group").watch().next(),
+        watch.next,
+        settings.next,
     ]
     return [ThreadCall(wait) for wait in waits]
 

@@ -19,9 +19,11 @@ from quorate.client.callbacks import CallbackThread
 from quorate.client.capabilities import Capabilities
 from quorate.client.flow import Future
 from quorate.client.keys import Fence, Key, Value
+from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.candidates import close_candidates
 from quorate.recipes.context import ThreadRunner
 from quorate.recipes.options import permit_options
+from quorate.recipes.ordered_calls import Backlog
 from quorate.store import KeyValue
 from quorate.store.views import PermitKind
 
@@ -324,7 +326,7 @@ class Client:
         """Open a session that owns the keys written with ``session=``.
 
         The cluster ends it after ``ttl`` seconds without a sign of life. Operators see ``label``. The session also ends
-        when Python collects it, or a node on the same host sees this process exit, unless it has ``full_lease``.
+        when a node on the same host sees this process exit, unless it has ``full_lease``.
         """
         client_session = self._runner.run(self._core.open_session(ttl, label, timeout, full_lease))
         return Session(self._core, client_session, self._runner, label)
@@ -460,7 +462,8 @@ class Client:
         """Return a :class:`Lock` that excludes every other process of the cluster. Nothing is sent yet.
 
         - ``lease``: seconds without a sign of life after which the next process gets the lock. Native threads renew it.
-        - ``timeout``: seconds to wait for the lock. None means the client's timeout, and ``math.inf`` no limit.
+        - ``timeout``: seconds to wait for the lock, or ``math.inf``. Without it, ``acquire()`` waits as long as it
+          takes, and a block raises NotHappened after the client's timeout.
         - ``reentrant``: the holder may acquire the lock again, and releases it as often.
         - ``max_hold``: the lock is lost after this many seconds, even if the process runs.
         - ``on_suspect()``: called when the cluster cannot be reached.
@@ -562,7 +565,8 @@ class Client:
         """Return a read-write lock: see :class:`RWLock`.
 
         - ``lease``: seconds without a sign of life after which others get the lock.
-        - ``timeout``: seconds to wait for the lock. None means the client's timeout, and ``math.inf`` no limit.
+        - ``timeout``: seconds to wait for the lock, or ``math.inf``. Without it, ``acquire()`` waits as long as it
+          takes, and a block raises NotHappened after the client's timeout.
         - ``on_suspect()``: called when the cluster cannot be reached.
         - ``on_lost(reason)``: called when the lock is no longer held.
         - ``full_lease``: if this process dies, others wait until the lease has passed, even on the same host.
@@ -723,12 +727,12 @@ class Client:
     def on_state(self, callback: Callable[[State], None]) -> Callable[[], None]:
         """Call ``callback`` with each change of :class:`State`. Return a function that removes the callback.
 
-        The calls come in order, in a thread of their own, so a callback may block. An exception from a callback is
-        logged (``quorate.client``).
+        The calls come in order and never overlap, in a thread of their own, so a callback may block. An exception from
+        a callback is logged (``quorate.client``).
         """
+        check_callback("callback", callback, ("state",), self._runner.can_await)
         self._runner.attach()
-        notify = self._runner.in_order()
-        return self._core.backend.on_state(lambda state: notify(callback, state))
+        return self._core.backend.on_state(Backlog(self._runner.in_order(), callback))
 
     def namespace(self, prefix: Key) -> Client:
         """Return a client that adds ``prefix`` to every key and name, and removes it from results.

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from quorate._switches import check_switch
 from quorate.api import limits
@@ -37,6 +37,7 @@ from quorate.errors import (
     having_done,
 )
 from quorate.limits import LABEL_BYTES_MAX
+from quorate.recipes.context import NOT_PICKLED
 from quorate.recipes.endless import is_endless, outlast
 from quorate.recipes.release_queue import ReleaseQueue
 from quorate.recipes.spare_sessions import SpareSessions
@@ -189,6 +190,9 @@ class Core:
     def seconds(self, timeout: float | None) -> float:
         """Return the timeout of a call: the one given, or the client's own."""
         return self.timeout if timeout is None else seconds(timeout)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
 
     def __repr__(self) -> str:
         inside = f", namespace {self.prefix!r}" if self.prefix else ""

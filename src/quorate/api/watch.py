@@ -8,12 +8,13 @@ not end a watch between two queries (`node/native/requests/watched_ranges.pxi`).
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import deque
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
-from typing import Final, final
+from typing import Final, NoReturn, final
 
 from quorate._old_names import keep_thread_classes
 from quorate.api.core import Core
@@ -21,7 +22,7 @@ from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key, key_of, prefix_end
 from quorate.client.rollback import HistoryMark
 from quorate.errors import Compacted, Indeterminate, InvalidArgument, NoQuorum, NotLeader, Overloaded
-from quorate.recipes.context import TaskRunner, TaskWatchRunner
+from quorate.recipes.context import NOT_PICKLED, TaskRunner, TaskWatchRunner
 from quorate.recipes.endless import watch_limit, within
 from quorate.store.views import EventKind, WatchEvent
 
@@ -142,6 +143,9 @@ class WatchedHistory:
             self.returned = event.revision
         return event
 
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
+
     def __repr__(self) -> str:
         return f"{self._shown}, after revision {self.returned}, {len(self.events)} events fetched"
 
@@ -176,7 +180,7 @@ class AsyncWatch:
         """The revision up to which all changes have been returned."""
         return self._history.returned
 
-    async def next(self, timeout: float = 5.0) -> Event | None:
+    async def next(self, timeout: float = math.inf) -> Event | None:
         """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed.
 
         The cluster has to answer within that time, so it gets at least 10 ms.

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 import weakref
 from collections.abc import Callable
 from types import TracebackType
-from typing import Any, Final, Generic, TypeVar, final
+from typing import Any, Final, Generic, NoReturn, TypeVar, final
 
 from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.mapping.wakeup import Wakeup
-from quorate.recipes.context import TaskRunner
+from quorate.recipes.context import NOT_PICKLED, TaskRunner
 from quorate.recipes.endless import wait_limit
 
 __all__ = ["AsyncUpdates", "Live"]
@@ -46,6 +47,9 @@ class Live(Generic[T]):
         """Mark the value as final, which ends all iterations."""
         self.closed = True
         self._notify(self.value, self.value)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
 
     def _notify(self, old: T, new: T) -> None:
         for listener in list(self.listeners):
@@ -115,7 +119,7 @@ class AsyncUpdates(_Updates[T]):
         super().__init__(live, owner)
         self._runner = runner
 
-    async def next(self, timeout: float = 5.0) -> T | None:
+    async def next(self, timeout: float = math.inf) -> T | None:
         """Return the next value, or None if there is none within ``timeout`` seconds or this iterator is closed."""
         return await self._runner.run(self._next(wait_limit(timeout)))
 

@@ -28,7 +28,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from enum import Enum
-from typing import Any, Final, Generic, TypeVar, final
+from typing import Any, Final, Generic, NoReturn, TypeVar, final
 
 from quorate.backends.reply import Reply, settled
 from quorate.client.flow import Flow
@@ -37,7 +37,7 @@ from quorate.errors import NodeFailed, NotHappened, QuorateError, RequestTimeout
 from quorate.recipes.acquisition import Acquisition, PermitHolders
 from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.calls import Caller, Outcome
-from quorate.recipes.context import Notifier
+from quorate.recipes.context import NOT_PICKLED, Notifier
 from quorate.recipes.handle import HeldPermit
 from quorate.recipes.options import PermitOptions, wait_seconds
 
@@ -388,6 +388,9 @@ class Candidacy(Generic[T]):
         passed: Reply[None] = Reply()
         self._background.at(moment, lambda: passed.set(None))
         return passed
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
 
     def __repr__(self) -> str:
         return f"{self._options.shown_name!r}, {self._state.value}"

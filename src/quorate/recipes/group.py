@@ -3,6 +3,7 @@ them."""
 
 from __future__ import annotations
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -165,7 +166,7 @@ class AsyncGroupWatch:
         self._changes = GroupChanges(name)
         self._runner = TaskWatchRunner(runner)
 
-    async def next(self, timeout: float = 5.0) -> Change | None:
+    async def next(self, timeout: float = math.inf) -> Change | None:
         """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed.
 
         The cluster has to answer within that time, so it gets at least 10 ms.

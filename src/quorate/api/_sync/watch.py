@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from types import TracebackType
 from typing import final
@@ -39,7 +40,7 @@ class Watch:
         """The revision up to which all changes have been returned."""
         return self._history.returned
 
-    def next(self, timeout: float = 5.0) -> Event | None:
+    def next(self, timeout: float = math.inf) -> Event | None:
         """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed.
 
         The cluster has to answer within that time, so it gets at least 10 ms.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from types import TracebackType
 from typing import final
 
@@ -24,7 +25,7 @@ class Updates(_Updates[T]):
         super().__init__(live, owner)
         self._runner = runner
 
-    def next(self, timeout: float = 5.0) -> T | None:
+    def next(self, timeout: float = math.inf) -> T | None:
         """Return the next value, or None if there is none within ``timeout`` seconds or this iterator is closed."""
         return self._runner.run(self._next(wait_limit(timeout)))
 

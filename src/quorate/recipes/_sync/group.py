@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, final
@@ -71,7 +72,7 @@ class GroupWatch:
         self._changes = GroupChanges(name)
         self._runner = ThreadWatchRunner(runner)
 
-    def next(self, timeout: float = 5.0) -> Change | None:
+    def next(self, timeout: float = math.inf) -> Change | None:
         """Return the next change, or None if there is none within ``timeout`` seconds or the watch is closed.
 
         The cluster has to answer within that time, so it gets at least 10 ms.
