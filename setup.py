@@ -74,6 +74,7 @@ BUILDS = {
     "coverage": (["-O0", "-g"], []),
     "gcov": (["-O0", "-g", "--coverage", "-fprofile-update=atomic"], ["--coverage"]),
 }
+C_STANDARD, CPP_STANDARD = "-std=gnu23", "-std=gnu++23"
 CORES = os.cpu_count() or 1
 NOINLINE = "src/quorate/noinline.hpp"
 FOR_TESTS = ["src/quorate/testing/_session_rig.pyx"]
@@ -160,8 +161,10 @@ def extensions() -> list[Extension]:
             module.extra_compile_args.append("-O2")
         module.extra_link_args += link_flags
         if module.language == "c++":  # the ring is C, and keeps all inlining
-            module.extra_compile_args += ["-std=gnu++17", "-include", NOINLINE]  # Apple's default is C++98
+            module.extra_compile_args += [CPP_STANDARD, "-include", NOINLINE]
             module.depends.append(NOINLINE)
+        else:
+            module.extra_compile_args.append(C_STANDARD)
         module.depends = with_included(module.depends)
     return modules
 
@@ -196,8 +199,9 @@ class BuildExtensions(build_ext):
     def compile_kernel(self, source: str) -> str:
         [compiled] = self.compiler.object_filenames([source], output_dir=self.build_temp)
         if self.force or newer_group(with_included([source]), compiled):
+            flags = [*compile_flags, C_STANDARD]
             self.compiler.compile(
-                [source], output_dir=self.build_temp, macros=macros, include_dirs=["csrc"], extra_postargs=compile_flags
+                [source], output_dir=self.build_temp, macros=macros, include_dirs=["csrc"], extra_postargs=flags
             )
         return compiled
 
