@@ -80,8 +80,8 @@ def test_client_cannot_use_all_sessions_of_the_cluster(
     greedy, honest = clients
     cluster.leader().execute(commands.set_limits({Limit.SESSIONS: 10}))
     opened = [greedy.session(label=str(number)) for number in range(6)]
-    with pytest.raises(Overloaded):
-        greedy.session(label="one more", timeout=0.5)
+    with pytest.raises(quorate.LimitExceeded, match="SESSIONS"):
+        greedy.session(label="one more")
     honest.session().close()
     for session in opened:
         session.close()

@@ -933,7 +933,7 @@ cdef cppclass Loop:
     Processes processes           # processes.pxi
     Foundings foundings           # split_brain.pxi
     Members members               # member*.pxi, store_version.pxi
-    Snapshots *snapshots          # snapshot*.pxi, rollbacks.pxi
+    Snapshots *snapshots          # snapshot*.pxi, schedule.pxi, rollbacks.pxi
     Peers peers                   # connections.pxi, outgoing.pxi, handshake.pxi, incoming.pxi
     Clients clients               # client*.pxi
     Bulletin bulletin             # bulletin.pxi
