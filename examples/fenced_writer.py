@@ -94,7 +94,7 @@ def run_writer(name: str, url: str, lease: float, ledger: Ledger) -> None:
                             emit("paused", token)
                             os.kill(os.getpid(), signal.SIGSTOP)
                         emit("wrote" if ledger.append(token, name) else "rejected", token)
-            except (quorate.LockLost, quorate.NoQuorum, quorate.Indeterminate):  # in an outage, the release fails
+            except quorate.LockLost, quorate.NoQuorum, quorate.Indeterminate:  # in an outage, the release fails
                 emit("lost", token)
 
 

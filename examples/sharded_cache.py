@@ -121,7 +121,7 @@ class CacheClient:
             connection.write(line)
             connection.flush()
             return connection.readline().strip()
-        except (OSError, KeyError, quorate.NoQuorum, quorate.Indeterminate):
+        except OSError, KeyError, quorate.NoQuorum, quorate.Indeterminate:
             self._disconnect(worker)
             return ""
 

@@ -24,7 +24,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin
@@ -74,7 +74,7 @@ class Cart(q.Component[str]):
     @q.call(idempotent=True)
     async def neglect(self) -> None:
         """Set a reminder that is overdue."""
-        await self.remind("invoice", at=datetime.now(timezone.utc) - timedelta(minutes=12))
+        await self.remind("invoice", at=datetime.now(UTC) - timedelta(minutes=12))
 
     @q.call(timeout=600)
     async def check_out(self) -> None:

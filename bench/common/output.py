@@ -42,7 +42,7 @@ def current_commit(tree: Path = BENCH.parent) -> str:
     try:
         changes = git("status", "--porcelain", "--untracked-files=no", "--", ".", ":!docs", ":!*.md")
         return git("rev-parse", "--short", "HEAD") + ("+" if changes else "")
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "unknown"
 
 

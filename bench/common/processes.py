@@ -35,7 +35,7 @@ def child(command: Sequence[Any], python: str = sys.executable) -> Iterator[subp
         try:
             process.stdin.close()
             process.wait(STOP_SECONDS)
-        except (BrokenPipeError, subprocess.TimeoutExpired):
+        except BrokenPipeError, subprocess.TimeoutExpired:
             process.kill()
             process.wait()
         process.stdout.close()

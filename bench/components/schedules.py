@@ -10,7 +10,7 @@ import asyncio
 import statistics
 import time
 from collections.abc import Callable, Iterable
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Final
 
 import quorate.app as q
@@ -44,7 +44,7 @@ async def set_all(numbers: Iterable[int], due_of: Callable[[int], float]) -> Non
     async def keep_setting() -> None:
         for number in remaining:
             due = int(due_of(number))
-            when = q.Cron(f"{datetime.fromtimestamp(due, timezone.utc):%S %M %H} * * *")
+            when = q.Cron(f"{datetime.fromtimestamp(due, UTC):%S %M %H} * * *")
             await schedules.set(f"tenant/{number}", when, Tick, due % DAY_SECONDS)
 
     await asyncio.gather(*(keep_setting() for _ in range(CALLERS)))

@@ -126,7 +126,7 @@ def publish(names: Sequence[str], wait_seconds: float) -> None:
             text = measure(catalog[name], is_timed=name in TIMED, wait_seconds=wait_seconds)
             (RESULTS / f"{name}.md").write_text(text, "utf-8")
             update_pages()
-        except (NotPublished, ValueError) as error:  # noqa: PERF203
+        except (NotPublished, ValueError) as error:
             log(f"{name} is not published: {error}")
             failed.append(name)
     for name in catalog:

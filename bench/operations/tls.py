@@ -53,7 +53,7 @@ class Nodes:
             with socket.create_connection((self.address.host, self.address.port)) as connection:
                 try:
                     Channel(secret, connection).send(b"x", time.monotonic() + 20.0)
-                except (AccessDenied, ConfigError, OSError):
+                except AccessDenied, ConfigError, OSError:
                     continue
             raise SystemExit("a wrong secret was accepted")
         return (processor_seconds(self.processes[0].pid) - before) / count * 1e6

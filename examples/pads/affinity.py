@@ -221,7 +221,7 @@ async def forward(owner: Connections, scope: Scope, receive: Receive, send: Send
     async def to_client() -> None:
         nonlocal last_sent
         has_left = False
-        async with aclosing(cast("AsyncGenerator[Any, None]", owner.serve(id, forwarded))) as stream:
+        async with aclosing(cast("AsyncGenerator[Any]", owner.serve(id, forwarded))) as stream:
             async for message in stream:
                 is_open.set()
                 if message and not has_left:

@@ -30,7 +30,7 @@ def real_socket(path: str) -> str:
     folder, name = os.path.split(path)
     try:
         real = os.path.join(os.path.realpath(folder), name)
-    except (FileNotFoundError, ValueError):  # the working directory was deleted, or the path is invalid
+    except FileNotFoundError, ValueError:  # the working directory was deleted, or the path is invalid
         return path
     return real if len(os.fsencode(real)) <= SOCKET_PATH_BYTES_MAX else path
 

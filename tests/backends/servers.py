@@ -142,7 +142,7 @@ def _ask(member: Member, path: str, body: bytes | None = None, method: str = "PO
         line.request("GET" if body is None else method, path, body, cluster.headers)
         answer = line.getresponse()
         return json.loads(answer.read()) if answer.status == 200 else None
-    except (OSError, http.client.HTTPException, ValueError):
+    except OSError, http.client.HTTPException, ValueError:
         return None
     finally:
         line.close()

@@ -70,7 +70,7 @@ def without(folder, package):
 def parent(process: Path) -> int:
     try:
         return int((process / "stat").read_text().rpartition(")")[2].split()[1])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0
 
 

@@ -1,6 +1,6 @@
 """Durations, times and repeated or empty conditions. Each is read or refused before a command connects."""
 
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import click
 import pytest
@@ -44,8 +44,8 @@ def test_every_time_is_read_alike(read):
         "2026-03-01T22:00", "2026-03-01t22:00z", " 2026-03-01 22:00:00 UTC ", "2026-03-01T23:00+01:00",
         "2026-03-01 23:00:00 +0100", "2026-03-01 17:00:00-05", "2026-03-02+02:00", "2026-03-01T22:00:00.0Z",
     ):  # fmt: skip
-        assert read(text) == datetime(2026, 3, 1, 22, tzinfo=timezone.utc), text
-    assert read("2026-03-01") == datetime(2026, 3, 1, tzinfo=timezone.utc)
+        assert read(text) == datetime(2026, 3, 1, 22, tzinfo=UTC), text
+    assert read("2026-03-01") == datetime(2026, 3, 1, tzinfo=UTC)
     for text in " ", "2h", "12:00", "1801011201200", "01/03/2026", "2026-03-01 12:00 CET", "0001-01-01T00:00+01:00":
         with pytest.raises((click.BadParameter, InvalidArgument), match="2026-03-01T12:00"):
             read(text)

@@ -152,7 +152,7 @@ def test_invalid_answer_raises_a_quorate_error(node: FakeNode, result: bytes) ->
         for name, call in calls.items():
             try:
                 call()
-            except QuorateError:  # noqa: PERF203
+            except QuorateError:
                 pass
             except Exception as error:
                 other_errors[name] = error

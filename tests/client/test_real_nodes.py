@@ -124,7 +124,7 @@ class Reads:
         body = messages.key_query(self.in_session.key.encode(), local=local)
         try:
             _, answer = self.in_session.remote.ask(Kind.QUERY, body, 10.0).wait()
-        except (NotHappened, Indeterminate):
+        except NotHappened, Indeterminate:
             return  # there was no majority for a long time
         assert answer is not None
         row = messages.decode_key(answer)[1]
@@ -239,7 +239,7 @@ def test_watch_continues_at_another_node(cluster: ProcessCluster, remote: Native
         body = messages.watch_request(b"watched/", b"watched0", after=revision)
         try:
             _, reply = remote.ask(Kind.WATCH, body, 5.0).wait()
-        except (NotHappened, Indeterminate):
+        except NotHappened, Indeterminate:
             return  # no node was reachable for a long time
         assert reply is not None
         answer = messages.decode_watch(reply)

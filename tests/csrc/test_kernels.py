@@ -67,7 +67,7 @@ def thread_sanitizer(tmp_path_factory: pytest.TempPathFactory) -> None:
     try:
         run(COMPILERS[0], "-fsanitize=thread", source, "-o", source.with_suffix(""))
         run(*without_random_addresses(source.with_suffix("")))
-    except (AssertionError, OSError):
+    except AssertionError, OSError:
         pytest.skip("ThreadSanitizer does not work here")
 
 

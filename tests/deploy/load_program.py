@@ -72,7 +72,7 @@ class Checker:
                 await step()
                 self.longest_pause = max(self.longest_pause, time.monotonic() - succeeded_at)
                 succeeded_at = time.monotonic()
-            except (quorate.SessionLost, quorate.Rejected):
+            except quorate.SessionLost, quorate.Rejected:
                 fail(traceback.format_exc())
             except (quorate.QuorateError, TimeoutError, BidTooLow) as error:  # a bid that timed out may arrive late
                 self.errors[type(error).__name__] += 1

@@ -142,7 +142,7 @@ def snapshot(data: bytes) -> None:
     step = 1 + len(data) // 3
     try:
         store = Store.restore([data[at : at + step] for at in range(0, len(data), step)])
-    except (StorageError, NodeFailed):
+    except StorageError, NodeFailed:
         return
     log = Driver(store)
     assert log.saved() == data
@@ -290,7 +290,7 @@ def snapshot_file(data: bytes) -> None:
         with open_reader(str(path)) as reader:
             reader.prove()
             content = b"".join(reader.chunks())
-    except (StorageError, NodeFailed):
+    except StorageError, NodeFailed:
         return
     assert content == CONTENT
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import dataclass, field, make_dataclass
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from ipaddress import IPv4Network
@@ -140,11 +140,11 @@ def test_typed_value_errors_name_the_key_and_the_cause(name: str, value: str | b
         (timedelta, "30s", timedelta(seconds=30)), (timedelta, "1h 30m", timedelta(minutes=90)),
         (timedelta, "2 Days", timedelta(2)), (timedelta, "1:30:00", timedelta(minutes=90)),
         (timedelta, "500ms", timedelta(seconds=0.5)), (timedelta, ".5", timedelta(seconds=0.5)),
-        (time, "03:00", time(3)), (time, "3:00 UTC", time(3, tzinfo=timezone.utc)),
+        (time, "03:00", time(3)), (time, "3:00 UTC", time(3, tzinfo=UTC)),
         (date, "20270102", date(2027, 1, 2)), (date, "2027/1/2", date(2027, 1, 2)),
         (datetime, "20270102", datetime(2027, 1, 2)), (datetime | None, "2027-01-02 3:00", datetime(2027, 1, 2, 3)),
-        (datetime, "2027-01-02T03:00:00Z", datetime(2027, 1, 2, 3, tzinfo=timezone.utc)),
-        (datetime, "1798848000", datetime(2027, 1, 2, tzinfo=timezone.utc)),
+        (datetime, "2027-01-02T03:00:00Z", datetime(2027, 1, 2, 3, tzinfo=UTC)),
+        (datetime, "1798848000", datetime(2027, 1, 2, tzinfo=UTC)),
         (Path, "/var/log", Path("/var/log")), (Path, "~/log", Path.home() / "log"), (Path, "[a]", Path("[a]")),
         (IPv4Network, "10.0.0.0/8", IPv4Network("10.0.0.0/8")),
         (list[datetime], "[20270102]", [datetime(2027, 1, 2)]), (list[Path], '["a"]', [Path("a")]),

@@ -24,7 +24,7 @@ async def persist(function):
     while True:
         try:
             return await function()
-        except QuorateError as error:  # noqa: PERF203
+        except QuorateError as error:
             if isinstance(error, CallFailed | InvalidArgument) or time.monotonic() > deadline:
                 raise
             await asyncio.sleep(0.2)

@@ -100,7 +100,7 @@ def test_large_values_and_many_concurrent_writes_arrive_complete() -> None:
         for key, proposal in proposals.items():
             try:
                 proposal.wait()
-            except (Indeterminate, NotHappened):  # an election interrupted it  # noqa: PERF203
+            except Indeterminate, NotHappened:  # an election interrupted it
                 follower.execute(commands.put(key, values[key]), timeout=60.0)
         for node in cluster.nodes.values():
             node.barrier()

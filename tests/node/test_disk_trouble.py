@@ -23,7 +23,7 @@ def written(node: NativeNode, key: str) -> bool:
     """Return whether a write was acknowledged, as opposed to refused or unknown."""
     try:
         node.execute(commands.put(key, "x"))
-    except (Indeterminate, Overloaded):
+    except Indeterminate, Overloaded:
         return False
     return True
 
@@ -114,7 +114,7 @@ def refused(node: NativeNode, number: int) -> bool:
         node.execute(commands.put(f"k/{number:06}", bytes(8_000)), timeout=2.0)
     except Overloaded as error:
         return "space" in str(error)
-    except (Indeterminate, NotHappened):
+    except Indeterminate, NotHappened:
         return False
     return False
 
@@ -132,7 +132,7 @@ def full(node: NativeNode) -> bool:
 def freed(node: NativeNode, key: str) -> bool:
     try:
         return node.execute(commands.delete(key), timeout=5.0).number == 1
-    except (Indeterminate, NotHappened):
+    except Indeterminate, NotHappened:
         return False
 
 
@@ -252,6 +252,6 @@ def test_snapshots_free_log_segments_on_a_full_disk(tmp_path: Path) -> None:
 def overwritten(node: NativeNode, number: int) -> bool:
     try:
         node.execute(commands.put(f"k/{number % 4}", bytes(8_000)), timeout=5.0)
-    except (NotHappened, Indeterminate):
+    except NotHappened, Indeterminate:
         return False
     return True

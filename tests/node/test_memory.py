@@ -231,7 +231,7 @@ def test_log_does_not_outgrow_a_slow_snapshot(tmp_path, role):
         for number in range(120):
             try:
                 leader.execute(commands.put(f"key/{number}", bytes(MIB // 4)), timeout=PATIENCE)
-            except Overloaded:  # noqa: PERF203
+            except Overloaded:
                 if slow is not leader:
                     until(lambda: not leader.status()["snapshot"]["making"])
         until(lambda: slow.status()["snapshot"]["making"])

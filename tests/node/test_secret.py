@@ -250,7 +250,7 @@ def test_secret_can_be_replaced_under_load(tmp_path: Path) -> None:
                 try:
                     own.put(f"{number}", b"1")
                     done[number] += 1
-                except Exception as error:  # noqa: PERF203
+                except Exception as error:
                     failures.append(error)
 
         follower = next(node for node in three.nodes.values() if node is not three.leader())

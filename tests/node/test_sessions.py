@@ -52,7 +52,7 @@ def renew(node: NativeNode, *sessions: int) -> list[int]:
     def answered() -> list[int] | None:
         try:
             result = node.ask(RENEW, body(sessions), timeout=PATIENCE).wait()[1]
-        except (NoQuorum, NotLeader, ConnectionLost):
+        except NoQuorum, NotLeader, ConnectionLost:
             return None
         assert result is not None
         return list(result)

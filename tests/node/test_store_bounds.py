@@ -12,7 +12,7 @@ import pytest
 import quorate
 from node.clusters import Cluster
 from node.secret_files import quorate_secret
-from quorate.errors import LimitExceeded, NoQuorum, Overloaded
+from quorate.errors import LimitExceeded, NoQuorum
 from quorate.store import commands
 from quorate.store.views import Limit, Result, Status
 

@@ -46,7 +46,7 @@ class Load:
         while not self.ending.is_set():
             try:
                 self.node.execute(commands.increment("counter"), timeout=30.0)
-            except QuorateError as error:  # noqa: PERF203
+            except QuorateError as error:
                 self.failures.append(repr(error))
             else:
                 self.written += 1

@@ -305,7 +305,7 @@ def reserved_ports(count: int) -> Iterator[int]:
                         kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                         kept.bind(("127.0.0.1", first and first + number))
                         first = first or kept.getsockname()[1]
-                except (OSError, OverflowError):
+                except OSError, OverflowError:
                     continue
                 stack.push(attempt.pop_all())
                 break

@@ -128,7 +128,7 @@ def messages(draw: Any, members: Any = u64, numbers: Any = u64) -> Message:
             fields[name] = draw(numbers)
     try:
         return Message.make(type, **fields)
-    except (InvalidArgument, OverflowError):
+    except InvalidArgument, OverflowError:
         # This combination cannot be built, so use a simple message.
         return Message.make("TimeoutNow", sender=1, receiver=2, term=fields["term"])
 

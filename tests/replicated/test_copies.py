@@ -23,7 +23,7 @@ class Order:
     count: int
 
     @property
-    def emptied(self) -> "Order":
+    def emptied(self) -> Order:
         return dataclasses.replace(self, count=0)
 
 

@@ -9,7 +9,7 @@ import os
 import random
 from collections import Counter, deque
 from collections.abc import Callable
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Any, NamedTuple, TypedDict
 from uuid import UUID
@@ -43,7 +43,7 @@ LEAVES = {
     bool: [True, False],
     float: [-0.0, 1.5, math.nan],
     Decimal: [Decimal("1.50"), Decimal("NaN")],
-    datetime: [datetime(2020, 1, 1, tzinfo=timezone.utc), datetime.fromisoformat("2020-01-01")],
+    datetime: [datetime(2020, 1, 1, tzinfo=UTC), datetime.fromisoformat("2020-01-01")],
 }
 
 

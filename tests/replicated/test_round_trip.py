@@ -13,7 +13,7 @@ import warnings
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any, ClassVar
 
@@ -25,7 +25,7 @@ from polling import until
 from quorate.replicated.classes import machine_of
 from replicated.objects import HOME, compact, latest, stored
 
-NOON = datetime(2020, 1, 1, 12, tzinfo=timezone.utc)
+NOON = datetime(2020, 1, 1, 12, tzinfo=UTC)
 
 
 @dataclass(frozen=True)

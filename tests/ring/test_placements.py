@@ -329,7 +329,7 @@ def test_altered_or_truncated_byte_form_is_refused(kind: str, data: st.DataObjec
     content = bytes(altered[:-8])
     try:
         other = type(places).from_bytes(sealed(content))
-    except (InvalidArgument, LimitExceeded):
+    except InvalidArgument, LimitExceeded:
         return
     assert other.to_bytes() == sealed(content)
 

@@ -296,7 +296,7 @@ def test_random_bytes_are_a_ring_or_refused(tail: bytes) -> None:
     for content in (FORM[:HEAD] + tail, FORM[:4] + tail):
         try:
             ring = Ring.from_bytes(signed(content))
-        except (InvalidArgument, LimitExceeded):
+        except InvalidArgument, LimitExceeded:
             continue
         assert ring.to_bytes() == signed(content)
 

@@ -229,7 +229,7 @@ def test_damaged_snapshot_is_refused_or_gives_a_working_store(sample: bytes, dat
         del damaged[a:b]
     try:
         store = Store.restore([bytes(damaged)])
-    except (StorageError, NodeFailed):
+    except StorageError, NodeFailed:
         return
     log = Driver(store)
     assert Driver(Store.restore([log.saved()])).saved() == log.saved()

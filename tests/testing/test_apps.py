@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import AsyncIterator
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 
 import pytest
 
@@ -14,7 +14,7 @@ from app.support.fault_rig import until
 from quorate import ConfigError, InvalidArgument, QuorateError, RequestTimeout
 from quorate.testing import run_app
 
-START = datetime(2030, 1, 1, tzinfo=timezone.utc)
+START = datetime(2030, 1, 1, tzinfo=UTC)
 app = q.App("rigged")
 
 
@@ -157,7 +157,7 @@ async def test_now_follows_the_clock_in_the_test_and_its_threads():
         started = []
         times = await asyncio.gather(own_time(START - timedelta(days=1)), own_time(START + timedelta(days=1)))
         assert times == [timedelta(seconds=60)] * 2
-    assert abs(q.now() - datetime.now(timezone.utc)) < timedelta(hours=1)
+    assert abs(q.now() - datetime.now(UTC)) < timedelta(hours=1)
 
 
 def count_calls(monkeypatch, owner, name):
@@ -299,7 +299,7 @@ async def test_thread_of_a_killed_worker_can_neither_write_nor_call():
             for effect in self.state.put(1), Slow.at("other").stored():
                 try:
                     log.append(q.wait(effect))
-                except QuorateError:  # noqa: PERF203
+                except QuorateError:
                     log.append("refused")
 
         @q.read

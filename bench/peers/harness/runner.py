@@ -160,7 +160,7 @@ class Run:
     def _compile_floor(self) -> Floor | None:
         try:
             return Floor(self.folder)
-        except (OSError, subprocess.CalledProcessError):
+        except OSError, subprocess.CalledProcessError:
             log("floor: skipped, because it needs a C compiler (cc, or the one in CC): apt install gcc")
             return None
 

@@ -48,7 +48,7 @@ class Http:
             connection.request(method, path, body)
             response = connection.getresponse()
             content = response.read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             connection.close()
             self.state.connection = None
             raise

@@ -196,7 +196,7 @@ class Etcd(Peer):
             try:
                 with urllib.request.urlopen(request, timeout=1.0) as response:
                     status = json.load(response)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 return None
             ids.append(status["header"]["member_id"])
             leaders.add(status.get("leader", "0"))

@@ -258,7 +258,7 @@ class Sharing:
                     return True
                 self._presence.release()
                 time.sleep(POLL_SECONDS)
-        except (QuorateError, OSError, RuntimeError):  # Python 3.12 starts no thread at its end
+        except QuorateError, OSError, RuntimeError:  # Python 3.12 starts no thread at its end
             return True
         return False
 

@@ -73,7 +73,7 @@ from quorate.limits import SLOTS_MAX
 from quorate.ring import Member
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
+    from typing import Unpack
 
 __all__ = ["App"]
 

@@ -197,7 +197,7 @@ class ServiceSession:
         for request in requests:
             try:
                 results.append((yield request)[1])
-            except QuorateError as error:  # noqa: PERF203
+            except QuorateError as error:
                 results.append(error)
         return results
 

@@ -83,7 +83,7 @@ class Reply(Generic[T]):
         while (callback := self._callbacks.take()) is not None:
             try:
                 callback(self)
-            except Exception:  # noqa: PERF203
+            except Exception:
                 _log.exception("a callback of a reply raised an exception")
 
     def within(self, seconds: float) -> Reply[T]:

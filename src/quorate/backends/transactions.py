@@ -175,7 +175,7 @@ class Transactions:
                 raise Indeterminate(
                     f"the answer was lost, and the service refuses to check the outcome: {error}"
                 ) from error
-            except (Indeterminate, NotHappened):
+            except Indeterminate, NotHappened:
                 yield Pause(RETRY_SECONDS)
                 continue
             if done.revision:

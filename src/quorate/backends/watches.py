@@ -87,7 +87,7 @@ class Watches:
         while is_loading and not mirror.ready.done and time.monotonic() < last_wait_at:
             try:
                 yield mirror.ready.within(CHECK_SECONDS)
-            except RequestTimeout:  # noqa: PERF203
+            except RequestTimeout:
                 yield from self._read(lambda session: session.get((), fresh=True), timeout)
         yield mirror.ready.within(timeout)
 

@@ -86,7 +86,7 @@ class CallbackThread:
         while True:
             try:
                 callback, arguments = get_within(calls, linger)
-            except queue.Empty:  # noqa: PERF203
+            except queue.Empty:
                 rest_if_forked(process)
                 self._idle.put(True)
                 # A call may have been added before this thread announced its end.

@@ -68,7 +68,7 @@ class EmbeddedBackend(NativeBackend):
         while self._unverified:
             try:
                 yield from self.barrier(VERIFY_SECONDS)
-            except (NotLeader, NoQuorum, Overloaded, Indeterminate):  # noqa: PERF203
+            except NotLeader, NoQuorum, Overloaded, Indeterminate:
                 yield Pause(RETRY_SECONDS)
 
     def barrier(self, timeout: float) -> Flow[int]:

@@ -102,7 +102,7 @@ def run(flow: Flow[T], take_step: Callable[[Step], Any] | None = None) -> T:
         while True:
             try:
                 answer = take_step(step)
-            except BaseException as error:  # noqa: PERF203
+            except BaseException as error:
                 step = flow.throw(error)
             else:
                 step = flow.send(answer)

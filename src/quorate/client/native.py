@@ -303,7 +303,7 @@ class NativeBackend(BaseBackend):
                 try:
                     answer = client_session.submit_many(pieces[0], max(deadline - time.monotonic(), 0.0))
                     sent.append((pieces.popleft(), answer))
-                except Overloaded as full:  # noqa: PERF203
+                except Overloaded as full:
                     if sent:
                         break  # its answers make room
                     if time.monotonic() >= deadline:

@@ -27,7 +27,7 @@ else:
         if not done:
             await _cancel(task)
             if task.cancelled():
-                raise asyncio.TimeoutError
+                raise TimeoutError
         try:
             return task.result()
         finally:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from quorate.app.admin.run_rows import RunFilter
@@ -44,7 +44,7 @@ def read_filter(query: Query) -> RunFilter:
     before = query.moment("before")
     if "older" in conditions:
         try:
-            limit = datetime.now(timezone.utc) - timedelta(minutes=query.integer("older"))
+            limit = datetime.now(UTC) - timedelta(minutes=query.integer("older"))
         except OverflowError:
             raise InvalidArgument(f"invalid age of {query['older']} minutes: expected a smaller number") from None
         before = limit if before is None else min(before, limit)

@@ -35,7 +35,7 @@ async def describe_object(client: Client, home: bytes) -> Document:
             snapshot = records.from_json(records.Snapshot, stored.value)
         log = [row.value for row in rows if tail and snapshot.revision < row.mod_revision <= tail.mod_revision]
         return _figures(snapshot, log, max(tail.version - snapshot.entries, 0) if tail else 0)
-    except (ValueError, TypeError, AttributeError, struct.error):
+    except ValueError, TypeError, AttributeError, struct.error:
         return {"keys": "changed by another program"}
 
 

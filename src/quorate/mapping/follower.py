@@ -176,7 +176,7 @@ class PrefixFollower:
             timeout = report_at - now if changes else LONG_POLL_SECONDS
             try:
                 page = yield from self._context.backend.events(start, end, after, False, timeout)
-            except (NotLeader, NoQuorum, Overloaded, Indeterminate):
+            except NotLeader, NoQuorum, Overloaded, Indeterminate:
                 # Nothing is missed, because the next poll begins at the same revision.
                 yield Pause(min(RECONNECT_SECONDS, timeout))
                 continue

@@ -303,7 +303,7 @@ def _excluded_fields(cls: Any) -> dict[str, Any]:
 def _hints(cls: Any) -> dict[str, Any]:
     try:
         return get_type_hints(cls, include_extras=True)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return {}
 
 

@@ -182,7 +182,7 @@ def _read_record(node: NativeNode) -> tuple[MemoryRecord, int]:
         return MemoryRecord(), 0
     try:
         return from_json(MemoryRecord, json.loads(row.value)), row.mod_revision
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return MemoryRecord(), row.mod_revision
 
 

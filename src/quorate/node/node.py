@@ -542,7 +542,7 @@ class NativeNode:
             try:
                 left = max(deadline - time.monotonic(), 0.0)
                 return ask(run, left).wait()
-            except (NotLeader, NoQuorum):
+            except NotLeader, NoQuorum:
                 # At the last moment, the same refusal would come too late and look like an unknown outcome.
                 left = deadline - time.monotonic() - LAST_SECONDS
                 if left <= RETRY_SECONDS:

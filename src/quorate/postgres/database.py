@@ -121,7 +121,7 @@ class Database:
                     rows = await _fetch_despite_conflicts(statement, arguments, deadline)
                 else:
                     rows = await _fetch_or_hang_up(connection, statement, arguments, deadline)
-            except (asyncio.TimeoutError, asyncio.CancelledError):
+            except TimeoutError, asyncio.CancelledError:
                 # Let asyncpg finish canceling the statement. Closing the socket is not enough: a server process that
                 # waits for a standby or a lock would not notice, and would linger.
                 is_reusable = await connection.is_answering() and is_sent
@@ -217,7 +217,7 @@ async def _fetch_or_hang_up(
         raise
     except asyncpg.ConnectionDoesNotExistError:
         if time.monotonic() >= deadline:
-            raise asyncio.TimeoutError from None
+            raise TimeoutError from None
         raise
     finally:
         alarm.cancel()
@@ -231,7 +231,7 @@ async def _fetch_despite_conflicts(statement: Any, arguments: tuple[object, ...]
         try:
             rows: list[Any] = await statement.fetch(*arguments, timeout=_seconds_until(deadline))
             return rows
-        except (asyncpg.SerializationError, asyncpg.DeadlockDetectedError):  # noqa: PERF203
+        except asyncpg.SerializationError, asyncpg.DeadlockDetectedError:
             conflicts += 1
             if conflicts == CONFLICTS_MAX:
                 raise

@@ -271,7 +271,7 @@ class Pool:
         self._ticker, now = None, time.monotonic()
         self._serve_waiters()
         if self._size:  # otherwise they wait for an attempt to connect, which has its own timeout
-            self._fail_waiters(asyncio.TimeoutError(), now - self._url.timeout)
+            self._fail_waiters(TimeoutError(), now - self._url.timeout)
         if not (self._urgent_waiters or self._waiters):
             return
         self._ticker = asyncio.get_running_loop().call_later(TICK_SECONDS, self._tick)

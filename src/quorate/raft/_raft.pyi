@@ -1,7 +1,5 @@
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Buffer, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeAlias, final
-
-from typing_extensions import Buffer
 
 from quorate.config import RaftConfig
 from quorate.raft.types import (

@@ -56,7 +56,7 @@ def _mistake_in(callback: Callable[..., Any], parameters: tuple[str, ...], can_a
             return "a synchronous client cannot await it; use quorate.aio, or pass a plain function"
     try:
         signature = inspect.signature(callback, follow_wrapped=False)  # a decorator may supply arguments
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None  # many built-in functions have no signature
     try:
         signature.bind(*parameters)

@@ -168,7 +168,7 @@ class TaskCaller(Caller):
         A task in that role would block a program that waits for all of its tasks.
         """
 
-        async def watch_shutdown() -> AsyncGenerator[None, None]:
+        async def watch_shutdown() -> AsyncGenerator[None]:
             try:
                 yield
             finally:

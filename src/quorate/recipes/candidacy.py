@@ -272,7 +272,7 @@ class Candidacy(Generic[T]):
                     yield from self._serve_one_term()
                     reported = ""
                     yield from self._until(lambda: self._resumed.done)
-                except QuorateError as error:  # noqa: PERF203
+                except QuorateError as error:
                     if self._background.ends or is_over():
                         return
                     # The program knows that it has stopped its node. A node that has failed names a cause.

@@ -224,7 +224,7 @@ class TaskRunner:
                 # A task that the callback has started is meant to run beside later calls, perhaps forever.
                 return None if isinstance(result, asyncio.Task) else task
             refuse_unfinished(result)
-        except (Exception, asyncio.CancelledError):  # the latter from the result of a canceled future
+        except Exception, asyncio.CancelledError:  # the latter from the result of a canceled future
             _log.exception("a callback raised")
         return None
 

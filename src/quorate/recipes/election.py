@@ -94,7 +94,7 @@ class LeaderObserver:
                         self.last = leader
                         return leader
                 page = yield from backend.events(self.name, self.name + b"\0", self.after, True, POLL_SECONDS)
-            except (NotLeader, NoQuorum, Overloaded, Indeterminate):
+            except NotLeader, NoQuorum, Overloaded, Indeterminate:
                 # No node can answer now. Changes meanwhile are in the history.
                 yield Pause(RETRY_SECONDS)
                 continue

@@ -243,7 +243,7 @@ class GrantWatcher:
                         self.lost(revocation(standing))
                 if any(event.kind is EventKind.WAIT for event in page.events):
                     self._report_waiter()
-            except (NotHappened, Indeterminate):
+            except NotHappened, Indeterminate:
                 yield Pause(RETRY_SECONDS)
                 continue
             after = max(after, page.complete, page.first_available if page.compacted else 0)

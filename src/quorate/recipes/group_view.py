@@ -82,7 +82,7 @@ def decode_member(value: bytes) -> tuple[bytes, bytes, float, str | None]:
     try:
         head: dict[str, Any] = json.loads(line)
         return str(head["token"]).encode(), data, float(head["weight"]), head["zone"]
-    except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+    except ValueError, KeyError, TypeError, OverflowError, RecursionError:
         return b"", value, 1.0, None
 
 

@@ -176,7 +176,7 @@ class ThreadHandle(SafeExit, Handle):
             last = self._holders.leave(owner, held)
             if last is not None:
                 self._runner.run(self._holders.release(last, timeout))
-        except (LockLost, Rejected):
+        except LockLost, Rejected:
             raise
         except BaseException:
             self._holders.abandon(held, owner)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Final
 
 from quorate._old_names import keep_thread_classes
@@ -65,7 +65,7 @@ def claims(
         session = sessions[place.session]
         label = "" if session is None else session.label.decode(errors="replace")
         full_lease = session is not None and session.full_lease
-        since = datetime.fromtimestamp(min(place.since_ms, TIME_MAX_MS) / 1000, timezone.utc)
+        since = datetime.fromtimestamp(min(place.since_ms, TIME_MAX_MS) / 1000, UTC)
         result.append(
             Claim(place.session, label, place.token, since, not place.token, place.units, place.value, full_lease)
         )

@@ -184,7 +184,7 @@ class MultiHolders:
         for holders, acquisition in reversed(held.parts):
             try:
                 yield from holders.release(acquisition, timeout)
-            except LockLost as error:  # noqa: PERF203
+            except LockLost as error:
                 lost = lost or error
         if lost is not None:
             for holders, acquisition in held.parts:

@@ -192,6 +192,6 @@ def wait_for_events(
     """
     try:
         return (yield from context.backend.events(start, end, after, False, seconds))
-    except (NotLeader, NoQuorum, Overloaded, Indeterminate):
+    except NotLeader, NoQuorum, Overloaded, Indeterminate:
         yield Pause(max(min(RETRY_SECONDS, seconds), 0.0))
         return None

@@ -158,7 +158,7 @@ def _wait_for_grant(
             standing = yield from options.context.backend.granted(
                 client_session.session, acquisition, since, min(left, SLICE_SECONDS)
             )
-        except (NotLeader, NoQuorum, Overloaded, Indeterminate):
+        except NotLeader, NoQuorum, Overloaded, Indeterminate:
             # No node can answer now. The request stays in the replicated queue, so nothing is missed.
             yield Pause(max(min(RETRY_SECONDS, left), 0.0))
             continue

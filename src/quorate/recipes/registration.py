@@ -125,7 +125,7 @@ class MemberRegistration:
         try:
             put = [commands.do_put(self._key, value, owned=True)]
             outcome = yield from self.name.write([when], put, query_seconds(context, deadline), client_session)
-        except (NotHappened, SessionLost, LimitExceeded):
+        except NotHappened, SessionLost, LimitExceeded:
             raise
         except BaseException:
             self._uncertain_puts.add((client_session, value))
@@ -184,7 +184,7 @@ class MemberRegistration:
         while self.end is None:
             try:
                 yield from self.join(self.name.context.timeout)
-            except QuorateError as error:  # noqa: PERF203
+            except QuorateError as error:
                 if isinstance(error, (Rejected, InvalidArgument)) and not isinstance(error, NoSpace):
                     self.finish(str(error), notify=True)
                     break

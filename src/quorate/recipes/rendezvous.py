@@ -326,7 +326,7 @@ class Rendezvous:
             when = [self._is_current(state), nobody_left]
             yield from self._keep_copy(state, limit)
             yield from self._write_decision(state, when, tokens)
-        except (NotHappened, Indeterminate):
+        except NotHappened, Indeterminate:
             pass  # no node can answer now; the next look tries again
 
     def _write_decision(self, state: _State, when: list[bytes], tokens: list[bytes]) -> Flow[None]:

@@ -131,7 +131,7 @@ class RingFollower:
                 if changes:
                     self._changed.update(dict.fromkeys(change.member.name for change in changes))
                     self._publish()
-            except Rejected:  # noqa: PERF203
+            except Rejected:
                 return  # the client is closed
             except LimitExceeded as error:
                 _log.warning("the ring of the group %s stays as it was: %s", self.name, error)
@@ -250,7 +250,7 @@ def _merge(earlier: Arguments, later: Arguments) -> Arguments:
 def _ring_member(member: GroupMember) -> Member | None:
     try:
         return stored_member(member.name, member.weight, member.zone)
-    except (InvalidArgument, TypeError):  # another program wrote it
+    except InvalidArgument, TypeError:  # another program wrote it
         _log.warning("ignored an invalid group member %r: weight %r, zone %r", member.name, member.weight, member.zone)
         return None
 

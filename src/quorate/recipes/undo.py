@@ -34,7 +34,7 @@ def undo(
     answer: Answer | None = None
     try:
         answer = client_session.submit(command, FOREVER)
-    except (NotHappened, MemoryError):
+    except NotHappened, MemoryError:
         pass  # the queue is full; the background flow tries again
     except QuorateError:
         on_end()  # the session is over
@@ -64,7 +64,7 @@ def _until_applied(
                 answer = client_session.submit(command, FOREVER)
             yield answer
             break
-        except (NotHappened, LimitExceeded, Indeterminate):
+        except NotHappened, LimitExceeded, Indeterminate:
             answer = None
         except QuorateError:
             break

@@ -135,7 +135,7 @@ class Delivery:
         except SessionLost:
             self._ended("given to other consumers, because the session was lost")
             raise
-        except (NotHappened, LimitExceeded):
+        except NotHappened, LimitExceeded:
             self.possible_end = before
             raise
         if outcome.succeeded or before == end:
@@ -426,7 +426,7 @@ class Consumer:
         self.claiming = (item, token)
         try:
             outcome = yield from transact(self.context, is_free, then, self._query_seconds(), self.client_session)
-        except (NotHappened, LimitExceeded):
+        except NotHappened, LimitExceeded:
             self.claiming = None
             raise
         except RequestTimeout:
@@ -458,7 +458,7 @@ class Consumer:
         try:
             put = [commands.do_put(place.key, b"", owned=True)]
             yield from self.name.write([], put, self._query_seconds(), self.client_session)
-        except (NotHappened, LimitExceeded):
+        except NotHappened, LimitExceeded:
             self.place = None
             raise
 

@@ -122,6 +122,6 @@ def _digest(value: Any, package: str, seen: set[int]) -> int:
     else:
         try:
             return hash(value)
-        except (TypeError, ValueError):  # having a __hash__ is not enough, as MappingProxyType shows
+        except TypeError, ValueError:  # having a __hash__ is not enough, as MappingProxyType shows
             return id(value)
     return hash(tuple(_digest(part, package, seen) for part in parts))

@@ -238,9 +238,9 @@ class Follower:
                     yield Pause(RETRY_SECONDS)
                 yield from self._load() if self.phase is Phase.LOADING else self._poll()
                 failures = 0
-            except ReplicaStopped as error:  # noqa: PERF203
+            except ReplicaStopped as error:
                 self._stop(error)
-            except (Rejected, asyncio.CancelledError):  # the client is closed, or the event loop ends
+            except Rejected, asyncio.CancelledError:  # the client is closed, or the event loop ends
                 self._close()
             except QuorateError as error:
                 self._enter(Phase.LOADING)

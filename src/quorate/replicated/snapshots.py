@@ -182,7 +182,7 @@ class Snapshots:
         def job() -> Flow[None]:
             try:
                 yield from flow
-            except (AccessDenied, Rejected):
+            except AccessDenied, Rejected:
                 pass  # the client may only read, or is closed
             except QuorateError as error:
                 _log.warning("cannot %s a snapshot of %s; trying again later: %s", verb, self._storage.name, error)

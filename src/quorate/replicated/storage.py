@@ -84,7 +84,7 @@ class Storage:
             yield from self.name.write([self._is_at(OBJECT, 0)], [self._put(OBJECT, new)], self.timeout)
         try:
             identity = records.from_json(Identity, row.value)
-        except (ValueError, TypeError, AttributeError):
+        except ValueError, TypeError, AttributeError:
             raise self.name.foreign_value(row.key, row.value) from None
         if identity.format != records.FORMAT:
             raise Unsupported(

@@ -160,5 +160,5 @@ def decoded(service: str, value: bytes) -> Instance | None:
             str(fields["status"]), str(fields["reason"]),
         )  # fmt: skip
         return instance if _is_weight(instance.weight) and _fits_a_ring(instance) else None
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError, OverflowError:
         return None

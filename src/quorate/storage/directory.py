@@ -94,7 +94,7 @@ class Identity:
         file = Path(path) / layout.IDENTITY
         try:
             content = file.read_bytes()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except OSError as error:
             raise ConfigError(
@@ -130,7 +130,7 @@ class Identity:
             identity = cls(
                 bytes.fromhex(fields["cluster"]), int(fields["node"]), int(fields["incarnation"], 16), fields["name"]
             )
-        except (ValueError, KeyError):  # InvalidArgument and UnicodeDecodeError are ValueErrors
+        except ValueError, KeyError:  # InvalidArgument and UnicodeDecodeError are ValueErrors
             raise StorageError("the file is not an identity file", file=file, offset=0, advice=advice) from None
         if identity.encode() != data:
             raise StorageError("the checksum is wrong", file=file, offset=data.rfind(b"crc32c"), advice=advice)

@@ -1,7 +1,5 @@
-from collections.abc import Iterable, Iterator
-from typing import Literal, final, overload
-
-from typing_extensions import Buffer, Self
+from collections.abc import Buffer, Iterable, Iterator
+from typing import Literal, Self, final, overload
 
 from quorate.store.views import Acquisition, Limit, Permit, Result, SessionView, WatchEvent
 

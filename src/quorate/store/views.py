@@ -157,7 +157,7 @@ class Result:
                 number=int.from_bytes(data[10:18], "little"),
                 body=data[18:],
             )
-        except (IndexError, TypeError, ValueError):
+        except IndexError, TypeError, ValueError:
             raise InvalidArgument(f"invalid result of the store: {data!r:.60}") from None
         return result
 

@@ -112,7 +112,7 @@ async def drain_outboxes(workers: Sequence[Running], deadline: float) -> None:
     for relay in [relay for source in sources for relay in source.relays.values()]:
         try:
             await wait_for(relay.catch_up(), deadline - time.monotonic())
-        except asyncio.TimeoutError:  # noqa: PERF203
+        except TimeoutError:
             raise RequestTimeout(f"the app has not settled, because it still relays {relay._rows_shown}") from None
 
 

@@ -161,7 +161,7 @@ class RigBackend:
         for sent in [through.submit(command, timeout) for command in commands]:
             try:
                 results.append((yield sent)[1])
-            except QuorateError as error:  # noqa: PERF203
+            except QuorateError as error:
                 results.append(error)
         return results
 

@@ -16,7 +16,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Any, Final, TypeAlias, final
 
 from quorate.app import App
@@ -130,7 +130,7 @@ async def explore(
     if max_trials is not None and (type(max_trials) is not int or max_trials < 1):
         raise InvalidArgument(f"invalid max_trials={max_trials!r}: expected a number of trials, at least 1")
     # All trials start at the same clock time, so that a scenario can return a time and still be compared.
-    options["start"] = options.get("start") or datetime.now(timezone.utc).replace(microsecond=0)
+    options["start"] = options.get("start") or datetime.now(UTC).replace(microsecond=0)
     explorer = _Explorer(app, before, scenario, provide, to_seconds(timeout, "timeout"), options)
     with contextlib.ExitStack() as stack:
         if only is None:  # hide the warnings of the trials, which would bury the report
@@ -280,7 +280,7 @@ class _Explorer:
                         raise
                     trial.is_cut_short = True
                 await rig.settle(self._timeout)
-            except (KeyboardInterrupt, SystemExit):
+            except KeyboardInterrupt, SystemExit:
                 raise
             except BaseException as error:  # pytest.fail() and pytest.raises() do not raise an Exception
                 trial.error = error

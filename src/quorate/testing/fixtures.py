@@ -81,7 +81,7 @@ def quorate_app() -> Callable[..., AbstractAsyncContextManager[AppRig]]:
 
 
 @pytest.hookimpl(hookwrapper=True)  # newer forms are unknown to pluggy 1.0
-def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any]:
     """Add the last steps of each simulated cluster to the report of a failed test."""
     outcome = yield
     report = outcome.get_result()

@@ -72,7 +72,7 @@ class MixedReplicas(Generic[Old, New]):
         for side, machine in self._machines.items():
             try:
                 results[side] = machine.detach(machine.apply(self._index, command))
-            except InvalidArgument as error:  # noqa: PERF203
+            except InvalidArgument as error:
                 raise _stopped(side, when, error) from None
         self._check_snapshots(when)
         if isinstance(result := results[caller], Failure):

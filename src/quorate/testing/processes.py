@@ -205,7 +205,7 @@ class ProcessCluster:
         for name in self.running:
             try:
                 self._node(name).ask("ready", max(deadline - time.monotonic(), 0.1))
-            except (NodeFailed, RequestTimeout) as error:  # noqa: PERF203
+            except (NodeFailed, RequestTimeout) as error:
                 if not self._node(name).child.running:
                     raise
                 raise NoQuorum(f"not ready within {timeout:g} s: {error}") from None

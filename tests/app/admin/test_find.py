@@ -5,7 +5,7 @@ import json
 import os
 import subprocess
 import sys
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from pathlib import Path
 
 import msgspec
@@ -27,7 +27,7 @@ from quorate.app.sync import SyncRunning
 OLD_PYTHON = os.environ.get("QUORATE_FB1F381_PYTHON")
 INDEXES = {
     "by_customer": by_customer,
-    "by_day": lambda order: datetime(2026, 1, 1 + order.cents, tzinfo=timezone.utc),
+    "by_day": lambda order: datetime(2026, 1, 1 + order.cents, tzinfo=UTC),
     "tenths": lambda order: order.cents / 10,
 }
 

@@ -4,7 +4,7 @@ import json
 import math
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import click.testing
 import msgspec
@@ -31,7 +31,7 @@ CALL = "call app.support.apps.admin_app:app"
     [
         [None, 1.0, 2**64 - 1, -math.inf, math.nan, "Zoë", b"\xff"],
         {"$bytes": "only text"},
-        {(1, (2, b"")): {3: datetime(2026, 1, 2, 3, 4, 5, 6, timezone.utc)}},
+        {(1, (2, b"")): {3: datetime(2026, 1, 2, 3, 4, 5, 6, UTC)}},
         [msgspec.msgpack.Ext(5, b"x")],
         msgspec.Raw(b"\x81\x81\x01\x02\x03"),
     ],

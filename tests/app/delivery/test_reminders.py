@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -75,12 +75,12 @@ def test_reminder_survives_the_activation_and_a_restart_of_the_app() -> None:
                 await order.later("ship it/now", after=0.2)
                 await until(lambda: "ship it/now" in story)
                 assert story[0] == "idle"
-                due = datetime.now(timezone.utc) + timedelta(seconds=1)
+                due = datetime.now(UTC) + timedelta(seconds=1)
                 await order.later("pay", at=due)
             assert "pay" not in story
             async with app.run(client):
                 await until(lambda: "pay" in story)
-                assert datetime.now(timezone.utc) >= due
+                assert datetime.now(UTC) >= due
                 await until(lambda: story[-1] == "idle")
             assert not await client.range(prefix=".quorate/app/reminders/reminders/"), "it is deleted when delivered"
 
@@ -133,7 +133,7 @@ def test_reminder_survives_the_death_of_its_worker(url: str, start_workers: Call
     ("name", "after", "at", "words"),
     [
         ("pay", None, None, "takes one time"),
-        ("pay", 1.0, datetime.now(timezone.utc), "takes one time"),
+        ("pay", 1.0, datetime.now(UTC), "takes one time"),
         ("pay", -1.0, None, "invalid after=-1.0: expected a number of seconds"),
         ("pay", None, datetime(2030, 1, 1), "expected a datetime with a time zone"),
         ("", 1.0, None, "invalid name of a reminder ''"),

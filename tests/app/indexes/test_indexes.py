@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import sys
-from datetime import date, datetime, timezone
+from datetime import UTC, date, datetime
 from typing import Any
 from uuid import UUID
 
@@ -147,7 +147,7 @@ async def test_write_is_refused_if_the_index_cannot_take_it(result, text):
 
 @asynchronous
 async def test_conditions_that_cannot_be_compared_are_refused():
-    noon = datetime(2026, 1, 1, 12, tzinfo=timezone.utc)
+    noon = datetime(2026, 1, 1, 12, tzinfo=UTC)
     app, order = program(mixed=lambda record: (record.customer, noon if record.cents else "never"))
     async with run_app(app):
         for key, customer, cents in (("a", "anna", 1), ("b", "ben", 1), ("c", "ben", 0)):
@@ -494,7 +494,7 @@ async def test_listing_keys_reads_bounded_pages_and_little_beyond_a_prefix(monke
         assert max(sizes) < 5 << 20
 
 
-SAMPLES = [42, "42", b"42", UUID(int=42), date(2026, 3, 2), datetime(2026, 3, 2, tzinfo=timezone.utc)]
+SAMPLES = [42, "42", b"42", UUID(int=42), date(2026, 3, 2), datetime(2026, 3, 2, tzinfo=UTC)]
 
 
 @pytest.mark.parametrize("stored", range(len(SAMPLES)))

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections import Counter
 from collections.abc import Callable
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
@@ -116,7 +116,7 @@ def test_triggered_run_keeps_to_the_policy_for_overlaps() -> None:
 def test_cron_is_right_on_the_days_when_clocks_change() -> None:
     """In Berlin, 02:30 does not exist on 2026-03-29 and comes twice on 2026-10-25: it runs once on both days."""
     for day, utc in ((datetime(2026, 3, 28), [1.5, 25.0]), (datetime(2026, 10, 24), [0.5, 24.5, 49.5])):
-        start = day.replace(tzinfo=timezone.utc).timestamp()
+        start = day.replace(tzinfo=UTC).timestamp()
         hours = [(due - start) / 3600 for due in islice(CronRule("30 2 * * *", "Europe/Berlin").after(start), len(utc))]
         assert hours == utc
 

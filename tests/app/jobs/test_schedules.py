@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from itertools import islice, pairwise
 from zoneinfo import ZoneInfo
 
@@ -64,7 +64,7 @@ def test_other_expressions_are_refused(expression):
     ],
 )
 def test_every_minute_around_a_change_of_summer_time_is_on_time(zone, change):
-    middle = int(datetime.fromisoformat(change).replace(tzinfo=timezone.utc).timestamp())
+    middle = int(datetime.fromisoformat(change).replace(tzinfo=UTC).timestamp())
     minutes = range(middle - 2 * HOUR, middle + 2 * HOUR, 60)
     local = {now: datetime.fromtimestamp(now, ZoneInfo(zone)).replace(tzinfo=None) for now in minutes}
     expected = {"* * * * *": list(minutes), "30 * * * *": list(minutes[30::60])}
@@ -84,7 +84,7 @@ def test_every_minute_around_a_change_of_summer_time_is_on_time(zone, change):
 
 
 def test_times_in_the_skipped_hour_are_one_due_time():
-    start = datetime(2026, 3, 29, tzinfo=timezone.utc).timestamp()
+    start = datetime(2026, 3, 29, tzinfo=UTC).timestamp()
     schedule = CronRule("0,30 2,3 * * *", "Europe/Berlin")
     assert run_all(Record(start), schedule, start + HOUR, missed="all")[0] == [start + HOUR]
 

@@ -64,7 +64,7 @@ def test_killed_worker_is_replaced_and_no_acknowledged_call_is_lost(
                 try:
                     await Cart.at(key, timeout=10.0).add(1)
                     acknowledged[key] += 1
-                except Indeterminate:  # noqa: PERF203
+                except Indeterminate:
                     unknown[key] += 1
 
         async with app.connect(url):
@@ -114,7 +114,7 @@ def test_own_database_refuses_the_epochs_of_former_owners(
                 try:
                     await Ledger.at(key, timeout=10.0).add(1)
                     acknowledged[key] += 1
-                except (Indeterminate, CallFailed):  # noqa: PERF203
+                except Indeterminate, CallFailed:
                     unknown[key] += 1
 
         async with app.connect(url):

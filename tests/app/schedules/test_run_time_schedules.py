@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -123,7 +123,7 @@ def test_workflows_components_and_plain_tasks_can_make_schedules():
     asyncio.run(main())
 
 
-@in_world(start=datetime(2030, 3, 29, 12, tzinfo=timezone.utc))
+@in_world(start=datetime(2030, 3, 29, 12, tzinfo=UTC))
 async def test_time_that_summer_time_skips_is_due_at_the_change(world, schedules):
     await schedules.set("a", q.Cron("30 2 * * *", tz="Europe/Berlin"), world.Digest, "x")
     await world.advance(timedelta(days=3))
@@ -375,7 +375,7 @@ def test_expressions_of_aws_keep_their_meaning(written, usual):
 def test_time_zone_may_be_an_object_or_in_any_letter_case():
     for zone in ZoneInfo("America/New_York"), " america/new york ":
         assert q.Cron("0 7 * * *", tz=zone) == q.Cron("0 7 * * *", tz="America/New_York")
-    assert {q.Cron("0 7 * * *", tz=zone).tz.upper() for zone in ("utc", timezone.utc)} == {"UTC"}
+    assert {q.Cron("0 7 * * *", tz=zone).tz.upper() for zone in ("utc", UTC)} == {"UTC"}
     with pytest.raises(InvalidArgument, match="A year is not supported"):
         q.Cron("0 7 * * ? 2031")
 

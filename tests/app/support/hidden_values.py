@@ -4,13 +4,13 @@ import dataclasses
 import itertools
 import random
 from collections import OrderedDict
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, NamedTuple, NotRequired
 
 import attrs
 import msgspec
 import pydantic
 from pydantic import Field, Secret, SecretBytes, SecretStr
-from typing_extensions import NotRequired, TypedDict
+from typing_extensions import TypedDict
 
 WORD = "swordfish"
 NUMBER = 73507350

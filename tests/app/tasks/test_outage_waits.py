@@ -143,7 +143,7 @@ async def test_request_of_django_waits_in_a_thread_but_not_on_the_loop(app, serv
             if service == "database":
                 return outages.wait_for_database(connection, mock.Mock(side_effect=[db.OperationalError, "waited"]))
             return outages.wait_for_workers(mock.Mock(side_effect=[NoQuorum("no leader"), "waited"]), lambda: False)
-        except (db.OperationalError, NoQuorum):
+        except db.OperationalError, NoQuorum:
             return "raised"
 
     @app.task

@@ -2,12 +2,13 @@
 
 import asyncio
 from datetime import date
+from typing import Unpack
 
 import msgspec
 import pytest
 import sqlalchemy
 from fastapi import FastAPI
-from typing_extensions import TypedDict, Unpack
+from typing_extensions import TypedDict
 
 import quorate.app as q
 from app.admin.conftest import Shell

@@ -81,7 +81,7 @@ class Node:
     """A generated type: an ``int``, a container of ``parts``, or a record whose ``parts`` have ``names``."""
 
     kind: str
-    parts: list["Node"] = dataclasses.field(default_factory=list)
+    parts: list[Node] = dataclasses.field(default_factory=list)
     names: list[str] = dataclasses.field(default_factory=list)
     name: str = ""
     has_default: bool = False

@@ -9,19 +9,18 @@ import subprocess
 import sys
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Iterable
-from datetime import date, datetime, timedelta, timezone
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from ipaddress import IPv4Address
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Generic, Literal, TypeAliasType, TypeVar
 from uuid import UUID
 
 import msgspec
 import pydantic
 import pytest
 from pydantic import BaseModel, Field, SecretBytes, SecretStr
-from typing_extensions import TypeAliasType
 
 import quorate
 import quorate.app as q
@@ -81,7 +80,7 @@ class Cat(BaseModel, frozen=True):
 
 class Dog(BaseModel):
     kind: Literal["dog"] = "dog"
-    friend: "Dog | None" = None
+    friend: Dog | None = None
 
 
 class Box(BaseModel, Generic[T]):
@@ -117,7 +116,7 @@ PRICE, LOGIN = Price(amountInCents=5), Login(password="hunter2", hashed="abc")
 MODELS = [
     PRICE,
     Strict(
-        id=UUID(int=1), day=date(2026, 1, 2), at=datetime(2026, 1, 2, tzinfo=timezone.utc), wait=timedelta(days=3),
+        id=UUID(int=1), day=date(2026, 1, 2), at=datetime(2026, 1, 2, tzinfo=UTC), wait=timedelta(days=3),
         amount=Decimal("1.10"), color=Color.RED, pair=(1, b"\xff\x00"), tags={"a", "b"}, by_number={1: PRICE},
     ),
     Box[dict[str, list[Login]]](item={"a": [LOGIN]}),

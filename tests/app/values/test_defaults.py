@@ -234,7 +234,7 @@ def test_field_of_a_model_takes_its_default():
 
 @dataclasses.dataclass
 class Broken:
-    day: "datetime.Day"
+    day: datetime.Day
 
 
 @pytest.mark.parametrize("annotation", ["datetime.Day", Broken])

@@ -23,11 +23,11 @@ PATIENCE = 60
 
 @dataclasses.dataclass
 class Link:
-    next: "Link | None"
+    next: Link | None
 
 
 class Model(pydantic.BaseModel):
-    next: "Model | None"
+    next: Model | None
 
 
 def nested(levels, wrap=lambda inner: [inner], value=None):

@@ -16,7 +16,7 @@ from quorate.app.values.json import InvalidField, _Reader, parse_json, read_valu
 class Model(BaseModel):
     a: float = 0.0
     b: bytes | None = None
-    c: "list[Model]" = []
+    c: list[Model] = []
 
 
 class Struct(msgspec.Struct, rename={"first": "a"}):
@@ -29,7 +29,7 @@ class Struct(msgspec.Struct, rename={"first": "a"}):
 class Record:
     a: float | None = None
     b: Any = None
-    c: "dict[str, Record] | None" = None
+    c: dict[str, Record] | None = None
 
 
 class Typed(TypedDict, total=False):

@@ -182,7 +182,7 @@ def test_defaults_of_all_kinds_may_be_dropped_but_not_generated_or_required_valu
         roles: list[str] = Field(default_factory=lambda: ["user"])
         home: Path = Path("/")
         note: str | None = None
-        parent: "Richer | None" = None
+        parent: Richer | None = None
 
     assert transfer(Richer(cents=1, note=None), Richer, Order) == Order(cents=1)
     with pytest.raises(Unsupported, match=r"drop value\.roles:"):
@@ -227,11 +227,11 @@ def test_message_with_a_subclass_does_not_wait_for_a_version_that_takes_its_fiel
 
 
 class Early(BaseModel):
-    lines: "list[NewLine]"
+    lines: list[NewLine]
 
 
 class EarlyAndOld(BaseModel):
-    lines: "list[Order]"
+    lines: list[Order]
 
 
 class NewLine(Order):

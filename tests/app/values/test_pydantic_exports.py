@@ -7,7 +7,7 @@ import inspect
 import uuid
 import warnings
 from collections import deque
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
@@ -30,7 +30,7 @@ INPUTS = [
     *(f"{scheme}://host.invalid:1/db" for scheme in SCHEMES.split()),
     *(uuid.UUID(f"00000000-0000-{version}000-8000-000000000001") for version in range(1, 9)),
     b"\xff", True, 0, 7, -7, 1.5, -1.5, 2**53 + 1, [1, 2], {"a": 1}, date(2000, 1, 2), date(3000, 1, 2),
-    datetime(2000, 1, 2, 3), datetime(3000, 1, 2, 3, tzinfo=timezone.utc), time(1, 2),
+    datetime(2000, 1, 2, 3), datetime(3000, 1, 2, 3, tzinfo=UTC), time(1, 2),
     timedelta(days=-1, microseconds=1),
 ]  # fmt: skip
 OPTION_VALUES = [True, "other", "left_to_right"]
@@ -134,7 +134,7 @@ def outcome(annotation, given, record="model", place="field"):
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")
                 outcomes.add("same" if codec.decode(encode(value), model) == value else "changed")
-        except (*ENCODING_ERRORS, msgspec.ValidationError):  # noqa: PERF203
+        except (*ENCODING_ERRORS, msgspec.ValidationError):
             outcomes.add("refused")
     return min(outcomes)
 

@@ -27,7 +27,7 @@ MISSING = getattr(pydantic, "MISSING", None)
     [
         (dates.datetime, (2026, 10, 25, 2, 30, 0, 7), {"tzinfo": ZoneInfo("Europe/Berlin"), "fold": 1}),
         (dates.datetime, (2026, 1, 2, 3), {}), (dates.date, (2026, 1, 2), {}),
-        (dates.time, (1, 2, 3, 4, dates.timezone.utc), {}), (dates.timedelta, (-1, 2, 3), {}),
+        (dates.time, (1, 2, 3, 4, dates.UTC), {}), (dates.timedelta, (-1, 2, 3), {}),
         (Decimal, ("1.50",), {}), (Decimal, ("NaN",), {}), (UUID, ("1" * 32,), {}),
         (type(pathlib.Path()), ("/var/log",), {}),
     ],
@@ -75,7 +75,7 @@ async def test_frozen_times_are_arguments_results_state_and_keys(is_declared_fro
                 return (await self.state.get(Visit, default=None)).at
 
         async with run_app(app):
-            now, today = dates.datetime.now(dates.timezone.utc), dates.date.today()
+            now, today = dates.datetime.now(dates.UTC), dates.date.today()
             assert type(now).__name__ == "FakeDatetime"
             assert await Diary.at(today, timeout=60, idempotency_key="k").note(Visit(now, today)) == now
 

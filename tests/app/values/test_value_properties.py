@@ -170,13 +170,13 @@ def try_seeds(seeds):
     for seed in seeds:
         try:
             sample = Generator(seed).sample(3)
-        except (TypeError, pydantic.PydanticUserError):  # such as a struct inside a model
+        except TypeError, pydantic.PydanticUserError:  # such as a struct inside a model
             continue
         for route in routes(sample.annotation):
             for value in (sample.draw() for _ in range(4)):
                 try:
                     receive = route(value)
-                except (InvalidArgument, CallFailed, ConfigError, *ENCODING_ERRORS):  # noqa: PERF203
+                except (InvalidArgument, CallFailed, ConfigError, *ENCODING_ERRORS):
                     outcomes["refused"] += 1
                 else:
                     assert receive() == value, f"seed {seed}: {sample.annotation}"

@@ -352,7 +352,7 @@ def test_attribute_that_arrives_as_plain_data_is_logged(caplog):
 
 def test_annotation_that_exists_only_for_type_checkers_is_named_and_spares_the_others(caplog):
     class Late(Exception):
-        def __init__(self, event: "OnlyForCheckers", colors: list[Color]) -> None:  # noqa: F821
+        def __init__(self, event: OnlyForCheckers, colors: list[Color]) -> None:  # noqa: F821
             self.event, self.colors = event, colors
 
     assert vars(travel(Late(Created(1), [Color.RED]))) == {"event": {"id": 1}, "colors": [Color.RED]}

@@ -87,7 +87,7 @@ class Interpreter:
         elif kind == "catch":
             try:
                 await self.run(first)
-            except (asyncio.CancelledError, q.StepFailed):
+            except asyncio.CancelledError, q.StepFailed:
                 await self.run(second)
         elif kind in ("gather", "gather_all"):
             await asyncio.gather(self.spawn(first), self.spawn(second), return_exceptions=kind == "gather_all")

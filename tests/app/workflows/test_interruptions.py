@@ -104,7 +104,7 @@ async def test_interrupted_map_starts_no_item_after_a_clean_up_that_fails(world,
             await (
                 asyncio.wait_for(mapping, 5) if how == "timeout" else asyncio.gather(mapping, self.go.wait(timeout=5))
             )
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return "timed out"
 
     world.acts["close a"] = fail

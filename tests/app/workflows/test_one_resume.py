@@ -82,7 +82,7 @@ async def test_handled_failures_and_declared_errors_beside_the_failure_stay(worl
     async def optional(self, name):
         try:
             return await self.do(name)
-        except (q.StepFailed, Declined):
+        except q.StepFailed, Declined:
             return "skipped"
 
     async def script(self, input):

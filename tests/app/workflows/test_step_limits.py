@@ -95,7 +95,7 @@ async def test_parked_run_still_gets_its_timers_signals_and_cancel(world):
     async def script(self, input):
         try:
             await asyncio.wait_for(self.ask("never"), 50)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             await self.do("timed out")
         waiting = asyncio.ensure_future(self.ask("never"))
         await self.do(await self.go.wait())
@@ -328,7 +328,7 @@ async def test_timer_of_a_long_run_fires_while_a_step_waits_for_a_permit(world, 
         await q.map(self.do, ["x"] * steps, window=1)
         try:
             await asyncio.wait_for(self.ask("never"), 2)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             return "timed out"
 
     async with world.model.acquire():

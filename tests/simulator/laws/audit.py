@@ -43,7 +43,7 @@ async def _compare(judge, waiting):
     for compare in (functools.partial(_compare_runs, waiting), *others):
         try:
             violations += [violation async for violation in compare(judge, caller)]
-        except QuorateError as error:  # noqa: PERF203
+        except QuorateError as error:
             violations.append(Violation(LAW, "a calm app answers", f"an audit gets {error!r:.200}"))
     return violations
 

@@ -59,7 +59,7 @@ class Operation:
     is_transaction: bool = False
     delays_cancel: bool = False
     """Whether a cancel is delayed until this transactional step has an outcome."""
-    start: "Operation | None" = None
+    start: Operation | None = None
     """If this operation waits for a child's result: the operation that started the child, if this journal has it."""
     options: dict = dataclasses.field(default_factory=dict)
     """For the start of a child: its options."""
@@ -467,7 +467,7 @@ class Model:
         while entry is None:
             try:
                 entry = await future
-            except asyncio.CancelledError as later:  # noqa: PERF203
+            except asyncio.CancelledError as later:
                 cancel, future = later if isinstance(later, Canceled) else cancel, self._loop.create_future()
         if entry.error is not None:
             raise cancel
@@ -543,7 +543,7 @@ class Model:
         while open_tasks := [task for task in tasks if not task.done()]:
             try:
                 await asyncio.wait(open_tasks)
-            except asyncio.CancelledError as cancel:  # noqa: PERF203
+            except asyncio.CancelledError as cancel:
                 error = error if isinstance(error, Canceled) else cancel
                 ended_tasks.clear()
         if return_exceptions or not isinstance(error, asyncio.CancelledError):
@@ -609,7 +609,7 @@ class _FakeQuorate:
             Canceled=q.Canceled, StepFailed=q.StepFailed, WaitTimeout=q.WaitTimeout, Rate=ignore, Retry=ignore,
             Workflow=self._workflow_class(), Signal=self._signal_class(), step=self._step_decorator, map=model.map,
             Output=lambda _: types.SimpleNamespace(emit=self._emit),
-            now=lambda: datetime.datetime.fromtimestamp(model.now, datetime.timezone.utc),
+            now=lambda: datetime.datetime.fromtimestamp(model.now, datetime.UTC),
         )  # fmt: skip
         return {
             "q": fake_q,

@@ -68,7 +68,7 @@ class JournalSegment:
     Besides its stored fields, each of the ``entries`` has ``key``, ``stored_at``, and the ``write`` that stored it.
     """
 
-    history: "RunHistory"
+    history: RunHistory
     since: float
     repair: dict | None
     """The entry of ``record.repairs`` for the ``resume()`` that began this segment, or None if it began otherwise."""

@@ -256,7 +256,7 @@ class Witness(logging.Handler):
             if is_picky and behavior == "give up":
                 raise Unlisted(attempt.token)
             return await self._finish_attempt(names, attempt.token, behavior) + " " * padding
-        except (QuorateError, SqlError):
+        except QuorateError, SqlError:
             attempt.how_ended = "error"
             raise
         finally:

@@ -32,7 +32,7 @@ def restore_hidden_parts(new: bytes, stored: bytes | None) -> bytes:
         return new if has_masks(stored) else _refuse_masks(new)
     try:
         return _restore_hidden(new, stored)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):  # the operator is replacing a damaged value
+    except msgspec.DecodeError, UnicodeError, RecursionError:  # the operator is replacing a damaged value
         return _refuse_masks(new)
 
 

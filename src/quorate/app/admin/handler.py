@@ -310,7 +310,7 @@ def parse_key(definition: Definition, text: bytes) -> bytes:
     for data in (text,) if definition.key_type is str else (text, b'"%b"' % text):
         try:
             return definition.encode_key(definition.decode_key(data))
-        except (ValueError, msgspec.DecodeError) as error:  # noqa: PERF203
+        except (ValueError, msgspec.DecodeError) as error:
             errors.append(error)
     expected = getattr(definition.key_type, "__name__", definition.key_type)
     shown = text.decode(errors="backslashreplace")

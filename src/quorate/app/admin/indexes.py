@@ -100,7 +100,7 @@ async def _parse(admin: Admin, search: Search) -> Query:
     for text in filter(None, (search.index, *search.parts, search.since, search.before)):
         try:
             text.encode()
-        except UnicodeError:  # noqa: PERF203
+        except UnicodeError:
             raise InvalidArgument(f"invalid condition {text!r}: expected text in UTF-8") from None
     whole = Query.of((component, search.index, declared.get(search.index, 0)), (), b"", b"", search.reverse)
     query: Query = await ask_search(admin, ParseQuery(whole, list(search.parts), search.since, search.before), Query)

@@ -84,7 +84,7 @@ async def open_runs(admin: Admin, store: str = CLUSTER) -> AsyncIterator[AppRuns
         reader: Reader
         try:
             reader = await stack.enter_async_context(open_offline_store(admin, store))
-        except (QuorateError, ImportError):  # for example, this process lacks the database's URL, driver or rights
+        except QuorateError, ImportError:  # for example, this process lacks the database's URL, driver or rights
             if not admin.table.workers:
                 raise
             reader = WorkerReader(admin)
@@ -360,7 +360,7 @@ class AppRuns:
         control = RunControl(admin.name, admin.caller(), admin.table, ATTEMPT_SECONDS)
         try:
             entry = await control.find_attempt(row.workflow, row.id)
-        except (NotHappened, Indeterminate, InvalidArgument):  # for example, the task blocks its worker
+        except NotHappened, Indeterminate, InvalidArgument:  # for example, the task blocks its worker
             entry = None
         return _with_attempt(row, claim.worker, entry)
 

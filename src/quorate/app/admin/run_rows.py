@@ -212,7 +212,7 @@ def describe_call(workflow: str, input: Any) -> tuple[str, str]:
         case {"task": str(path), "arguments": str(text), "enqueued_at": _} if workflow.startswith(DJANGO_PREFIX):
             try:
                 positional, named = msgspec.convert(json.loads(text), tuple[list[Any], dict[str, Any]])
-            except (ValueError, RecursionError, msgspec.ValidationError):
+            except ValueError, RecursionError, msgspec.ValidationError:
                 positional, named = [text], {}
             task = path
         case list():
@@ -255,7 +255,7 @@ def shorten_arguments(text: str) -> str:
 def _to_time(seconds: float, like: datetime) -> datetime | None:
     try:
         return datetime.fromtimestamp(seconds, like.tzinfo)
-    except (OverflowError, ValueError):  # a delay may end after the year 9999
+    except OverflowError, ValueError:  # a delay may end after the year 9999
         return None
 
 

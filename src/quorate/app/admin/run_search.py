@@ -196,7 +196,7 @@ def _resume(spans: list[Span], cursor: str, reverse: bool) -> list[Span]:
     try:
         data = base64.urlsafe_b64decode(cursor.strip() + "==")
         workflow, index, position, was_reverse = msgspec.msgpack.decode(data, type=tuple[str, str, bytes, bool])
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         raise InvalidArgument(f"invalid cursor {cursor!r:.80}: pass the cursor of a list of runs") from None
     if was_reverse != reverse or (workflow, index) not in {span[:2] for span in spans}:
         raise InvalidArgument("the cursor belongs to another list of runs: pass the conditions of that one")

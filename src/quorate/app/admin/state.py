@@ -322,5 +322,5 @@ def _encode_cursor(position: object) -> str:
 def _decode_cursor(cursor: str, type: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(base64.urlsafe_b64decode(cursor.strip() + "=="), type=type)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError, msgspec.DecodeError:
         raise InvalidArgument(f"invalid cursor {cursor!r}: pass the one that the previous page ends with") from None

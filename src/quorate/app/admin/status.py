@@ -166,7 +166,7 @@ async def _read_queue_loads(admin: Admin, seconds: float, store: str) -> list[Qu
         overview = await wait_for(read_overview(admin, CountQueues(wants_details=False), store), seconds)
     except QuorateError as error:
         return str(error)
-    except asyncio.TimeoutError:
+    except TimeoutError:
         return f"they were not counted within {seconds:g} s"
     return [load_of(status) for status in overview.queues]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Final
 
 from quorate.errors import InvalidArgument
@@ -31,5 +31,5 @@ def parse_time(text: str) -> datetime:
         clock = (match["clock"] or "00:00") + (f".{match['fraction']:0<6.6}" if match["fraction"] else "")
         offset = f"{match['hours'] or '+00'}:{match['minutes'] or '00'}"
         with contextlib.suppress(ValueError, OverflowError):
-            return datetime.fromisoformat(f"{match['date']}T{clock}{offset}").astimezone(timezone.utc)
+            return datetime.fromisoformat(f"{match['date']}T{clock}{offset}").astimezone(UTC)
     raise InvalidArgument(f"{text!r} is not a time: write 2026-03-01, 2026-03-01T12:00Z or 2026-03-01T12:00+01:00")

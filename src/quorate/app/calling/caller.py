@@ -476,7 +476,7 @@ class Caller(BaseCaller):
 
     async def stream(
         self, reference: Reference, method: Method, arguments: tuple[Any, ...], named: dict[str, Any]
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Yield the values of a stream. The reference's timeout applies to each value."""
         if self._ended:
             raise ConfigError(f"{reference!r}: {self._ended}")
@@ -512,7 +512,7 @@ class Caller(BaseCaller):
                     consumed = 0
                 try:
                     answer = await wait_for(answers.get(), reference.timeout)
-                except asyncio.TimeoutError:
+                except TimeoutError:
                     raise _no_value(reference, method) from None
         except Exception as failure:
             hide_own_locals(failure)

@@ -45,7 +45,7 @@ class HomeLoop:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, self._loop))
 
     @contextlib.contextmanager
-    def reading(self, values: AsyncGenerator[T, None]) -> Iterator[Callable[[], Awaitable[list[T]]]]:
+    def reading(self, values: AsyncGenerator[T]) -> Iterator[Callable[[], Awaitable[list[T]]]]:
         """Run a generator in the home loop until the end of the block.
 
         The block gets a function that returns a list of the next value, or an empty list after the last one.

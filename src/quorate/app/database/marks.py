@@ -375,7 +375,7 @@ class DatabaseMarks:
         try:
             with self._explaining_errors():
                 return await self._write(read_result())
-        except (Obstacle, StepMistake):
+        except Obstacle, StepMistake:
             raise
         except Exception as error:
             raise Obstacle(

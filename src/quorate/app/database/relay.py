@@ -87,7 +87,7 @@ async def _run_or_abandon(statements: Coroutine[Any, Any, T], breaker: Breaker) 
         await asyncio.wait([task], timeout=TIMEOUT_SECONDS)
         if not task.done():
             breaker.cut()
-            raise asyncio.TimeoutError
+            raise TimeoutError
         return task.result()
     finally:
         if task.cancel():
@@ -171,7 +171,7 @@ class Databases:
             try:
                 piles = await self.measure_outbox(name)
                 waiting = backlog[RELAY_PREFIX + name].waiting
-            except (Unreachable, KeyError):  # the count is unknown; the relay's health() reports the error
+            except Unreachable, KeyError:  # the count is unknown; the relay's health() reports the error
                 backlog.pop(RELAY_PREFIX + name, None)
                 continue
             for pile in piles.values():

@@ -64,7 +64,7 @@ def parse_options(given: Mapping[str, Any], queues: Collection[Any]) -> BackendO
     for queue in queues:
         try:
             parsed[queue] = _parse_queue(shared, by_queue.get(queue, {}))
-        except ConfigError as error:  # noqa: PERF203
+        except ConfigError as error:
             raise ConfigError(f'in OPTIONS["queues"]["{queue}"]: {error}') from None
     if "grace" in shared and not any(options.process for options in parsed.values()):
         raise _grace_without_process()

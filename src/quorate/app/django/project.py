@@ -108,7 +108,7 @@ def _type_problems(app: App) -> list[str]:
                 functions += program.function_types()
             elif not definition.is_internal:
                 functions += [method._types for method in definition.methods.values()]
-        except ConfigError as error:  # noqa: PERF203
+        except ConfigError as error:
             problems.append(str(error))
         except Exception as error:  # evaluating an annotation may raise anything
             problems.append(f"{definition.name} has an annotation that cannot be resolved: {error}")

@@ -264,7 +264,7 @@ class HealthMonitor:
     async def _probe_store(self) -> None:
         try:
             error = await wait_for(self._read_twice(), PROBE_SECONDS)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             error = f"the store has not answered for {PROBE_SECONDS:g} s"
         if error and self._is_store_up is not False:
             _log.warning("cannot use the store: %s", error)
@@ -284,7 +284,7 @@ class HealthMonitor:
                 await self._store.get(Address(component, 0, b""), "failed", b"probe")
                 if (check_writable := getattr(self._store, "check_writable", None)) is not None:
                     await check_writable()
-            except Exception as raised:  # a custom store may raise anything  # noqa: PERF203
+            except Exception as raised:  # a custom store may raise anything
                 error = _describe(raised)
             else:
                 return ""

@@ -18,7 +18,7 @@ def _busy_seconds() -> float:
     try:
         with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
             return time.thread_time() + int(file.read().split()[1]) / 1e9
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return time.thread_time()
 
 

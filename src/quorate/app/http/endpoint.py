@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import inspect
@@ -108,7 +107,7 @@ class RouteHandler:
             return retry_response(problem, self._extensions)
         return problem.response(self._extensions)
 
-    def _event_stream(self, parsed: ParsedRequest, events: AsyncGenerator[bytes, None]) -> Response:
+    def _event_stream(self, parsed: ParsedRequest, events: AsyncGenerator[bytes]) -> Response:
         return EventStream(events, self._streams, self._extensions, functools.partial(self._refuse, parsed.request))
 
     # Authorization
@@ -170,7 +169,7 @@ class RouteHandler:
     async def _stream(self, parsed: ParsedRequest, allow: Allow) -> Response:
         reference = self._reference_at(parsed.call.key, timeout=STREAM_IDLE_SECONDS)
 
-        async def events() -> AsyncGenerator[bytes, None]:
+        async def events() -> AsyncGenerator[bytes]:
             if parsed.request.method == "HEAD":  # a link checker must not start the stream
                 yield COMMENT
                 return
@@ -223,7 +222,7 @@ class RouteHandler:
             await self._reference_at(
                 parsed.call.key, timeout=self._timeout, idempotency_key=_scoped_key(parsed, allow)
             ).resume()
-        except (NoSuchRun, RunEnded):
+        except NoSuchRun, RunEnded:
             raise
         except InvalidArgument:
             # Do not pass on the error's text, which would reveal the names of steps and runs.
@@ -254,7 +253,7 @@ class RouteHandler:
 
         try:
             return await until_disconnect(parsed.request.receive, wait_for(read_page(), self._timeout))
-        except asyncio.TimeoutError:
+        except TimeoutError:
             raise Unreachable(f"{operation.shown} has not filled a page within {self._timeout:g} s") from None
         except InvalidArgument as error:
             if arguments["cursor"] is None:
@@ -292,7 +291,7 @@ class RouteHandler:
     async def _output(self, parsed: ParsedRequest, allow: Allow) -> Response:
         run = self._run_handle(parsed)
 
-        async def events() -> AsyncGenerator[bytes, None]:
+        async def events() -> AsyncGenerator[bytes]:
             try:
                 # Yielding empty bytes sends the HTTP status 200 before the first item. Skip that for an ended run,
                 # whose HTTP status must be 204 if it has no items.

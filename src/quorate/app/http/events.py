@@ -150,7 +150,7 @@ class EventStream(Response):
     media_type = MEDIA_TYPE
 
     def __init__(
-        self, events: AsyncGenerator[bytes, None], streams: RequestCounter, extensions: Extensions,
+        self, events: AsyncGenerator[bytes], streams: RequestCounter, extensions: Extensions,
         refuse: Callable[[HttpProblem], Response],
     ) -> None:  # fmt: skip
         self.status_code, self.background = 200, None
@@ -230,5 +230,5 @@ class EventStream(Response):
 
         try:
             await wait_for(write(), STALL_SECONDS)
-        except (OSError, asyncio.TimeoutError):
+        except TimeoutError, OSError:
             raise ClientDisconnect from None

@@ -65,7 +65,7 @@ class IndexClient:
         while True:
             try:
                 return await self._search_once(request, result, began + SEARCH_SECONDS)
-            except (IndexNotReady, Unreachable) as error:  # noqa: PERF203
+            except (IndexNotReady, Unreachable) as error:
                 if time.monotonic() >= began + (READY_SECONDS if isinstance(error, IndexNotReady) else REACH_SECONDS):
                     raise
                 await self.watcher.change(RETRY_SECONDS)
@@ -80,7 +80,7 @@ class IndexClient:
                     progress, answer = await self.serve(request)
                 else:
                     progress, answer = await self.ask(worker, request, tuple[str, result | None], SEARCH_SECONDS)
-            except (NotHappened, Indeterminate) as error:  # noqa: PERF203
+            except (NotHappened, Indeterminate) as error:
                 if isinstance(error, (Unsupported, Overloaded)):
                     raise
                 reason = error

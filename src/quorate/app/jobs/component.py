@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from quorate.app.core import rules
@@ -57,7 +57,7 @@ class Jobs(Component[str]):
     async def trigger(self) -> str:
         """Add a run now. Returns its id."""
         runner, record = await self._load()
-        moment = datetime.fromtimestamp(now := self._now(), timezone.utc)
+        moment = datetime.fromtimestamp(now := self._now(), UTC)
         while (id := f"{self.key}@{moment:%Y-%m-%dT%H:%M:%S.%f}Z by hand") in record.ids():
             moment += timedelta(microseconds=1)  # the clock of a test stands still
         trigger(record, id, runner.job.policy, now)

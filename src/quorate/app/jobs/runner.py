@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Final, final
 
 import msgspec
@@ -130,7 +130,7 @@ class Runner:
             del self.tasks[run.id]
             self.wake()
 
-        run = Run(active.id, self.job.name, datetime.fromtimestamp(active.due, timezone.utc), epoch, active.attempt)
+        run = Run(active.id, self.job.name, datetime.fromtimestamp(active.due, UTC), epoch, active.attempt)
         if run.attempt == 1:
             self._environment.runtime.extensions.late("job", "jobs", self._clock.now() - active.due)
         self.is_interrupted = False

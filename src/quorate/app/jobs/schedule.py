@@ -9,7 +9,7 @@ import itertools
 import math
 import re
 from collections.abc import Iterator
-from datetime import datetime, timedelta, timezone, tzinfo
+from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Final, Protocol, final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
@@ -104,7 +104,7 @@ class CronRule:
         self._zone = _find_zone(tz)
         try:
             fields = _split(expression)
-            self._parsed = CronSim(" ".join(fields), datetime(2000, 1, 1, tzinfo=timezone.utc))
+            self._parsed = CronSim(" ".join(fields), datetime(2000, 1, 1, tzinfo=UTC))
         except (CronSimError, AttributeError, TypeError) as error:
             raise ConfigError(
                 f"invalid cron expression {expression!r}: {error}. Expected [second] minute hour day month weekday, as "

@@ -300,7 +300,7 @@ class RemoteClient(PermitClient):
                         "update", UPDATE_TIMEOUT_SECONDS, session, stream_id, sequence, *changes
                     )
                     is_stream_current = await self._clients.caller.call(*arguments)
-                except QuorateError:  # retry any error: a lost release would leak a permit  # noqa: PERF203
+                except QuorateError:  # retry any error: a lost release would leak a permit
                     await asyncio.sleep(RETRY_SECONDS)
             if not is_stream_current:
                 self._must_reopen.set()

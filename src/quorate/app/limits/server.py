@@ -201,7 +201,7 @@ class LimitServer(Component[None]):
         while run.name in self._runs:
             try:
                 return bool(await self.clients.caller.call(reference, definition.methods["has_token"], (token,), {}))
-            except QuorateError:  # noqa: PERF203
+            except QuorateError:
                 await asyncio.sleep(RUN_CHECK_SECONDS)
         return False
 

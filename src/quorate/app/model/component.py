@@ -12,7 +12,7 @@ from quorate.app.model.state import State
 from quorate.errors import ConfigError
 
 if TYPE_CHECKING:
-    from typing_extensions import Self
+    from typing import Self
 
 __all__ = ["Component"]
 

@@ -96,5 +96,5 @@ def _check_size(values: Mapping[str, str], bytes_max: int) -> None:
 def _size(name: str, value: str) -> int:
     try:
         return len((name + value).encode())
-    except (TypeError, UnicodeError):
+    except TypeError, UnicodeError:
         raise InvalidArgument(f"invalid header {name!r}: expected text that UTF-8 can encode, not {value!r}") from None

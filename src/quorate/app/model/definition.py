@@ -243,7 +243,7 @@ class Definition(BaseDefinition):
     def _key_as_json(self, key: Any) -> bytes:
         try:
             return msgspec.json.encode(msgspec.convert(key, self.key_type))
-        except (msgspec.ValidationError, TypeError):  # the key may be an instance of freezegun's date classes
+        except msgspec.ValidationError, TypeError:  # the key may be an instance of freezegun's date classes
             plain = msgspec.convert(with_base_classes(key), self.key_type, dec_hook=self.extensions.codec.from_plain)
             return msgspec.json.encode(plain)
 

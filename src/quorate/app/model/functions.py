@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent import futures
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final, TypeVar
 
@@ -94,7 +94,7 @@ async def _run_in_thread(function: Callable[[], Any]) -> Any:
         while not ended.is_set():
             try:
                 await ended.wait()
-            except asyncio.CancelledError as error:  # noqa: PERF203
+            except asyncio.CancelledError as error:
                 place.cancel()
                 is_prevented |= claim.acquire(blocking=False)
                 # Keep the first CancelledError, because AnyIO recognizes its own cancellations by their message.
@@ -140,7 +140,7 @@ def _subject_of(context: Context) -> str:
 def now() -> datetime:
     """Return the current time in UTC. While a test runs the app, this is the time of the test's clock."""
     context = current.get()
-    return datetime.fromtimestamp((outside_clock() if context is None else context.runtime.clock).now(), timezone.utc)
+    return datetime.fromtimestamp((outside_clock() if context is None else context.runtime.clock).now(), UTC)
 
 
 def wait(call: Coroutine[Any, Any, T], /) -> T:

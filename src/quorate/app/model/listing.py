@@ -15,7 +15,7 @@ __all__ = ["Listing"]
 T_co = TypeVar("T_co", covariant=True)
 
 
-class Listing(AsyncGenerator[T_co, None]):
+class Listing(AsyncGenerator[T_co]):
     """Values that are read page by page: use ``async for``, or ``for`` in a plain ``def`` method."""
 
     def __init__(self, values: AsyncIterator[T_co]) -> None:

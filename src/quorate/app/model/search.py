@@ -77,7 +77,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True):
             other = msgspec.msgpack.decode(data[:-4], type=Query)
             if other.to_cursor() != cursor.strip() or other.family not in (b"", *FAMILIES):
                 raise ValueError
-        except (TypeError, ValueError, msgspec.DecodeError):
+        except TypeError, ValueError, msgspec.DecodeError:
             raise InvalidArgument(f"invalid cursor {cursor!r:.80}: pass the cursor of a search of {shown}") from None
         if (other.component, other.index) != (self.component, self.index):
             raise InvalidArgument(f"the cursor belongs to {other.component}.{other.index}: pass one of {shown}")

@@ -165,7 +165,7 @@ class FormatGuard:
         while self._table.receipts == NEW_APP:
             try:
                 await self.release_receipts()
-            except Unsupported:  # noqa: PERF203
+            except Unsupported:
                 is_new = self._client.transaction().when(op.value(RECEIPTS) == NEW_APP)
                 await commit_with_reserve(is_new.then(op.delete(RECEIPTS)))
                 if self._table.receipts == NEW_APP:

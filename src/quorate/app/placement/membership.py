@@ -399,7 +399,7 @@ class Membership:
             while self._session is None:
                 try:
                     self._session = await self._join()
-                except QuorateError as error:  # noqa: PERF203
+                except QuorateError as error:
                     if self._repeats.may_log(f"join: {type(error).__name__}"):
                         _log.warning("the worker %s cannot join: %s", self.worker.name, error)
                     await asyncio.sleep(REPORT_SECONDS if isinstance(error, ConfigError) else RETRY_SECONDS)
@@ -635,7 +635,7 @@ class Membership:
                     if row is None or row.create_revision != epochs[slot_id]:
                         del epochs[slot_id]
                         forget_claims(self._client, session, [slot_id])
-            except SessionLost:  # noqa: PERF203
+            except SessionLost:
                 return
             except QuorateError as error:
                 if self._repeats.may_log("release"):

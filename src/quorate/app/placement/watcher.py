@@ -107,7 +107,7 @@ class TableWatcher:
         for row in rows:
             try:
                 self.table.put(row.key, row.value, row.create_revision, row.mod_revision, row.session)
-            except (ValueError, InvalidArgument) as error:  # noqa: PERF203
+            except (ValueError, InvalidArgument) as error:
                 _log.warning(_UNREADABLE, row.key, error)
         self.table.revision = revision
         self._wake()

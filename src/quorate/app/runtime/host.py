@@ -245,7 +245,7 @@ class Host(BaseHost):
                 if not isinstance(invocation, Incoming):
                     raise Moved("the key was deactivated")
                 self._serve(invocation)
-            except QuorateError as error:  # noqa: PERF203
+            except QuorateError as error:
                 invocation.fail(error)
 
     def _park(self, slot_id: SlotId, incoming: Incoming) -> None:

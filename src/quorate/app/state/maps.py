@@ -200,7 +200,7 @@ class StoredMap(StateMap[T]):
 def _encode_text(text: str, role: str, bytes_max: int) -> bytes:
     try:
         data = str.encode(text)
-    except (TypeError, UnicodeError):
+    except TypeError, UnicodeError:
         raise InvalidArgument(f"invalid {role} {text!r}: expected text that UTF-8 can encode") from None
     if len(data) > bytes_max:
         raise InvalidArgument(f"the {role} has {len(data)} bytes: expected at most {bytes_max}")

@@ -265,6 +265,6 @@ async def read_problems(client: Client) -> dict[str, list[Problem]]:
     for row in await client.range(prefix=PROBLEMS):
         try:
             by_worker[row.key.decode().removeprefix(PROBLEMS)] = msgspec.json.decode(row.value, type=list[Problem])
-        except msgspec.DecodeError as error:  # written by a later version  # noqa: PERF203
+        except msgspec.DecodeError as error:  # written by a later version
             _log.warning("ignored the key %r of the app, which cannot be read: %s", row.key, error)
     return by_worker

@@ -60,7 +60,7 @@ async def find_hosts(target: aio.Client | aio.Node | threaded.Node | str | None)
     if isinstance(target, aio.Client):
         try:
             addresses = [member.address for member in await target.members()]
-        except (AccessDenied, Unsupported):
+        except AccessDenied, Unsupported:
             return []
     elif isinstance(target, (aio.Node, threaded.Node)):
         addresses = [target.address]

@@ -160,7 +160,7 @@ class LifeSigns:
                 await loop.create_connection(lambda: probe, host.strip("[]"), int(port))
             except ConnectionRefusedError:
                 outcome = None
-            except (OSError, ValueError):  # a route or a name may be missing only for a moment
+            except OSError, ValueError:  # a route or a name may be missing only for a moment
                 return
             if not first.done():
                 first.set_result(outcome)
@@ -227,7 +227,7 @@ class _Probe(asyncio.BufferedProtocol):
             if len(self._received) < end <= _READ_BYTES:
                 return
             greeting = decode_greeting(self._received[_HEADER_BYTES:end])
-        except (ssl.SSLError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except ssl.SSLError, msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             self.close()
         else:
             self.close(process_id(greeting.stamp) if isinstance(greeting, Challenge) else None)

@@ -165,7 +165,7 @@ class Listener:
                 return
             try:
                 accepted, address = listening.accept()
-            except (BlockingIOError, ConnectionAbortedError):
+            except BlockingIOError, ConnectionAbortedError:
                 return
             except OSError as error:  # usually the program itself has used up the descriptors
                 self._log_refusal("a new caller", f"cannot accept it: {error}; see `ulimit -n`")

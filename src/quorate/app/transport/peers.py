@@ -529,7 +529,7 @@ class Peers:
         self._checking_stamps.add(peer.route)
         try:
             has_passed = await wait_for(checker.verify(peer.name, stamp, answer), STAMP_CHECK_SECONDS)
-        except (QuorateError, asyncio.TimeoutError) as error:
+        except (TimeoutError, QuorateError) as error:
             why = str(error) or f"no answer within {STAMP_CHECK_SECONDS:g} s"
             raise StampUnavailable(
                 f"cannot check that the worker {peer.name} at {peer.address} uses this cluster: {why}"

@@ -88,7 +88,7 @@ class TunnelConnection:
                 connection, suspects_proxy = await wait_for(self._listen(), self._database.url.timeout)
                 if suspects_proxy and self._is_worker:
                     await self._show_sign_unless_proxy(connection)
-            except Exception as error:  # noqa: PERF203
+            except Exception as error:
                 _log.debug("the tunnel polls, because it cannot listen: %r", error)
                 await asyncio.sleep(RETRY_SECONDS)
 

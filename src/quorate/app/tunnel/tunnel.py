@@ -239,7 +239,7 @@ class Tunnel:
         """Pass the packets of a row to their streams, and return how many bytes they had."""
         try:
             version, sender, packets = _decode_row(row)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return 0
         for packet in packets if version == VERSION else ():
             stream = self._streams.get(packet.stream)

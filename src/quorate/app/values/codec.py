@@ -437,7 +437,7 @@ def _as_value_error() -> Iterator[None]:
     """Turn the errors of converters and validators into ValueError, to which msgspec adds the field's path."""
     try:
         yield
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise
     except Exception as error:
         raise ValueError(f"{type(error).__name__}: {error}") from error

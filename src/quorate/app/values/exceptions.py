@@ -463,7 +463,7 @@ def _resolved_annotations(annotated: Any) -> Iterator[tuple[str, Any]]:
     for name, hint in hints.items():
         try:
             yield name, get_type_hints(SimpleNamespace(__annotations__={name: hint}), names)[name]
-        except (NameError, TypeError, AttributeError) as error:  # noqa: PERF203
+        except (NameError, TypeError, AttributeError) as error:
             yield name, error
 
 

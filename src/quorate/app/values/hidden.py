@@ -418,7 +418,7 @@ def conceal(data: bytes | msgspec.Raw, annotation: Any = Any, *, shows_names: bo
     """
     try:
         return _conceal(bytes(data), _node_of(annotation), shows_names, False)
-    except (msgspec.DecodeError, UnicodeError, RecursionError):  # invalid or too deeply nested: mask all of it
+    except msgspec.DecodeError, UnicodeError, RecursionError:  # invalid or too deeply nested: mask all of it
         return _MASK
 
 
@@ -428,7 +428,7 @@ def conceal_error(error: Exception, data: bytes | msgspec.Raw) -> None:
         return
     try:
         hidden = set(_texts_in(data)) - set(_texts_in(conceal(data, shows_names=True))) - {""}
-    except (msgspec.DecodeError, UnicodeError, RecursionError):  # errors about malformed data do not quote it
+    except msgspec.DecodeError, UnicodeError, RecursionError:  # errors about malformed data do not quote it
         return
     text = str(error)
     for part in sorted(filter(text.__contains__, hidden), key=len, reverse=True):
@@ -472,7 +472,7 @@ def conceal_encoded(data: bytes) -> bytes:
     try:
         inner = msgspec.msgpack.decode(data, type=bytes)
         msgspec.msgpack.decode(inner, type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):  # not bytes, or not an encoded value
+    except msgspec.DecodeError, RecursionError:  # not bytes, or not an encoded value
         return data
     return msgspec.msgpack.encode(conceal_encoded(conceal(inner, shows_names=True)))
 

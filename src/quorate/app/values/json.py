@@ -114,7 +114,7 @@ def to_json(data: bytes | msgspec.Raw) -> Any:
     """Decode a stored value into data that ``json.dumps()`` accepts."""
     try:
         return _tagged(msgspec.msgpack.decode(data))
-    except (msgspec.DecodeError, TypeError, RecursionError):  # such as a dict whose keys are structs
+    except msgspec.DecodeError, TypeError, RecursionError:  # such as a dict whose keys are structs
         return {"$msgpack": _base64(bytes(data))}
 
 
@@ -274,7 +274,7 @@ def _convert(value: Any, annotation: Any, codec: Codec, name: str, is_shell: boo
     try:
         if _fast_path_check(annotation)(value):
             return codec.decode(_encode_directly(value), annotation)
-    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.DecodeError):
+    except TypeError, ValueError, OverflowError, RecursionError, msgspec.DecodeError:
         pass  # fall back to _Reader, which names the invalid field, and supports unhashable annotations
     try:
         return _Reader(annotation, codec, name, is_shell).read(value)

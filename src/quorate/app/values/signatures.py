@@ -174,7 +174,7 @@ def dropped_arguments(names: Sequence[str], arguments: Sequence[Any], data: byte
     for position, raw in enumerate(msgspec.msgpack.decode(data, type=list[msgspec.Raw])):
         try:
             sent = msgspec.msgpack.decode(raw)
-        except (msgspec.DecodeError, TypeError):  # a dict whose keys are records
+        except msgspec.DecodeError, TypeError:  # a dict whose keys are records
             sent = raw
         if position < len(arguments):
             dropped += _dropped_parts(arguments[position], sent, sender.inside(position), names[position])
@@ -210,7 +210,7 @@ def _equals_default(sent: Any, default: bytes) -> bool:
         return True  # compare the bytes first, because NaN is not equal to itself
     try:
         return bool(sent == msgspec.msgpack.decode(default))
-    except (msgspec.DecodeError, TypeError):
+    except msgspec.DecodeError, TypeError:
         # `default` is empty, because the field has no default
         return False
 
@@ -273,7 +273,7 @@ def _is_used_by_validator(value: Any, sent: Any, key: Any) -> bool:
     try:
         without_field = models.validate(type(value), {name: sent[name] for name in sent if name != key})
         revalidated = models.validate(type(value), sent)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return True
     first, second, without = (
         vars(model) | (model.__pydantic_private__ or {}) for model in (value, revalidated, without_field)

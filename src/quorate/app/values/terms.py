@@ -12,7 +12,7 @@ import math
 import re
 import struct
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, Final, TypeAlias
 from uuid import UUID
@@ -44,7 +44,7 @@ FAMILIES: Final = {
 Python can order two values if and only if they belong to the same family.
 """
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
 _SIGN_BIAS: Final = 1 << 63
 """Added to a signed integer, so that its unsigned bytes sort in numeric order."""
@@ -92,7 +92,7 @@ def parse_part(text: str, family: bytes) -> bytes:
     """
     try:
         return encode_part(_PARSERS[family](text))
-    except (ValueError, ArithmeticError):
+    except ValueError, ArithmeticError:
         raise ValueError(f"the index has {FAMILIES[family]} there{_EXAMPLES.get(family, '')}") from None
 
 

@@ -139,7 +139,7 @@ class Catalog:
                 for reply in replies:
                     yield reply.within(max(deadline - time.monotonic(), 0.0))
                 return [reply.wait() for reply in replies]
-            except (NoQuorum, ConnectionLost):
+            except NoQuorum, ConnectionLost:
                 if deadline - time.monotonic() <= 2 * RETRY_SECONDS:
                     raise
             yield Pause(RETRY_SECONDS)

@@ -65,7 +65,7 @@ class ConsulWatch:
             began = time.thread_time()
             try:
                 answer = self._query.ask(path_of(name, query, is_strict), index, WATCH_SECONDS, raw=True)
-            except (NoQuorum, Indeterminate):
+            except NoQuorum, Indeterminate:
                 index = 0
                 time.sleep(PAUSE_SECONDS)
                 continue

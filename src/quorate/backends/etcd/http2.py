@@ -306,7 +306,7 @@ class Http2Connection:
                         continue
             try:
                 data = sock.recv(READ_BYTES)
-            except (BlockingIOError, ssl.SSLWantReadError):
+            except BlockingIOError, ssl.SSLWantReadError:
                 continue
             if not data:
                 raise ConnectionResetError("the server has closed it")
@@ -321,7 +321,7 @@ class Http2Connection:
         try:
             while self._out:
                 del self._out[: sock.send(self._out)]
-        except (BlockingIOError, ssl.SSLWantWriteError):
+        except BlockingIOError, ssl.SSLWantWriteError:
             return False
         return True
 

@@ -167,7 +167,7 @@ class Watcher:
             try:
                 has_news = any([await self._read_state(watch) for watch in list(self._watches) if not watch.has_state])
                 has_news |= await self._read_changes()
-            except (Unreachable, Indeterminate):
+            except Unreachable, Indeterminate:
                 await asyncio.sleep(longest)
                 self._wake.set()
             except QuorateError as refusal:

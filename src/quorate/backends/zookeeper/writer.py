@@ -128,7 +128,7 @@ class Writer:
             return done
         try:
             names = yield listing
-        except (QuorateError, KazooException):
+        except QuorateError, KazooException:
             return done  # the transaction is committed even if this request failed
         keys = [key for key, _ in children_of(base_of(*look), names, *look)]
         alone = tuple(row for row in done.rows if row.exists and [row.key] == keys)
@@ -235,7 +235,7 @@ class Writer:
         while missing:
             try:
                 yield from self._make(missing[-1], container=True)
-            except NoNodeError:  # noqa: PERF203
+            except NoNodeError:
                 missing.append(missing[-1].rpartition("/")[0])
             else:
                 missing.pop()

@@ -65,7 +65,7 @@ def save_running(
     with whole_file(file) as temporary:
         try:
             cluster, revision, addresses = _sources(target, secret, timeout)
-        except (NoQuorum, NotLeader, Indeterminate):
+        except NoQuorum, NotLeader, Indeterminate:
             cluster, revision, addresses = _last_copies(target, secret, timeout)
             if not addresses:
                 raise

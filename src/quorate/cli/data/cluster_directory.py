@@ -116,7 +116,7 @@ class ClusterDirectory:
             manifest = json.loads(path.read_bytes())
             file_format, version = int(manifest["format"]), str(manifest["version"])
             ports = [int(port) for port in manifest["ports"]] if file_format == FORMAT else []
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise ConfigError(
                 f"{path} is damaged; choose another --dir, or remove {self.path} if its data is not needed"
             ) from None
@@ -194,7 +194,7 @@ def running_url(path: Path = Path(DEFAULT_DIRECTORY)) -> str | None:
             except BlockingIOError:
                 manifest = json.loads((path / MANIFEST).read_bytes())
                 return _url(f"{HOST}:{int(port)}" for port in manifest["ports"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         pass  # there is no usable cluster, and the caller explains how to choose one
     return None
 

@@ -67,7 +67,7 @@ def _read_cards(names: list[str], secret: Secret | None) -> dict[str, Card]:
     for address, reading in readings.items():
         try:
             cards[address] = reading.result()
-        except (QuorateError, OSError) as error:  # noqa: PERF203
+        except (QuorateError, OSError) as error:
             errors.append(f"{address}: {error}")
     if not cards:
         raise NoQuorum(f"no node answers ({'; '.join(errors)}); start the survivor, or pass its DIRECTORY")

@@ -118,7 +118,7 @@ class RaftParam(RaftType):
             if kind is bool:
                 return name, {"true": True, "false": False}[text.lower()]
             return name, kind(text)
-        except (ValueError, KeyError):
+        except ValueError, KeyError:
             return self.fail(f"invalid value {text!r} for {name}: expected {TYPE_NAMES[kind]}", param, ctx)
 
 

@@ -48,7 +48,7 @@ def load_record(directory: Path) -> Record | None:
     file = directory / layout.PEERS
     try:
         line, _, last_line = file.read_bytes().partition(b"\n")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     if last_line != b"crc32c %08x\n" % checksum(line):
         advice = (

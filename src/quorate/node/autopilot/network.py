@@ -36,7 +36,7 @@ def resolve(peers: Iterable[str], *, prefers_ipv6: bool = False) -> tuple[list[s
             continue
         try:
             hosts = [str(info[4][0]) for info in socket.getaddrinfo(peer.host, peer.port, type=socket.SOCK_STREAM)]
-        except (OSError, UnicodeError):  # the latter for a label that is empty or too long
+        except OSError, UnicodeError:  # the latter for a label that is empty or too long
             unknown_names.append(peer.host)
             continue
         preferred = [host for host in hosts if (":" in host) == prefers_ipv6]

@@ -297,7 +297,7 @@ class PeerNode(NativeNode):
         """Return the card of this node from the process that runs it, or None if none answers."""
         try:
             return read_card(f"unix:{self._beside}", read_secret(self._secret_path))
-        except (QuorateError, OSError):
+        except QuorateError, OSError:
             return None
 
     @property

@@ -144,5 +144,5 @@ def is_replaced_in_bulletins(old: Topics, new: Topics) -> bool:
     """Like `is_replaced`. A node without a valid card follows no recovery."""
     try:
         return is_replaced(from_json(Card, old[TOPIC]), from_json(Card, new[TOPIC]))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return False

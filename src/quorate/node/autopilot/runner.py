@@ -141,7 +141,7 @@ class Runner:
                 pause = self.pilot.step(self._view(), time.monotonic())
                 self._review_notices()
                 self._wait_for_news(glance, time.monotonic() + pause)
-            except (QuorateError, OSError) as error:  # noqa: PERF203
+            except (QuorateError, OSError) as error:
                 if self._run.alive:  # a busy loop or a full disk may pass
                     self._complain(f"cannot manage the members for now: {error}")
                     self._rest()

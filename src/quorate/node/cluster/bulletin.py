@@ -76,7 +76,7 @@ def read_bulletin(
         return welcome, {}
     try:
         topics = json.loads(result[len(MARK) :])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         topics = None
     if not isinstance(topics, dict):
         raise ConfigError("damaged answer")

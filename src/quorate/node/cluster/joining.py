@@ -79,7 +79,7 @@ class Welcome:
                     (id, name.decode(errors="replace"), address.decode(errors="replace"), bool(data[at] & 1))
                 )
                 at += 1
-        except (struct.error, IndexError):
+        except struct.error, IndexError:
             raise ConfigError("peer is not a Quorate node") from None
         if version != VERSION:
             raise ConfigError(
@@ -222,7 +222,7 @@ def learn(addresses: Sequence[Address], timeout: float = 10.0, *, secret: Secret
         for address in addresses:
             try:
                 return ask_one(address, secret, min(ASK_SECONDS, max(deadline - time.monotonic(), 0.1)))
-            except (OSError, QuorateError) as error:  # noqa: PERF203
+            except (OSError, QuorateError) as error:
                 answers.append(f"{address}: {error}")
                 is_denied = is_denied or isinstance(error, AccessDenied)
         if is_denied:

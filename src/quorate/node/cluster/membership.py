@@ -123,7 +123,7 @@ def _is_for_one_host(address: str) -> bool:
         if parsed.path is not None or parsed.host == "localhost":
             return True
         number = ipaddress.ip_address(parsed.host)
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return False
     return number.is_loopback or number.is_unspecified
 
@@ -237,7 +237,7 @@ class Membership:
         """Decode the answer to REQUEST_MEMBERS. Raises InvalidArgument if it is malformed."""
         try:
             return cls._decode(data)
-        except (struct.error, IndexError):
+        except struct.error, IndexError:
             raise InvalidArgument("invalid list of members") from None
 
     @classmethod
@@ -433,7 +433,7 @@ class Manager:
         while True:
             try:
                 self._ask(REQUEST_TRANSFER, struct.pack("<Q", target), max(deadline - time.monotonic(), 0.0))
-            except (ConnectionLost, NotLeader, NoQuorum):
+            except ConnectionLost, NotLeader, NoQuorum:
                 # Either leadership was transferred meanwhile, as requested, or no member took it.
                 if time.monotonic() + POLL_SECONDS >= deadline:
                     raise

@@ -65,7 +65,7 @@ def _resolve_here(address: Address) -> Address | None:
             with socket.socket(family, kind) as probe:
                 probe.bind(where)
                 return Address(socket.getnameinfo(probe.getsockname(), socket.NI_NUMERICHOST)[0], address.port)
-        except OSError as error:  # noqa: PERF203
+        except OSError as error:
             if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                 return address  # waiting would not help
     return None

@@ -165,7 +165,7 @@ class _Watch:
                     self._look_for_other_cluster()
             except NodeFailed:
                 return
-            except (QuorateError, RuntimeError):
+            except QuorateError, RuntimeError:
                 pass  # the node is too busy to answer, or the system has no thread left
             pause = EMPTY_PAUSE_SECONDS if self._is_guarding and not self._founded else PAUSE_SECONDS
 
@@ -352,7 +352,7 @@ class _Watch:
             return False
         try:
             welcome, theirs = read_bulletin(parse_address(other.address), self._running().secret, ASK_SECONDS)
-        except (ConfigError, OSError):
+        except ConfigError, OSError:
             return True  # it may be restarting to follow; otherwise the next round reports it
         ours = self._bulletin.topics
         self._running()  # after a restart, the bulletin is that of the next run

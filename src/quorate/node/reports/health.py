@@ -118,7 +118,7 @@ class _Server:
     def _accept(self) -> None:
         try:
             connection = socket_above_standard(self._listener.accept()[0])
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return
         except OSError:  # no descriptor is left, and the listener stays readable
             if self._waiting:

@@ -158,7 +158,7 @@ async def work(url: str, name: str) -> None:
                     with contextlib.suppress(BrokenPipeError):  # it was stopped while it started
                         send_reply({"running": True})
                     await input_end
-        except QuorateError as error:  # noqa: PERF203
+        except QuorateError as error:
             print(f"{name} cannot join: {error}", file=sys.stderr, flush=True)
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(asyncio.shield(input_end), RETRY_SECONDS)

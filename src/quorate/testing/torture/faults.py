@@ -232,7 +232,7 @@ class FaultInjector:
             for node in nodes:
                 try:
                     node.child.reply(READY_SECONDS)
-                except QuorateError as error:  # noqa: PERF203
+                except QuorateError as error:
                     self._record_error("start", error, node)
 
         return end

@@ -146,7 +146,7 @@ def read_history(path: str | Path) -> list[Event]:
             try:
                 event = json.loads(line)
                 event["event"], event["t"]
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 if events and not line.endswith("\n"):
                     break
                 raise InvalidArgument(f"{path}, line {number}: not a history of `quorate torture`") from None

@@ -281,7 +281,7 @@ class Run(Load):
             for node in self.cluster.nodes.values():
                 try:
                     digests[node.name] = node.child.ask({"command": "digest", "timeout": 10.0}, 60.0)
-                except QuorateError as error:  # noqa: PERF203
+                except QuorateError as error:
                     digests[node.name] = {"error": str(error)}
             # The sessions of the clients still end, and each end is a new revision. Compare equal revisions.
             if len({digest.get("revision", name) for name, digest in digests.items()}) == 1:

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -60,7 +60,7 @@ def breakable_app(version=""):
 
         @q.call(idempotent=True)
         async def plan(self, seconds: float, count: int = 1) -> None:
-            at = datetime.fromtimestamp(time.time() + seconds, timezone.utc)
+            at = datetime.fromtimestamp(time.time() + seconds, UTC)
             for number in range(count):
                 await self.remind(f"round {number}", at=at)
 

@@ -58,7 +58,7 @@ class Cash(BaseModel, extra="allow"):
 @dataclass
 class Tree:
     label: str
-    children: "list[Tree]"
+    children: list[Tree]
 
 
 @dataclass

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 import quorate.app as q
 from quorate.testing import run_app
 
-START = datetime(2030, 1, 1, 0, 0, 30, tzinfo=timezone.utc)
+START = datetime(2030, 1, 1, 0, 0, 30, tzinfo=UTC)
 
 
 class Numbers(q.Workflow[int, None]):

@@ -261,7 +261,7 @@ class Story:
         while True:
             try:
                 return await self._ledger.at(key, timeout=PATIENCE).audit()
-            except QuorateError:  # noqa: PERF203 (the last fault may still be at work)
+            except QuorateError:
                 if time.monotonic() > deadline:
                     raise
                 await asyncio.sleep(0.01)

@@ -137,7 +137,7 @@ class Catalog:
                 "CREATE on the schema. Start one worker with such a role, or have an administrator run this "
                 f"statement; running workers can go on:\n{self._database.expand(UPGRADE)};"
             ) from None
-        except (ConfigError, Rejected):
+        except ConfigError, Rejected:
             if await self._upgrades() < UPGRADES:  # above READ COMMITTED, the statement misses another worker's upgrade
                 raise
 

@@ -258,7 +258,7 @@ class Continuity:
             except ServerChanged:
                 self._recheck_server_later(run)
                 continue
-            except (Indeterminate, Unreachable):
+            except Indeterminate, Unreachable:
                 self._unknown_writes += 1
                 raise
             if run == self._server_run:

@@ -128,7 +128,7 @@ class _Child:
             if request is not None:
                 await self._loop.sock_sendall(self._connection, to_frame(request))
             return await receive_frame(self._connection)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             while (code := self.exit_code) is None:
                 await asyncio.sleep(EXIT_POLL_SECONDS)
             raise _describe_exit(code) from None
@@ -197,7 +197,7 @@ class _Child:
         """Pass one log record from the child to the handlers of this process. Return whether there was a record."""
         try:
             record = logging.makeLogRecord(msgspec.msgpack.decode(self._logs.recv(LOG_RECORD_BYTES_MAX)))
-        except (BlockingIOError, ConnectionResetError):  # macOS resets the socket when the child has ended
+        except BlockingIOError, ConnectionResetError:  # macOS resets the socket when the child has ended
             return False
         logging.getLogger(record.name).handle(record)
         return True
@@ -342,7 +342,7 @@ class Processes:
         except ProcessDied as error:
             advice = 'see the standard error, and let a script start its worker under `if __name__ == "__main__":`'
             errors = dict.fromkeys(self._imports, f"during its imports, {error}: {advice}")
-        except asyncio.TimeoutError:
+        except TimeoutError:
             errors = dict.fromkeys(self._imports, f"its imports have not ended within {START_SECONDS:g} s: {_ADVICE}")
         except Exception as error:
             advice = "check the worker's directory, and its limits on memory, processes and open files"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 import msgspec
@@ -50,7 +50,7 @@ KINDS_WITH_ATTEMPTS: Final = ("step", "call", "read")
 _SUBSCRIPTION: Final = re.compile(r"""(.+?) ('.*'|".*")\.(?:start|follow)""")
 """Matches the name of a call that subscribes to a child, such as ``Bill 'order-17'.start``."""
 
-_UNKNOWN_TIME: Final = datetime.fromtimestamp(0, timezone.utc)
+_UNKNOWN_TIME: Final = datetime.fromtimestamp(0, UTC)
 
 
 def shorten(text: str, length_max: int = ERROR_TEXT_MAX) -> str:
@@ -61,7 +61,7 @@ def shorten(text: str, length_max: int = ERROR_TEXT_MAX) -> str:
 
 def to_datetime(seconds: float) -> datetime:
     """Convert a stored time, in seconds since 1970, to a datetime in UTC."""
-    return datetime.fromtimestamp(seconds, timezone.utc)
+    return datetime.fromtimestamp(seconds, UTC)
 
 
 def enqueue_time(record: RunRecord) -> float:

@@ -174,7 +174,7 @@ class Retention(WorkKind):
                         )
                     else:
                         self._erase(state, record, row.name, options, []).callbacks.append(note_outcome)
-                except QuorateError as error:  # noqa: PERF203
+                except QuorateError as error:
                     errors.append(error)
             errors += await asyncio.gather(*(erase() for erase in slow_erasures), return_exceptions=True)
             # Most erasures share one transaction. So wait for the last erasure first: by then the others are usually

@@ -125,7 +125,7 @@ class DeploymentCheck:
         for name, check in self._checks.items():
             try:
                 await check.check_pending(worker)
-            except QuorateError as error:  # the health report already shows the outage  # noqa: PERF203
+            except QuorateError as error:  # the health report already shows the outage
                 _log.debug("cannot check the waiting runs of %s, and will try again: %s", name, error)
         return math.inf if self.is_idle else 0.0
 

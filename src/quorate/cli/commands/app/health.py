@@ -93,9 +93,9 @@ def _get(path: str, page: str) -> tuple[int, bytes]:
             connection.request("GET", page)
             with connection.getresponse() as response:
                 return response.status, response.read()
-        except (TimeoutError, BlockingIOError):
+        except TimeoutError, BlockingIOError:
             return 503, b""
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0, b""
 
 

@@ -14,7 +14,7 @@ __all__ = ["watch_files"]
 _log = logging.getLogger("quorate.cli")
 
 
-def watch_files(seconds: float) -> Generator[list[str], None, None]:
+def watch_files(seconds: float) -> Generator[list[str]]:
     """Yield the changed files, if any, at about this interval. Use watchfiles if it is installed, or else poll."""
     try:
         import watchfiles

@@ -7,7 +7,7 @@ import contextlib
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final, final
 
 import click
@@ -89,7 +89,7 @@ def make_filter(workflow: str | None, conditions: dict[str, Any], id: str | None
             raise InvalidArgument(f"an empty {option} would select every run: pass a text, or leave the option out")
     if workflow == "":
         raise InvalidArgument("an empty WORKFLOW would select the runs of all: pass a name, or leave it out")
-    fields, now = dict(conditions), datetime.now(timezone.utc)
+    fields, now = dict(conditions), datetime.now(UTC)
     if (seconds := fields.pop("older_than", None)) is not None:
         fields["before"] = min(fields.get("before", now), now - timedelta(seconds=seconds))
     if (seconds := fields.pop("newer_than", None)) is not None:

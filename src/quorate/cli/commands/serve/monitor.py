@@ -115,7 +115,7 @@ class NodeMonitor:
             self.has_warned = True
             try:
                 members = self.node.members(local=True)
-            except (Overloaded, RequestTimeout):
+            except Overloaded, RequestTimeout:
                 self.has_warned = False  # try again at the next check
                 return
             if WAITING in status or second_cluster_reports([status]) or any(member.trouble for member in members):

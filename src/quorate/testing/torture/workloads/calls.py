@@ -85,7 +85,7 @@ class AppWorkload(Workload):
             user.record.reply(number, outcome_of(error), error=f"{type(error).__name__}: {error}")
             if isinstance(error, CallFailed) and error.type not in EXPECTED:
                 user.record.add_error(f"a component of {self.name}", error)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             user.record.reply(number, "unknown", error="CancelledError: the caller gave up")
 
     async def read_final(
