@@ -19,7 +19,6 @@ LAYERS = [
         "config",
         "_cached",
         "_nesting",
-        "_old_names",
         "_paths",
         "_switches",
         "_untraced",

@@ -11,7 +11,6 @@ import math
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Generic, TypeVar, final
 
-from quorate._old_names import keep_thread_classes
 from quorate._switches import check_switch
 from quorate.api.aio_client import Client as AsyncClient
 from quorate.api.connect import core_of
@@ -150,6 +149,3 @@ class AsyncDistributedLock:
 
     def __repr__(self) -> str:
         return f"<DistributedLock: {self._held!r}, {self._client!r}>"
-
-
-keep_thread_classes(__name__)

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, final
 
-from quorate._old_names import keep_thread_classes
 from quorate._switches import warn_if_boolean
 from quorate.api.core import Core
 from quorate.client.backend import ClientSession
@@ -101,6 +100,3 @@ class AsyncSession(SessionProperties):
     ) -> None:
         with suppress_node_failed_on_exit(value):
             await self.close()
-
-
-keep_thread_classes(__name__)

@@ -16,7 +16,6 @@ from functools import partial
 from types import TracebackType
 from typing import Final, NoReturn, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.api.core import Core
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key, key_of, prefix_end
@@ -218,6 +217,3 @@ class AsyncWatch:
 
     def __repr__(self) -> str:
         return f"<Watch {self._history}{', closed' if self._runner.closed else ''}>"
-
-
-keep_thread_classes(__name__)

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, Generic, NoReturn, TypeVar, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.mapping.wakeup import Wakeup
 from quorate.recipes.context import NOT_PICKLED, TaskRunner
@@ -144,6 +143,3 @@ class AsyncUpdates(_Updates[T]):
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
-
-
-keep_thread_classes(__name__)

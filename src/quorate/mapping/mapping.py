@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Mapping
 from types import TracebackType
 from typing import Any, Generic, TypeVar, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.mapping.follower import Changes, PrefixFollower
@@ -197,6 +196,3 @@ class AsyncLiveMapping(LiveMappingView[T]):
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
-
-
-keep_thread_classes(__name__)

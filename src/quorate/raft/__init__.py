@@ -9,7 +9,6 @@
 from __future__ import annotations
 
 try:
-    from quorate.raft import _raft
     from quorate.raft._raft import BUILD, LogView, Raft, mutations
 except ImportError as error:  # pragma: no cover - only in a tree that was never built
     raise ImportError(
@@ -17,7 +16,6 @@ except ImportError as error:  # pragma: no cover - only in a tree that was never
         "a source tree run 'python setup.py build_ext --inplace'"
     ) from error
 
-from quorate._old_names import keep_old_names
 from quorate.config import RaftConfig
 from quorate.raft._raft import (
     Applied,
@@ -117,5 +115,3 @@ __all__ = [
     "encode_configuration",
     "mutations",
 ]
-
-keep_old_names(__name__, _raft, "_codec", "_configuration", "_events", "_log", "_messages", "_update")

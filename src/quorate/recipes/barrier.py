@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.rendezvous import Rendezvous
@@ -57,6 +56,3 @@ class AsyncBarrier:
 
     def __repr__(self) -> str:
         return f"<Barrier {self._rendezvous}>"
-
-
-keep_thread_classes(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from typing import Final, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key, ttl_ms_of
 from quorate.errors import InvalidArgument
@@ -128,6 +127,3 @@ class AsyncCounter:
 
     def __repr__(self) -> str:
         return f"<Counter {self._flows}>"
-
-
-keep_thread_classes(__name__)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from types import TracebackType
 from typing import final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.errors import QuorateError, Rejected
@@ -140,6 +139,3 @@ class AsyncDoubleBarrier:
 
     def __repr__(self) -> str:
         return f"<DoubleBarrier {self._flows}>"
-
-
-keep_thread_classes(__name__)

@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 from types import TracebackType
 from typing import Any, Final, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key, Value, value_of
 from quorate.client.outcomes import KINDS, checked
@@ -292,6 +291,3 @@ class AsyncElection(AsyncInspection):
 
     def __repr__(self) -> str:
         return f"<Election {self._options.shown_name!r}, lease {self._options.lease:g} s>"
-
-
-keep_thread_classes(__name__)

@@ -10,7 +10,6 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Final, Protocol, final
 
-from quorate._old_names import keep_thread_classes
 from quorate._switches import check_switch
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
@@ -274,6 +273,3 @@ class AsyncGroup:
 
     def __repr__(self) -> str:
         return f"<Group {self._name}>"
-
-
-keep_thread_classes(__name__)

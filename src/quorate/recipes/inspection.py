@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.outcomes import checked
 from quorate.errors import InvalidArgument, NotHappened, QuorateError, Rejected
@@ -126,6 +125,3 @@ class AsyncInspection:
         With ``token`` only that grant is taken. Return how many holders lost it. Raises Rejected if there is no holder.
         """
         return await self._runner.run(force_release(self._options, reason, token, timeout))
-
-
-keep_thread_classes(__name__)

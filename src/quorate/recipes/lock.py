@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import final
 
-from quorate._old_names import keep_thread_classes
 from quorate.errors import Rejected
 from quorate.recipes.acquisition import PermitHolders
 from quorate.recipes.callback_checks import check_holder_callbacks
@@ -101,6 +100,3 @@ class AsyncLock(LockView, AsyncInspection, AsyncLockable):
         check_holder_callbacks(options.on_suspect, options.on_lost, runner.can_await)
         self._options = options
         TaskHandle.__init__(self, PermitHolders(options), runner)
-
-
-keep_thread_classes(__name__)

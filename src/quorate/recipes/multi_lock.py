@@ -9,7 +9,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, Final, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.engine.slot import Slot
@@ -255,6 +254,3 @@ class AsyncMultiLock(MultiLockView, AsyncLockable):
     def __init__(self, context: RecipeContext, runner: TaskRunner, names: Iterable[Key], **options: Any) -> None:
         check_holder_callbacks(options.get("on_suspect"), options.get("on_lost"), runner.can_await)
         super().__init__(MultiHolders(context, names, options), runner)
-
-
-keep_thread_classes(__name__)

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from types import TracebackType
 from typing import Any, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key, Value, value_of
 from quorate.recipes.context import RecipeContext, TaskRunner
 from quorate.recipes.work_queue import ACKNOWLEDGED, RETURNED, Delivery, WorkQueue, values_of
@@ -180,6 +179,3 @@ class AsyncQueue(TaskQueue):
 
     def __repr__(self) -> str:
         return f"<Queue {self._queue.name}>"
-
-
-keep_thread_classes(__name__)

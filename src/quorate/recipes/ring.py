@@ -17,7 +17,6 @@ from types import TracebackType
 from typing import Any, Final, final
 
 from quorate._forks import after_fork, resume_in_child
-from quorate._old_names import keep_thread_classes
 from quorate.client.background import BackgroundTask
 from quorate.client.flow import Flow, Pause
 from quorate.client.keys import Key
@@ -381,6 +380,3 @@ class AsyncLiveRing(LiveRingView):
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
-
-
-keep_thread_classes(__name__)

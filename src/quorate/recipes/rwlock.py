@@ -11,7 +11,6 @@ import math
 import weakref
 from typing import Any, Final, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.errors import Rejected
@@ -157,6 +156,3 @@ class AsyncRWLock(AsyncInspection):
 
     def __repr__(self) -> str:
         return f"<RWLock {self._options.shown_name!r}, lease {self._options.lease:g} s>"
-
-
-keep_thread_classes(__name__)

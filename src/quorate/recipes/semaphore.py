@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key
 from quorate.errors import InvalidArgument
 from quorate.recipes.acquisition import PermitHolders
@@ -95,6 +94,3 @@ class AsyncSemaphore(AsyncInspection):
     def __repr__(self) -> str:
         options = self._options
         return f"<Semaphore {options.shown_name!r} of {options.capacity} units, lease {options.lease:g} s>"
-
-
-keep_thread_classes(__name__)

@@ -15,7 +15,6 @@ import os
 from collections.abc import Callable
 from typing import Any, Final, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
 from quorate.engine.slot import Turn
@@ -347,6 +346,3 @@ class AsyncStickyLock(StickyView, AsyncInspection, TaskRetaking):
         retained = self._holders.retained
         if retained is None or not retained.state.rest(_current_task()):
             await self._release(timeout)
-
-
-keep_thread_classes(__name__)

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import InvalidArgument
 from quorate.recipes.context import TaskRunner
@@ -160,6 +159,3 @@ class AsyncReplica(Generic[S]):
 
     def __repr__(self) -> str:
         return f"<Replica {self._follower.storage.name}, {self._follower.phase.value}, index {self.index}>"
-
-
-keep_thread_classes(__name__)

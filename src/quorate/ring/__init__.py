@@ -5,6 +5,8 @@ This package must not depend on consensus, storage or sockets.
 
 from __future__ import annotations
 
+import sys
+
 try:
     from quorate.ring import _ring
     from quorate.ring._hash import hash64
@@ -31,7 +33,6 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from error
 
-from quorate._old_names import keep_old_names
 from quorate.ring import slot_plan
 from quorate.ring.placement import Key, Placement
 from quorate.ring.slot_plan import SlotMove
@@ -57,5 +58,6 @@ __all__ = [
     "jumpback_bucket",
 ]
 
-keep_old_names(__name__, _ring, "_ketama", "_placed", "_places", "_slots")
-vars(slot_plan)["Plan"] = Plan  # its old place, which pickles name
+# Stored pickles name these places.
+sys.modules.update({f"{__name__}.{name}": _ring for name in ("_ketama", "_placed", "_places", "_slots")})
+vars(slot_plan)["Plan"] = Plan

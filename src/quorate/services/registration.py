@@ -17,7 +17,6 @@ from dataclasses import replace
 from types import TracebackType
 from typing import Any, Final, final
 
-from quorate._old_names import keep_thread_classes
 from quorate.client.flow import Flow, Pause, seconds
 from quorate.engine.shutdown import is_over
 from quorate.errors import AccessDenied, QuorateError, Rejected, RequestTimeout
@@ -267,6 +266,3 @@ class AsyncRegistration(RegistrationView):
         self, kind: type[BaseException] | None, value: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.close()
-
-
-keep_thread_classes(__name__)

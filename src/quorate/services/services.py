@@ -7,7 +7,6 @@ from types import ModuleType
 from typing import Any, Final, Literal, final
 
 from quorate._fork_delay import lazy_import
-from quorate._old_names import keep_thread_classes
 from quorate._switches import check_switch
 from quorate.client.flow import Flow
 from quorate.client.keys import Key
@@ -259,6 +258,3 @@ class AsyncServices(_Services):
         if cache is None:
             cache = await self._runner.run(self._follow(name, timeout))
         return cache.pick(strategy, key, tag)
-
-
-keep_thread_classes(__name__)

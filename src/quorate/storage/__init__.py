@@ -3,8 +3,6 @@
 Of Raft it uses only terms, indexes and votes. It depends on no socket and not on the replicated store.
 """
 
-from quorate._old_names import keep_old_names
-from quorate.storage import _storage
 from quorate.storage._storage import SEGMENT_BYTES, Faults, Log, Replayed, SnapshotReader, SnapshotWriter, replay
 from quorate.storage.directory import DataDirectory, Identity
 from quorate.storage.meta import SnapshotMeta
@@ -26,5 +24,3 @@ __all__ = [
     "Storage",
     "replay",
 ]
-
-keep_old_names(__name__, _storage, "_io", "_log", "_replay", "_snapshot")
