@@ -22,4 +22,5 @@ debian postgres bookworm postgresql-15
 [ -e k8s/bin/helm ] || micromamba create -q -y -p "$PWD/k8s" --override-channels -c conda-forge \
     kubernetes-{server,node,client}=1.34 kubernetes-helm=4 etcd
 pip download -q --dest wheels --python-version 3.11 --only-binary :all: setuptools cython click rich sortedcontainers \
+    durationpy humanize webencodings \
     xxhash msgspec cronsim cryptography starlette uvicorn jinja2 prometheus-client asyncpg pydantic

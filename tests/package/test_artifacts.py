@@ -87,9 +87,12 @@ def test_metadata(wheel: dict[str, bytes], metadata: Message) -> None:
     required = {need.split(";")[0] for need in metadata.get_all("Requires-Dist", []) if "extra ==" not in need}
     assert {need.rstrip("0123456789.").rstrip("<>=!~") for need in required} == {
         "click",
+        "durationpy",
+        "humanize",
         "rich",
         "sortedcontainers",
         "tomli",  # only where Python has no tomllib
+        "webencodings",
         "xxhash",
     }
     assert {"test", "bench", "docs"} <= set(metadata.get_all("Provides-Extra", []))
