@@ -52,7 +52,7 @@ def test_a_failed_seed_has_exit_code_one_and_prints_its_command(monkeypatch: pyt
     [
         (("--seeds", "x"), "invalid seeds"),
         (("--seeds", "5..1"), "empty range"),
-        (("--minutes", "1", "--seconds", "1"), "not both"),
+        (("--seconds", "soon"), "1h30m"),
         (("--profile", "sunny"), "sunny"),
         (("--mutation", "no_such_bug"), "unknown mutation"),
     ],

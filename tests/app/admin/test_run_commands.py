@@ -164,13 +164,13 @@ def test_filter_resumes_each_matching_run_once(shell, start, monkeypatch):
         return "".join(run["id"] for run in runs)
 
     assert resumed("--status=stuck") == resumed("--line", first["line"]) == "abcd"
-    assert resumed("--reason=fLAW") == "b"
-    assert resumed("--reason=bug", "--since", third["started"][:10], "--before=2999-01-01T00:00Z") == "acd"
+    assert resumed("--error=fLAW") == "b"
+    assert resumed("--error=bug", "--since", third["started"][:10], "--before=2999-01-01T00:00Z") == "acd"
     assert resumed("--since=2999-01-01") == resumed("--before=2001-01-01") == resumed("--line=other.py:1") == ""
     assert "no failed run of Trip matches" in shell.run("runs resume trips Trip --status=failed").stdout
     assert len(shell.json("runs show trips Trip b")["repairs"]) == 3
     admin_workflow_app.broken.clear()
-    assert shell.run("runs resume trips Trip --reason=bug").stdout == "resumed 3 of 3 stuck runs of Trip\n"
+    assert shell.run("runs resume trips Trip --error=bug").stdout == "resumed 3 of 3 stuck runs of Trip\n"
     ends_as(shell, "d", "completed")
 
 
@@ -217,7 +217,7 @@ def test_mistakes_are_named(shell, start):
         (["resume", "Trip", "a"], "has ended as completed"),
         (["resume", "Trip"], "pass an ID, or a filter"),
         (["resume", "Trip", "a", "--status=stuck"], "either an ID or a filter"),
-        (["resume", "Trip", "--reason="], "would select every run"),
+        (["resume", "Trip", "--error="], "would select every run"),
         (["resume", "Trip", "--status=running"], "only stuck and failed runs"),
         (["resume", "Trip", "--since=yesterday"], "is not a time"),
         (["resume", "Tour", "--status=stuck"], "expected one of Trip"),

@@ -352,7 +352,7 @@ def test_mistakes_in_filters_are_named(shell, office):
         ("cancel office mail a --stage waiting", "either an ID or a filter"),
         ("cancel office --arguments=", "would select every run"),
         ("cancel office --arguments spring --arguments anna", "only once"),
-        ("cancel office --error down --reason late", "only once"),
+        ("cancel office --error down --error late", "only once"),
         ("cancel office --status failed", "can be canceled"),
         ("cancel office --queue mail", "expected one of mails, prints"),
         ("cancel office shop.tasks.mail --status open", "expected one of letter, mail"),

@@ -64,8 +64,10 @@ class Seeds(click.ParamType[list[int]] if TYPE_CHECKING else click.ParamType):  
 @click.option(
     "--nodes", type=click.IntRange(1, 15), default=3, show_default=True, help="Number of voters at the start."
 )
-@click.option("--minutes", type=click.FloatRange(0, min_open=True), help="Simulated minutes of faults in each run.")
-@click.option("--seconds", type=Seconds(0, min_open=True), help="Like --minutes, in seconds.  [default: 30]")
+@click.option(
+    "--seconds", type=Seconds(0, min_open=True), default=30, show_default=True,
+    help="Simulated time of faults in each run, as in 90 or 5m.",
+)  # fmt: skip
 @click.option(
     "--profile",
     type=click.Choice(PROFILES, case_sensitive=False),
@@ -89,8 +91,7 @@ def sim(
     ctx: click.Context,
     seeds: list[range],
     nodes: int,
-    minutes: float | None,
-    seconds: float | None,
+    seconds: float,
     profile: str,
     jobs: int,
     mutation: str | None,
@@ -102,10 +103,6 @@ def sim(
 
     The same seed, nodes, time and profile produce the same run on any machine. Exit code 1 means that a seed failed.
     """
-    if minutes is not None and seconds is not None:
-        raise click.UsageError("use either --minutes or --seconds, not both")
-    length = minutes * 60 if minutes is not None else seconds if seconds is not None else 30.0
-
     import quorate.raft
     from quorate.testing.simulation.seeds import run_many
 
@@ -115,7 +112,7 @@ def sim(
     all_seeds = (seed for span in seeds for seed in span)
     total = sum(len(span) for span in seeds)
     outcomes = run_many(
-        all_seeds, jobs=min(jobs, total), nodes=nodes, seconds=length, profile=profile, mutation=mutation
+        all_seeds, jobs=min(jobs, total), nodes=nodes, seconds=seconds, profile=profile, mutation=mutation
     )
     failed, totals = _collect(outcomes, total, fail_fast=fail_fast, transcript=transcript, as_json=as_json)
     if as_json:

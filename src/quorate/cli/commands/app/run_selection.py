@@ -60,7 +60,7 @@ filter_options = combine(
     single_option("--stage", metavar="STAGE", help="Select delayed, waiting, executing or retrying tasks."),
     single_option("--queue", metavar="QUEUE", help="Select the tasks of this queue."),
     single_option("--group", metavar="GROUP", help="Select the runs of this group."),
-    single_option("--reason", "--error", metavar="TEXT", help="Select the runs whose error contains this text."),
+    single_option("--error", "reason", metavar="TEXT", help="Select the runs whose error contains this text."),
     single_option("--line", metavar="FILE:NUMBER", help="Select the runs that are stuck at this line."),
     single_option("--arguments", metavar="TEXT", help="Select the runs whose arguments contain this text."),
     single_option("--since", type=_parse_time, metavar="TIME", help="Select the runs enqueued then (UTC) or later."),
@@ -82,7 +82,7 @@ def make_filter(workflow: str | None, conditions: dict[str, Any], id: str | None
     from quorate.app.admin.run_rows import RunFilter
 
     for name, value in conditions.items():
-        option = "--reason or --error" if name == "reason" else f"--{name.replace('_', '-')}"
+        option = "--error" if name == "reason" else f"--{name.replace('_', '-')}"
         if id is not None:
             raise InvalidArgument(f"{option} selects many runs: pass either an ID or a filter")
         if isinstance(value, str) and not value.strip():  # probably an unset shell variable
