@@ -25,6 +25,7 @@ class Fleet:
     def __init__(self, folder, monkeypatch, **settings):
         self.folder, self.settings = folder, settings
         self.nodes, self.hosts = {}, {}
+        self.is_one_machine = False  # otherwise the nodes hide their boot id, and each address stands for a host
         self._reserved = reserve_port()
         self.port = self._reserved.getsockname()[1]
         self._numbers = itertools.count(2)
@@ -56,6 +57,8 @@ class Fleet:
         for name in names:
             own = {"name": name, "listen": self.address(name), "data_dir": self.folder / name, "config": PATIENT}
             self.nodes[name] = quorate.Node(**{"peers": f"{NAME}:{self.port}", **own, **self.settings, **settings})
+            if not self.is_one_machine:
+                self.nodes[name]._native.boot_id = ""
             self.nodes[name].start()
         return self.nodes[names[-1]]
 

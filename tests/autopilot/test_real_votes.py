@@ -13,6 +13,7 @@ from node.clusters import transfer
 from polling import until
 from quorate.node.autopilot.documents import ROSTER_KEY
 from quorate.node.autopilot.node import PeerNode
+from quorate.node.cluster.hosts import read_boot_id
 from quorate.storage import Faults
 
 MEMORY = {"durability": "memory", "data_dir": None}
@@ -68,6 +69,14 @@ def test_votes_leave_a_host_that_has_the_majority_and_status_names_it_until_then
     until(lambda: status(fleet, "b").output.endswith("it survives the loss of any host\n"), PATIENCE)
     fleet.kill("ade")
     fleet.put("b", b"written")
+
+
+def test_nodes_with_different_addresses_on_one_machine_do_not_survive_its_loss(fleet):
+    fleet.is_one_machine = True
+    fleet.run("abc")
+    assert fleet.card("a")["boot_id"] == read_boot_id()
+    fatal = f"it does not survive the loss of the host {' = '.join(sorted(fleet.hosts.values()))}\n"
+    until(lambda: status(fleet, "b").output.endswith(f"survives 1 further failure\n{fatal}"), PATIENCE)
 
 
 def test_five_nodes_found_with_three_voters_if_one_zone_would_have_the_majority(fleet):

@@ -15,7 +15,17 @@ from autopilot.simulator.laws import Violation, require
 from autopilot.simulator.process import Process
 from autopilot.simulator.world import World
 from quorate.cli.data import survival
-from quorate.node.autopilot import bootstrap, duplicates, governor, health, pilot, policy, recovery, succession
+from quorate.node.autopilot import (
+    bootstrap,
+    duplicates,
+    governor,
+    health,
+    pilot,
+    policy,
+    recovery,
+    situation,
+    succession,
+)
 from quorate.node.autopilot.documents import Ballot
 
 Story = Callable[[World, int], Script]
@@ -79,6 +89,14 @@ def laid_out(episode: stories.Episode, nodes: int, *, hosts: int = 0, zones: int
     return story
 
 
+def in_containers(story: Story) -> Story:
+    def contained(world: World, seed: int) -> Script:
+        world.network.has_containers = True
+        return story(world, seed)
+
+    return contained
+
+
 def stop_beside_silent_voters(world: World) -> Script:
     """Two of five voters crash, and then a third is stopped."""
     first, second, third = world.random.sample(world.machines, 3)
@@ -133,6 +151,8 @@ GATE: dict[str, tuple[Story, int]] = {
     "zones": (join_from_other_zones, 2),
     "hosts": (laid_out(losses.try_loss, 7, hosts=3), 3),
     "one host": (laid_out(losses.try_loss, 3, hosts=1), 8),
+    "containers": (in_containers(laid_out(losses.try_loss, 7, hosts=3)), 3),
+    "containers on one host": (in_containers(laid_out(losses.try_loss, 3, hosts=1)), 8),
     "memory": (laid_out(losses.lose_memory, 6, memory=3), 3),
     "autoscaling": (alone(routines.replace_all, 3), 2),
     "larger size": (alone(routines.visit_with_larger_size, 3), 4),
@@ -291,6 +311,10 @@ def settle_alone(real: Any, self: Any, own: Any, record: Any, view: Any, now: fl
     return record._replace(claims=(), predecessors=record.claims or record.predecessors), ""
 
 
+def ignore_boot_ids(real: Any, nodes: Any) -> Any:
+    return real([(address, "") for address, _ in nodes])
+
+
 def hear_no_data(real: Any, self: Any, message: Any, now: float) -> Any:
     return real(self, message._replace(address="", has_data=False) if message.has_data else message, now)
 
@@ -344,7 +368,9 @@ BUGS = {
     "keeps a crash loop": (policy, "decide", partial(assume, is_failing=False), "crash loop", "health"),
     "ignores links": (governor, "find_cuts", lambda *_: {}, "one-way link", "health"),
     "counts a lagging voter": (survival, "troubles", lambda *_: {}, "lasting lag", "survival"),
-    "tells no hosts apart": (survival, "host_of", lambda _, address: address, "one host", "survival"),
+    "tells no hosts apart": (survival, "hosts_of", lambda _, nodes: [at for at, _ in nodes], "one host", "survival"),
+    "reports containers as hosts": (survival, "hosts_of", ignore_boot_ids, "containers on one host", "survival"),
+    "spreads votes over containers": (situation, "hosts_of", ignore_boot_ids, "containers", "settling"),
     "forgets a removal": (policy, "_was_removed", never, "removal", "removal"),
     "recovers an older log": (recovery, "find_objection", ignore_newer_logs, "lost majority", "writes"),
 }

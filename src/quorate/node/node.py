@@ -32,6 +32,7 @@ from quorate.limits import MEMBERS_MAX, NODE_NAME_MAX
 from quorate.node import _node
 from quorate.node.cluster.bulletin import Bulletin
 from quorate.node.cluster.copies import check_copy
+from quorate.node.cluster.hosts import read_boot_id
 from quorate.node.cluster.joining import learn
 from quorate.node.cluster.membership import (
     RANDOM_IDS,
@@ -208,6 +209,7 @@ class NativeNode:
         self._secret_watch: SecretWatch | None = None
         self._started_at = 0.0
         self.bulletin: Final = Bulletin()
+        self.boot_id = read_boot_id()
         self.is_taking_over = False
         """Whether the start that is under way only continues a shared node that has just run in another process."""
 
@@ -336,6 +338,7 @@ class NativeNode:
                     "name": self.name,
                     "durability": self.durability,
                     "version": __version__,
+                    "boot_id": self.boot_id,
                     **({} if self.memory is None else {"store_bytes_max": str(self.memory.store_bytes_max)}),
                     "poller": _node.poller_kind(),
                 },

@@ -32,7 +32,7 @@ def statuses(world: World) -> list[dict[str, Any]]:
                 "voter": machine.id in configuration.incoming, "voters": len(configuration.incoming),
                 "disk": {"full": machine.is_disk_full}, "uptime": world.clock.now - process.started_at,
                 "followers": {repr(other.machine): {"silent": replica.silence(other.id)} for other in others},
-                "peers": to_json(process.pilot.card),
+                "peers": to_json(process.pilot.card), "boot_id": process.settings.boot_id,
             })  # fmt: skip
     return members
 
@@ -43,7 +43,7 @@ def survivable_losses(world: World) -> list[list[Machine]]:
     if verdict is None or world.leader is None:
         return []
     machines = world.machines
-    hosts = sorted({machine.host for machine in machines} - set(verdict.fatal_hosts))
+    hosts = sorted({machine.host for machine in machines} - {host.partition(".")[0] for host in verdict.fatal_hosts})
     zones = sorted({machine.settings.zone for machine in machines} - {"", *(verdict.fatal_zones or ())})
     voters = [machine for machine in machines if machine.id in world.leader.configuration.incoming]
     losses = [

@@ -44,7 +44,7 @@ class Machine:
 
     @property
     def host(self) -> str:
-        return self.address.partition(":")[0]
+        return self.address.partition(":")[0].partition(".")[0]
 
     def __repr__(self) -> str:
         return f"{self.name}#{self.id % 1000}@{self.address}"
@@ -59,6 +59,8 @@ class Network:
         """The first cannot connect to the second, while the other direction works."""
         self.hosts = 0
         """How many hosts the machines share, or 0 if each has its own."""
+        self.has_containers = False
+        """Whether machines on one host have different names, as h0.1 and h0.2, in place of different ports."""
         self.laggards: list[Machine] = []
         """They get heartbeats but no entries, as during a large snapshot."""
         self.dns_faults: list[Callable[[Machine, list[str]], list[str]]] = []
@@ -75,7 +77,8 @@ class Network:
     def free_address(self) -> str:
         """Return one of a few addresses, so that they are often used again."""
         count = len(self.machines) + 3
-        addresses = (f"h{host}:{7400 + port}" for port, host in (divmod(n, self.hosts or count) for n in range(count)))
+        places = (divmod(number, self.hosts or count) for number in range(count))
+        addresses = (f"h{host}.{n}:7400" if self.has_containers else f"h{host}:{7400 + n}" for n, host in places)
         return self._random.choice([address for address in addresses if address not in self.machines])
 
     def is_cut(self, one: Machine, other: Machine) -> bool:

@@ -33,7 +33,9 @@ class PowerFailure(Exception):
 class Process:
     def __init__(self, world: World, machine: Machine, *, is_continued: bool = False) -> None:
         self.world, self.clock, self.network, self.machine = world, world.clock, world.network, machine
-        self.settings, self.has_peers = replace(machine.settings, is_continued=is_continued), machine.has_peers
+        boot_id = machine.host if self.network.has_containers else ""
+        self.settings = replace(machine.settings, is_continued=is_continued, boot_id=boot_id)
+        self.has_peers = machine.has_peers
         self.pilot = Pilot(self.settings, machine.disk.record, self, world.random, self.clock.now)
         self.replica = Replica(world, machine) if machine.disk.record.cluster else None
         self.started_at, self.leaving_since = self.clock.now, math.inf

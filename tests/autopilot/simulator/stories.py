@@ -61,6 +61,7 @@ def lay_out(world: World) -> None:
     """Let the machines share hosts and zones, and let some have no disk."""
     random = world.random
     world.network.hosts = random.choice((0, 1, 2, 3, 3, 4, 6))
+    world.network.has_containers = random.random() < 0.5
     world.zones = random.choice((0, 0, 2, 3, 3, 4))
     world.memory_rate = random.choice((0.0, 0.0, 0.3, 0.6))
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple
 
-from quorate.node.autopilot.spread import host_of
+from quorate.node.cluster.hosts import hosts_of
 from quorate.node.cluster.split_brain import WAITING, second_cluster_reports
 
 __all__ = ["Survival", "assess", "cut_off", "describe_settings", "find_leader", "is_healthy", "troubles"]
@@ -48,10 +48,10 @@ def assess(members: list[dict[str, Any]]) -> Survival | None:
     voters = [member for member in filter(is_healthy, members) if member["voter"] and member["name"] not in unfit]
     expendable = len(voters) - (leader["voters"] // 2 + 1)
 
-    def fatal(places: Iterator[str]) -> list[str]:
+    def fatal(places: Iterable[str]) -> list[str]:
         return sorted(place for place, votes in Counter(places).items() if place and votes > expendable)
 
-    hosts = fatal(host_of(voter.get("recorded_address") or voter["address"]) for voter in voters)
+    hosts = fatal(hosts_of([(one.get("recorded_address") or one["address"], one.get("boot_id", "")) for one in voters]))
     zones = fatal(map(_zone_of, voters)) if any(map(_zone_of, members)) else None
     return Survival(max(expendable, 0), hosts, zones)
 

@@ -18,7 +18,8 @@ from typing import Final, final
 
 from quorate.node.autopilot.discovery import LOOK_SECONDS, Discovery
 from quorate.node.autopilot.documents import Ballot, Card, Founder, Proposal, Record
-from quorate.node.autopilot.spread import Candidate, Place, choose_voters, host_of
+from quorate.node.autopilot.spread import Candidate, Place, choose_voters
+from quorate.node.cluster.hosts import hosts_of
 
 __all__ = ["SEARCH_SECONDS", "Proposer", "accept", "find_obstacle", "find_quorum", "first_voters"]
 
@@ -123,7 +124,8 @@ class Proposer:
         accepted = [node.accepted for node in quorum if node.accepted is not None]
         if accepted:  # its proposer may have seen all acceptances, and may run that cluster already
             return max(accepted)._replace(ballot=record.promised)
-        places = {card.id: Place(host_of(card.address), card.zone, card.is_durable) for card in quorum if card.may_vote}
+        hosts = zip(quorum, hosts_of([(card.address, card.boot_id) for card in quorum]), strict=True)
+        places = {card.id: Place(host, card.zone, card.is_durable) for card, host in hosts if card.may_vote}
         voters = choose_voters(tuple(Candidate(*item) for item in places.items()), max(card.size for card in quorum))
         founders = tuple(Founder(card.id, card.name, card.address) for card in quorum if card.id in voters)
         return Proposal(record.promised, self._generator.randbytes(16).hex(), founders)

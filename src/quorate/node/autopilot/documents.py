@@ -174,6 +174,8 @@ class Card(NamedTuple):
     origin: Origin | None = None
     copies: tuple[str, ...] = ()
     """These three are as in `Record`."""
+    boot_id: str = ""
+    """Equal for nodes that run on one kernel, or empty if it is unknown."""
 
 
 class Message(NamedTuple):
@@ -196,6 +198,7 @@ class Traits(NamedTuple):
     id: int
     zone: str = ""
     is_durable: bool = True
+    boot_id: str = ""
 
 
 class Roster(NamedTuple):
@@ -214,7 +217,7 @@ class Roster(NamedTuple):
     """The id and the run of each voter that may stop without a successor."""
     format: int = FORMAT
     traits: tuple[Traits, ...] = ()
-    """Of the members that have a zone, or no disk."""
+    """Of the members that have a zone, a boot id, or no disk."""
     fixed_ids: tuple[int, ...] | None = None
     """The nodes that began without ``peers``, and have been members since the policy began.
 

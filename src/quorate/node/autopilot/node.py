@@ -175,7 +175,7 @@ class PeerNode(NativeNode):
         ticket = 0 if self._runner is None else self._runner.pilot.card.recovery
         listening = self.first_members[self.id][1]
         settings = replace(self.settings, store_bytes_max=0 if self.memory is None else self.memory.store_bytes_max)
-        settings = replace(settings, is_continued=self.is_taking_over)
+        settings = replace(settings, is_continued=self.is_taking_over, boot_id=self.boot_id)
         runner = Runner(self, self._run, settings, self._record, listening=listening, insecure=self._insecure)
         if self._recovery_failure:
             runner.pilot.refuse_recovery(ticket, self._recovery_failure)

@@ -388,6 +388,7 @@ class Pilot:
             address=self.discovery.own_address,
             store_bytes_max=self._settings.store_bytes_max,
             zone=self._settings.zone,
+            boot_id=self._settings.boot_id,
             may_vote=self._settings.voter,
             is_durable=self._settings.is_durable,
             is_continued=self._settings.is_continued,

@@ -164,7 +164,7 @@ def _spread_votes(situation: Situation) -> Decision | None:
     if not swaps or not _is_calm(situation):
         return None
     old, new = min(swaps, key=lambda swap: _flaws_after(situation, old=swap[0], new=swap[1]))
-    gains_disk = situation.place_of(new).is_durable > situation.place_of(old).is_durable
+    gains_disk = situation.traits_of(new).is_durable > situation.traits_of(old).is_durable
     why = "has no disk" if gains_disk else "shares a host or a zone with other voters"
     return _pass_vote(situation, plan, old, new, why)
 
@@ -324,7 +324,8 @@ def _plan(situation: Situation, spares: Sequence[Member]) -> _Plan:
     staying = _staying(situation)
     staying.sort(key=lambda voter: (voter.id != situation.leader, not voter.is_working, not voter.is_steady))
     members = [*staying, *spares]
-    candidates = tuple(Candidate(member.id, situation.place_of(member), member.is_voter) for member in members)
+    places = zip(members, situation.places_of(members), strict=True)
+    candidates = tuple(Candidate(member.id, place, member.is_voter) for member, place in places)
     chosen = choose_voters(candidates, situation.size, min(situation.size, len(situation.voters)))
     return _Plan(
         voters=[member for member in members if member.id in chosen],
@@ -334,7 +335,7 @@ def _plan(situation: Situation, spares: Sequence[Member]) -> _Plan:
 
 
 def _flaws(situation: Situation, voters: Sequence[Member]) -> Flaws:
-    return flaws_of([situation.place_of(voter) for voter in voters])
+    return flaws_of(situation.places_of(voters))
 
 
 def _flaws_after(situation: Situation, *, old: Member | None = None, new: Member | None = None) -> Flaws:

@@ -41,7 +41,8 @@ class Settings:
     is_durable: bool = True
     """Whether the node stores its log on a disk."""
     is_continued: bool = False
-    """See `Card`."""
+    boot_id: str = ""
+    """For these two, see `Card`."""
 
     @cached_property
     def peers_hash(self) -> str:

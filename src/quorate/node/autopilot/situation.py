@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from quorate.node.autopilot.documents import Card, Roster, Traits
-from quorate.node.autopilot.spread import Place, host_of
+from quorate.node.autopilot.spread import Place
+from quorate.node.cluster.hosts import hosts_of
 
 __all__ = ["Decision", "Member", "Situation"]
 
@@ -109,14 +110,15 @@ class Situation(NamedTuple):
     def traits_of(self, member: Member) -> Traits:
         """Return what a member has last said about itself, to this leader or to an earlier one."""
         if member.card:
-            return Traits(member.id, member.card.zone, member.card.is_durable)
+            return Traits(member.id, member.card.zone, member.card.is_durable, member.card.boot_id)
         stored = self.roster.traits if self.roster else ()
         return next((traits for traits in stored if traits.id == member.id), Traits(member.id))
 
-    def place_of(self, member: Member) -> Place:
-        """Return what a member fails together with."""
-        traits = self.traits_of(member)
-        return Place(host_of(member.address), traits.zone, traits.is_durable)
+    def places_of(self, members: Sequence[Member]) -> list[Place]:
+        """Return what each of these members fails together with."""
+        traits = [self.traits_of(member) for member in members]
+        hosts = hosts_of([(member.address, own.boot_id) for member, own in zip(members, traits, strict=True)])
+        return [Place(host, own.zone, own.is_durable) for host, own in zip(hosts, traits, strict=True)]
 
 
 class Decision(NamedTuple):

@@ -11,11 +11,10 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-__all__ = ["Candidate", "Flaws", "Place", "choose_voters", "flaws_of", "host_of", "voter_count"]
+__all__ = ["Candidate", "Flaws", "Place", "choose_voters", "flaws_of", "voter_count"]
 
 VOTERS_MAX: Final = 5
 """More voters make each write wait for more disks, and are seldom needed. ``size`` can ask for more."""
-OWN_HOST: Final = ("unix", "127.0.0.1", "::1")
 
 
 class Place(NamedTuple):
@@ -51,16 +50,6 @@ class Flaws(NamedTuple):
     def risks(self) -> tuple[bool, bool, bool]:
         """Whether the majority depends on memory, on one zone, and on one host. This also compares across sizes."""
         return self.missing_disks > 0, self.zone_excess > 0, self.host_excess > 0
-
-
-def host_of(address: str) -> str:
-    """Return the host of an address.
-
-    >>> [host_of(address) for address in ("10.0.0.1:7400", "[fd00::1]:7400", "Web1:80", "127.0.0.1:1", "unix:/a:b")]
-    ['10.0.0.1', 'fd00::1', 'web1', 'localhost', 'localhost']
-    """
-    host = "unix" if address.startswith("unix:") else address.rpartition(":")[0].strip("[]").lower()
-    return "localhost" if host in OWN_HOST else host
 
 
 def voter_count(nodes: int, size: int) -> int:

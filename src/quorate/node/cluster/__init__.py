@@ -10,6 +10,7 @@ hand_over.py               carries that out
 copies.py                  recognizes a copy of a running member's directory
 restore.py                 the store and the configuration of a restored or recovered cluster
 unused_directory.py        lets a directory without data go to another cluster
+hosts.py                   which nodes share a host
 own_name.py                waits until the node's host name resolves to its host
 own_keys.py                writes the keys that nodes keep for themselves
 """
