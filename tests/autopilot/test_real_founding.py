@@ -113,9 +113,16 @@ def test_invalid_setting_is_explained(settings, words):
         quorate.Node(**{"peers": "127.0.0.1:1", "durability": "memory", **settings})
 
 
-def test_settings_of_the_policy_are_ignored_without_peers(caplog):
-    with quorate.Node("a", size=3, durability="memory") as node:
-        node.wait_ready(PATIENCE)
+@pytest.mark.parametrize("settings", [{"size": 3}, {"voter": False}], ids=["size", "voter"])
+def test_node_that_expects_others_forms_no_cluster_without_peers(settings):
+    with pytest.raises(quorate.ConfigError, match="would form a cluster of its own"):
+        quorate.Node("a", durability="memory", **settings)
+
+
+def test_settings_of_the_policy_are_ignored_without_peers(caplog, tmp_path):
+    for size in 1, 3:  # a node with data forms nothing
+        with quorate.Node("a", size=size, data_dir=tmp_path) as node:
+            node.wait_ready(PATIENCE)
     assert "the setting size is ignored" in caplog.text
 
 

@@ -151,7 +151,7 @@ GATE: dict[str, tuple[Story, int]] = {
     "zones": (join_from_other_zones, 2),
     "hosts": (laid_out(losses.try_loss, 7, hosts=3), 3),
     "one host": (laid_out(losses.try_loss, 3, hosts=1), 8),
-    "containers": (in_containers(laid_out(losses.try_loss, 7, hosts=3)), 3),
+    "containers": (in_containers(laid_out(losses.try_loss, 9, hosts=3)), 6),
     "containers on one host": (in_containers(laid_out(losses.try_loss, 3, hosts=1)), 8),
     "memory": (laid_out(losses.lose_memory, 6, memory=3), 3),
     "autoscaling": (alone(routines.replace_all, 3), 2),

@@ -287,6 +287,38 @@ def test_directory_that_ran_alone_does_not_serve_beside_the_cluster_of_its_setti
     assert hosts.client("d").get("k", timeout=PATIENCE).value == b"alone"
 
 
+def test_setting_cluster_keeps_listed_nodes_without_their_volumes_from_founding(hosts):
+    hosts.found("ab", "ab", b"kept")
+    hosts.stop("ab")
+    cluster = binding_identity(hosts.folder / "a").cluster.hex()
+    members = f"a={hosts.at['a']},b={hosts.at['b']}"
+    result = invoke("serve", "--name=a", "--data-dir=new", "--members", members, "--cluster", cluster, cwd=hosts.folder)
+    assert (result.exit_code, "is mounted" in result.output) == (2, True)
+    assert not (hosts.folder / "new").exists()
+    hosts.start("a", "ab", data_dir=hosts.folder / "new")  # this directory gets the same id, but no entries
+    hosts.stop("a")
+    with pytest.raises(quorate.ConfigError, match="has no data"):
+        hosts.start("a", "ab", data_dir=hosts.folder / "new", cluster=cluster)
+    hosts.start("ab", "ab", cluster=cluster)
+    assert hosts.client("a").get("k", timeout=PATIENCE).value == b"kept"
+
+
+def test_setting_cluster_is_compared_with_the_directory_and_with_the_cluster_to_join(hosts):
+    hosts.found("a", "a", b"kept")
+    cluster, other = binding_identity(hosts.folder / "a").cluster.hex(), "0" * 32
+    with pytest.raises(quorate.ConfigError, match=f"`join` belongs to the cluster {cluster}"):
+        hosts.start("b", join=hosts.at["a"], cluster=other)
+    hosts.start("b", join=hosts.at["a"], cluster=cluster)
+    hosts.client("a").add_member("b", hosts.at["b"], timeout=PATIENCE)
+    hosts.stop("ba")
+    with pytest.raises(quorate.ConfigError, match=f"data directory belongs to the cluster {cluster}"):
+        hosts.start("a", "a", cluster=other)
+    hosts.stop("a")
+    assert invoke("recover", "a", "--force-new-cluster", "--yes", cwd=hosts.folder).exit_code == 0
+    hosts.start("a", "a", cluster=binding_identity(hosts.folder / "a").cluster.hex())
+    assert hosts.client("a").get("k", timeout=PATIENCE).value == b"kept"
+
+
 def test_only_one_of_two_recovered_survivors_serves(hosts):
     hosts.found("abc", "abc", b"kept")
     hosts.stop("abc", wipe="c")

@@ -25,7 +25,7 @@ from quorate.client.remote import RemoteBackend
 from quorate.config import RaftConfig
 from quorate.engine.secret import pin_secret, secret_of
 from quorate.errors import ConfigError, NoQuorum
-from quorate.node.autopilot.settings import warn_of_unused
+from quorate.node.autopilot.settings import parse_cluster, review_without_peers
 from quorate.node.cluster.membership import first_members
 from quorate.node.cluster.split_brain import SplitBrainGuard
 from quorate.node.cluster.unused_directory import binding_identity
@@ -53,7 +53,7 @@ class Node:
       ``unix:/path``. The nodes then form, join, repair and scale their cluster by themselves.
     * ``size``: with ``peers``, how many nodes form the cluster, and the fewest voters that it keeps (None: 3).
     * ``advertise``: with ``peers``, where the others reach this node (None: the address from which it reaches them).
-    * ``cluster``: with ``peers``, the id of the only cluster that this node joins. It then never forms one.
+    * ``cluster``: the id of the only cluster that this node joins. It then never forms one.
     * ``replace_after``: with ``peers``, the seconds of silence after which a voter is demoted (None: 60).
     * ``zone``: with ``peers``, the node's failure domain, such as a rack. The voters are spread over the zones.
     * ``voter``: with ``peers``, False makes this node stay a learner. It still has all data (None: True).
@@ -128,7 +128,6 @@ class Node:
         policy: dict[str, Any] = {
             "size": size,
             "advertise": advertise,
-            "cluster": cluster,
             "replace_after": replace_after,
             "zone": zone,
             "voter": voter,
@@ -137,12 +136,15 @@ class Node:
             with lazy_import():
                 from quorate.node.autopilot.node import PeerNode
 
-            self._native = PeerNode(name, peers, members=members, join=join, listen=listen, **policy, **kept)
+            self._native = PeerNode(
+                name, peers, members=members, join=join, listen=listen, cluster=cluster, **policy, **kept
+            )
             self._share(data_dir)
             return
         if name is None:
             raise ConfigError("a node needs a name, as in Node('a', …), unless it has peers=")
-        warn_of_unused(policy)
+        review_without_peers(policy, founds_alone=members is None and join is None and identity is None)
+        kept["only_cluster"] = parse_cluster(cluster)
         if join is not None:
             if members is not None:
                 raise ConfigError(

@@ -46,7 +46,7 @@ from quorate.node.cluster.membership import (
 )
 from quorate.node.cluster.own_name import is_own_name, wait_for_name
 from quorate.node.cluster.split_brain import Placement, SplitBrainGuard
-from quorate.node.cluster.unused_directory import is_unused, reset_unused
+from quorate.node.cluster.unused_directory import binding_identity, is_unused, reset_unused
 from quorate.node.memory import MemoryBudget, describe_shortage
 from quorate.node.reports.lost_files import LossReporter
 from quorate.node.reports.warnings import WarningLog
@@ -96,6 +96,7 @@ class NativeNode:
       :attr:`address` returns it when the node has started, and it stays the same while this object is used.
     * ``beside``: the path of a Unix socket to listen on as well, for processes on this host.
     * ``cluster``: 16 bytes that are the same on all members. None: derived from the ids and names of ``members``.
+    * ``only_cluster``: the id of an existing cluster, in hexadecimal. The node neither joins nor forms another.
     * ``max_clients``: how many clients may be connected. Others are told to try another node.
     * ``secret``: the file with the secret of the cluster (None: that of QUORATE_SECRET). Every connection must prove
       it, and is encrypted. ``insecure`` allows connections without it, and, if there is no secret, an address that
@@ -132,6 +133,7 @@ class NativeNode:
         beside: str | None = None,
         config: RaftConfig | None = None,
         cluster: bytes | None = None,
+        only_cluster: str = "",
         insecure: bool = False,
         secret: str | os.PathLike[str] | None = None,
         max_clients: int = 4096,
@@ -189,6 +191,7 @@ class NativeNode:
         self.data_dir = self._named_dir = data_dir
         self._identity: Identity | None = None  # of the data, once the node has started
         self._cluster = cluster
+        self._only_cluster = only_cluster
         self._insecure = insecure
         self._secret_path = secret
         self._secret: Any = None  # _secure.Secret, once it has started
@@ -353,9 +356,30 @@ class NativeNode:
         cluster = self._cluster
         if cluster is None and (not self._is_old() or is_unused(self.data_dir)):
             cluster = learn(self.join, secret=self._secret).cluster if self.join else cluster_of(self.first_members)
+            self._check_cluster(cluster, has_data=False)
             self._check_room()
             reset_unused(self.data_dir, cluster, self.id)
-        return self._storage_of(cluster, notify_fd)
+        with contextlib.ExitStack() as undo:
+            storage = undo.enter_context(self._storage_of(cluster, notify_fd))
+            self._check_cluster(storage.identity.cluster, has_data=storage.restart.last[1] > 0)
+            undo.pop_all()
+            return storage
+
+    def _check_cluster(self, cluster: bytes, *, has_data: bool) -> None:
+        """Enforce ``only_cluster``. The same list of members gives the same id again, so an id alone proves nothing."""
+        if not self._only_cluster:
+            return
+        if not has_data and not self.join:
+            raise ConfigError(
+                f"this node has no data, and the setting `cluster` forbids it to form a cluster; check that the volume "
+                f"of its data directory is mounted, or add it to the cluster {self._only_cluster} with `join`"
+            )
+        if cluster.hex() != self._only_cluster:
+            place = "the data directory" if binding_identity(self.data_dir) else "the node at the address in `join`"
+            raise ConfigError(
+                f"{place} belongs to the cluster {cluster.hex()}, but the setting `cluster` is {self._only_cluster}; "
+                "correct one of them"
+            )
 
     def _check_room(self) -> None:
         """Refuse to join a store that does not fit. Nobody could ask this node if it was added before its start."""

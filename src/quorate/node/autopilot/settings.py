@@ -15,7 +15,7 @@ from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError
 from quorate.limits import MEMBERS_MAX
 
-__all__ = ["PORT", "WILDCARDS", "Settings", "parse_settings", "warn_of_unused"]
+__all__ = ["PORT", "WILDCARDS", "Settings", "parse_cluster", "parse_settings", "review_without_peers"]
 
 PORT: Final = 7400
 WILDCARDS: Final = ("0.0.0.0", "::")
@@ -69,16 +69,11 @@ def parse_settings(
     replace_after = Settings.replace_after if replace_after is None else replace_after
     if type(replace_after) not in (int, float) or not replace_after > 0:
         raise ConfigError(f"invalid replace_after {replace_after!r}: expected a number of seconds above 0")
-    cluster = str(cluster or "").strip().lower()
-    if cluster and not re.fullmatch("[0-9a-f]{32}", cluster):
-        raise ConfigError(
-            f"invalid cluster {cluster!r}: expected the 32 hexadecimal digits that `quorate status` shows"
-        )
     check_switch("voter", voter, ConfigError)
     return Settings(
         peers=tuple(dict.fromkeys(_reachable_address("peers", peer) for peer in peers)),
         size=size,
-        cluster=cluster,
+        cluster=parse_cluster(cluster),
         replace_after=replace_after,
         advertise=_reachable_address("advertise", advertise) if advertise else "",
         quiet_seconds=max(Settings.quiet_seconds, 2 * election_seconds),
@@ -88,8 +83,27 @@ def parse_settings(
     )
 
 
-def warn_of_unused(settings: Mapping[str, object]) -> None:
-    """Log a warning for each of these settings that a node without ``peers`` was given."""
+def parse_cluster(cluster: str | None) -> str:
+    """Return the setting ``cluster`` as `quorate status` shows it, or raise ConfigError."""
+    cluster = str(cluster or "").strip().lower()
+    if cluster and not re.fullmatch("[0-9a-f]{32}", cluster):
+        raise ConfigError(
+            f"invalid cluster {cluster!r}: expected the 32 hexadecimal digits that `quorate status` shows"
+        )
+    return cluster
+
+
+def review_without_peers(settings: Mapping[str, object], *, founds_alone: bool) -> None:
+    """Log which of these settings a node without ``peers`` ignores.
+
+    Raises ConfigError if they speak of other nodes, although the node is about to form a cluster of its own.
+    """
+    if founds_alone and (settings["size"] not in (None, 1) or settings["voter"] is False):
+        name = "voter" if settings["voter"] is False else "size"
+        raise ConfigError(
+            f"the setting `{name}` is {settings[name]}, but without `peers` this node would form a cluster of its own; "
+            f"set `peers`, or remove `{name}`"
+        )
     for name, value in settings.items():
         if value is not None:
             logging.getLogger("quorate.node").warning(f"the setting {name} is ignored: it applies only with `peers`")

@@ -26,7 +26,7 @@ from quorate.cli.processes.parent import ParentWatch
 from quorate.cli.processes.signals import Signals
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, NoQuorum
-from quorate.node.autopilot.settings import warn_of_unused
+from quorate.node.autopilot.settings import parse_cluster, review_without_peers
 from quorate.node.cluster.membership import first_members
 from quorate.node.cluster.split_brain import SplitBrainGuard
 from quorate.node.cluster.unused_directory import binding_identity
@@ -89,7 +89,7 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
     "--advertise", metavar="ADDRESS",
     help="With --peers: where others reach this node.  [default: the address from which it reaches its peers]",
 )  # fmt: skip
-@setting("--cluster", metavar="ID", help="With --peers: join only this cluster, and never form a new one.")
+@setting("--cluster", metavar="ID", help="Join only this cluster, and never form a new one.")
 @setting(
     "--replace-after", type=Seconds(0.0, min_open=True),
     help="With --peers: seconds of silence after which a voter is demoted to a learner.  [default: 60]",
@@ -141,6 +141,7 @@ def _load_config(ctx: click.Context, param: click.Parameter, value: Path | None)
 @click.option("--attend", type=(int, int), hidden=True, help="Descriptor and process of `quorate up`.")
 def serve(
     peers: str | None,
+    cluster: str | None,
     name: str | None,
     members: dict[str, str] | None,
     join: str | None,
@@ -184,13 +185,15 @@ def serve(
         from quorate.node.autopilot.node import PeerNode
 
         _check_storage(data_dir, durability)
-        node = PeerNode(name, words(peers), members=members, join=words(join or ""), **policy, **options)
+        node = PeerNode(
+            name, words(peers), members=members, join=words(join or ""), cluster=cluster, **policy, **options
+        )
     elif name is None:
         in_file = f" {file} sets neither." if (file := ctx.meta.get("quorate.config")) else ""
         raise click.UsageError(f"Missing option '--name'. Only a node with --peers needs none.{in_file}")
     else:
-        warn_of_unused(policy)
-        node = make_node(name, members, join, **options)
+        review_without_peers(policy, founds_alone=members is None and not join and binding_identity(data_dir) is None)
+        node = make_node(name, members, join, only_cluster=parse_cluster(cluster), **options)
     raise_descriptor_limit(2 * max_clients + SPARE_DESCRIPTORS)  # a client may use two
     with Signals() as signals, contextlib.ExitStack() as stack:
         started = threading.Event()
@@ -242,6 +245,7 @@ def make_node(
     config: RaftConfig,
     memory: MemoryBudget | None = None,
     memory_guard: MemoryGuard | None = None,
+    only_cluster: str = "",
 ) -> NativeNode:
     """Return the node for these settings, or raise ConfigError that says which setting to change."""
     identity = binding_identity(data_dir)
@@ -273,6 +277,7 @@ def make_node(
         split_brain_guard=SplitBrainGuard(),
         memory=memory,
         memory_guard=memory_guard,
+        only_cluster=only_cluster,
     )
 
 
