@@ -18,7 +18,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
-import math
 import os
 import queue
 import signal
@@ -52,7 +51,7 @@ def run_replica(name: str, url: str, interval: float) -> None:
     with quorate.connect(url) as client:
         election = client.election(ELECTION, lease=LEASE)
         candidate = election.candidate(name.encode(), on_elected=lambda term: emit("elected", token=term.token))
-        while term := candidate.wait(math.inf):
+        while term := candidate.wait():
             with contextlib.suppress(quorate.NotHappened, quorate.Indeterminate):  # deposed, or an outage
                 number = client.count(prefix=RUN_PREFIX) + 1
                 job(number)

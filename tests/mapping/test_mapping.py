@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import threading
+import weakref
 from typing import Any
 from unittest.mock import Mock
 
@@ -155,6 +157,46 @@ def test_dropped_mapping_stops_following(threads: quorate.Client) -> None:
     del settings
     gc.collect()
     assert follower.closed
+
+
+def test_dropped_mapping_follows_as_long_as_it_has_callbacks(threads: quorate.Client) -> None:
+    seen: list[Any] = []
+    settings = threads.mapping("config/")
+    follower, remove = settings._settings.follower, settings.on_change(lambda old, new: seen.append(new))
+    del settings
+    gc.collect()
+    threads.put("config/n", b"1")
+    assert until(lambda: seen == [{"n": 1}], PATIENCE)
+    remove()
+    del remove
+    assert until(lambda: gc.collect() >= 0 and follower.closed, PATIENCE)
+
+
+def test_closed_mapping_is_collected_although_it_had_callbacks(threads: quorate.Client) -> None:
+    with threads.mapping("config/") as settings:
+        settings.on_change(print)
+    reference = weakref.ref(settings)
+    del settings
+    assert until(lambda: gc.collect() >= 0 and reference() is None, PATIENCE)
+
+
+def test_changes_are_merged_for_a_slow_callback(threads: quorate.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("quorate.recipes.ordered_calls.BACKLOG_MAX", 1)
+    calls: list[tuple[int | None, int]] = []
+    may_return = threading.Event()
+    with threads.mapping("config/") as settings:
+        settings.on_change(lambda old, new: (calls.append((old.get("n"), new["n"])), may_return.wait(PATIENCE)))
+        with settings.watch() as updates:  # it hears of a change after the callback's backlog has
+            updates.next()
+            for number in range(4):
+                threads.put("config/n", b"%d" % number)
+                assert updates.next(PATIENCE) == {"n": number}
+                assert until(lambda: calls, PATIENCE)
+        may_return.set()
+        assert until(lambda: calls[-1][1] == 3, PATIENCE)
+    assert calls[0] == (None, 0)
+    assert len(calls) < 4
+    assert all(earlier[1] == later[0] for earlier, later in itertools.pairwise(calls))
 
 
 def test_mapping_can_cover_a_whole_namespace(threads: quorate.Client) -> None:

@@ -15,6 +15,7 @@ import quorate.aio
 from quorate.client.backend import State
 from quorate.errors import LockLost
 from recipes.waiting import ThreadCall, force_release_all, queue_of, until
+from replicated.objects import Stock
 
 OWNERS: dict[str, Callable[[quorate.Client, Callable[..., Any]], Any]] = {
     "lock": lambda client, reported: client.lock("x", on_lost=reported),
@@ -113,9 +114,14 @@ def test_loss_that_the_release_detects_is_reported_once(threads: quorate.Client,
     assert len(reasons) == 1
 
 
-@pytest.mark.parametrize("callback", [lambda first, second: None, lambda *_: (yield), asyncio.sleep, "call me"])
+@pytest.mark.parametrize("callback", [lambda one, two, three, four: None, lambda *_: (yield), asyncio.sleep, "call me"])
 def test_callback_that_could_never_run_is_refused(threads: quorate.Client, callback: Any) -> None:
-    with threads.session() as session, threads.ring("g") as ring:
+    with (
+        threads.session() as session,
+        threads.ring("g") as ring,
+        threads.mapping("config/") as settings,
+        threads.replicated("stock", Stock) as replica,
+    ):
         for give in (
             *(functools.partial(make, threads) for make in OWNERS.values()),
             lambda callback: threads.lock("x", on_suspect=callback),
@@ -125,6 +131,8 @@ def test_callback_that_could_never_run_is_refused(threads: quorate.Client, callb
             session.on_lost,
             threads.on_state,
             ring.on_change,
+            settings.on_change,
+            replica.on_change,
         ):
             with pytest.raises(quorate.InvalidArgument, match=r"invalid (on_lost|on_suspect|callback)"):
                 give(callback)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import weakref
 from collections.abc import Callable, Iterator, Mapping
@@ -15,8 +16,9 @@ from quorate.mapping.live import AsyncUpdates, Live
 from quorate.mapping.shapes import shape_of
 from quorate.mapping.spawner import Spawner, TaskSpawner
 from quorate.mapping.table import SettingsTable
-from quorate.recipes.context import Notifier, RecipeContext, TaskRunner
-from quorate.recipes.dropped import warn_dropped
+from quorate.recipes.callback_checks import check_callback
+from quorate.recipes.context import RecipeContext, TaskRunner, ThreadRunner
+from quorate.recipes.ordered_calls import Backlog, merge_changes
 
 __all__ = ["AsyncLiveMapping"]
 
@@ -43,7 +45,6 @@ class _Settings(Generic[T]):
 
     def __init__(self, context: RecipeContext, prefix: Key, type: Any, spawner: Spawner) -> None:
         self.prefix = prefix_of(prefix)
-        self._context = context
         self.live: Live[T] = Live(None)  # type: ignore[arg-type]  # the first read sets the value
         self.set_value: Callable[[T], None] = lambda value: None
         self.errors: dict[str, ConfigError] = {}
@@ -60,12 +61,6 @@ class _Settings(Generic[T]):
         self.set_value(table.value)  # before the callbacks, so that they see the new value
         self.live.publish(table.value, revision)
 
-    def drop(self) -> None:
-        """Stop following because the mapping was garbage-collected. Only callbacks could miss it."""
-        if self.live.listeners and not self.follower.closed:
-            warn_dropped(self._context, f"the mapping {self.prefix!r} with its callbacks")
-        self.follower.abandon()
-
     def is_needed(self) -> bool:
         return True  # until it is closed
 
@@ -74,6 +69,7 @@ class _Settings(Generic[T]):
 
     def on_close(self) -> None:
         self.live.close()
+        self.live.listeners.clear()  # they keep the mapping alive
 
 
 class LiveMappingView(Mapping[str, Any], Generic[T]):
@@ -91,10 +87,10 @@ class LiveMappingView(Mapping[str, Any], Generic[T]):
     }
     value: T  # a slot, not a property, because programs read it for every request
     _live: Live[T]
-    _runner: Notifier
+    _runner: ThreadRunner | TaskRunner
     _settings: _Settings[T]
 
-    def __init__(self, settings: _Settings[T], runner: Notifier) -> None:
+    def __init__(self, settings: _Settings[T], runner: ThreadRunner | TaskRunner) -> None:
         set_slot = object.__setattr__
         set_slot(self, "_settings", settings)
         set_slot(self, "_runner", runner)
@@ -108,7 +104,7 @@ class LiveMappingView(Mapping[str, Any], Generic[T]):
 
         settings.set_value = set_value
         set_value(settings.live.value)
-        weakref.finalize(self, settings.drop).atexit = False
+        weakref.finalize(self, settings.follower.abandon).atexit = False
 
     def __setattr__(self, name: str, value: object) -> None:
         raise AttributeError(f"{name!r} of a mapping cannot be set: change settings with client.put(key, value)")
@@ -126,12 +122,17 @@ class LiveMappingView(Mapping[str, Any], Generic[T]):
     def on_change(self, callback: Callable[[T, T], Any]) -> Callable[[], None]:
         """Call ``callback(old, new)`` after each change. Return a function that removes the callback.
 
-        The calls come in order, in a thread of their own, or in the event loop with asyncio.
+        The calls come in order, in a thread of their own, or in the event loop with asyncio. If the callback falls far
+        behind, one call stands for several changes. The mapping is not garbage-collected while it has callbacks.
         """
-        if not callable(callback):
-            raise InvalidArgument(f"invalid callback {callback!r}: expected a function of the old and the new settings")
-        notify = self._runner.in_order()
-        return self._live.listen(lambda old, new: None if old is new else notify(callback, old, new))
+        check_callback("callback", callback, ("old", "new"), self._runner.can_await)
+        backlog = Backlog(self._runner.in_order(), callback, merge_changes)
+        return self._live.listen(functools.partial(self._report, backlog))
+
+    def _report(self, backlog: Backlog, old: T, new: T) -> None:
+        """As a method, this listener keeps its mapping alive."""
+        if old is not new:
+            backlog(old, new)
 
     def __getitem__(self, key: str) -> Any:
         return self.value[key]  # type: ignore[index]  # a struct has attributes instead

@@ -8,6 +8,7 @@ from typing import Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, final
 
 from quorate.client.keys import Key, Value, value_of
 from quorate.errors import InvalidArgument
+from quorate.recipes.callback_checks import check_callback
 from quorate.recipes.context import TaskRunner
 from quorate.replicated.follower import Follower
 from quorate.replicated.hosts import TaskFuture, TaskHost, TaskReading
@@ -128,8 +129,7 @@ class AsyncReplica(Generic[S]):
         One call may stand for several commands. The calls come in order, in a thread of their own, or in the event loop
         with asyncio, and never overlap. A callback may use the replica.
         """
-        if not callable(callback):
-            raise InvalidArgument(f"invalid callback {callback!r}: expected a function that takes the index")
+        check_callback("callback", callback, ("index",), self._host.runner.can_await)
         listener = Listener(self._follower, self._host.runner, callback)
         self._follower.listeners.append(listener)
         return listener.remove
