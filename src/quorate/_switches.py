@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import sys
-import warnings
 from typing import Final
 
 from quorate.errors import InvalidArgument, QuorateError
 
-__all__ = ["check_switch", "warn_caller", "warn_if_boolean"]
+__all__ = ["check_switch", "warn_if_boolean"]
 
 _WORDS_FOR_FALSE: Final = frozenset({"false", "f", "no", "n", "off", "0", "none", "null", "disable", "disabled"})
 
@@ -37,14 +35,3 @@ def warn_if_boolean(name: str, value: object) -> None:
     """Raise InvalidArgument if a numeric option is True or False. ``retention=True`` would keep data for one second."""
     if isinstance(value, bool):
         raise InvalidArgument(f"invalid {name}={value}: expected a number, because this option turns nothing on or off")
-
-
-def warn_caller(message: str) -> None:
-    """Issue a RuntimeWarning that names the innermost line outside of Quorate and the standard library."""
-    frame, level = sys._getframe(), 1
-    while frame.f_back is not None:
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package != "quorate" and package not in sys.stdlib_module_names:
-            break
-        frame, level = frame.f_back, level + 1
-    warnings.warn(message, RuntimeWarning, stacklevel=level)
