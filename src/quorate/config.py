@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, fields
 
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.errors import ConfigError
 
 __all__ = ["RaftConfig"]
@@ -70,7 +70,7 @@ class RaftConfig:
             elif isinstance(field.default, float):
                 if not isinstance(value, (int, float)) or not 0.0 <= value < 1.0:
                     raise ConfigError(f"{field.name} must be a fraction from 0 to below 1, not {value!r}")
-                warn_if_boolean(field.name, value)
+                refuse_boolean(field.name, value)
             elif not isinstance(value, int) or isinstance(value, bool) or not 0 <= value < 1 << 48:
                 raise ConfigError(f"{field.name} must be an integer from 0 to 2**48 - 1, not {value!r}")
         at_least_one = ("heartbeat_ms", "max_message_bytes", "max_inflight_messages", "max_inflight_bytes",

@@ -56,7 +56,7 @@ def client():
 @pytest.mark.parametrize("name", OPTIONS)
 def test_text_for_false_is_refused(client, name):
     for use in OPTIONS[name]:
-        for text in ("false", "No", "0"):
+        for text in ("false", "No", "0", "never"):
             with pytest.raises((ConfigError, InvalidArgument), match=f"{name}='{text}': expected True or False"):
                 use(client, **{name: text})
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, final
 
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.api.core import Core
 from quorate.client.backend import ClientSession
 from quorate.recipes.callback_checks import check_callback
@@ -52,7 +52,7 @@ class SessionProperties:
         A program that calls this regularly loses its session when it hangs. Each call replaces the previous limit; None
         removes it. Raises InvalidArgument for a number below 0 or above 4,000,000.
         """
-        warn_if_boolean("seconds", seconds)
+        refuse_boolean("seconds", seconds)
         self._client_session.limit(int(seconds) if isinstance(seconds, bool) else seconds)
 
     def __repr__(self) -> str:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from datetime import timedelta, tzinfo
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, ParamSpec, TypeVar, final, overload
 
-from quorate._switches import check_switch, warn_if_boolean
+from quorate._switches import check_switch, refuse_boolean
 from quorate.app.calling.detached import DetachedCaller
 from quorate.app.core._core import RuntimeFinder
 from quorate.app.core.django_tests import inherited_url, refuse_real_url, register_environment_url
@@ -222,9 +222,9 @@ class App:
         check_switch("pipeline", pipeline, ConfigError)
         if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
             raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
-        warn_if_boolean("slots", slots)
-        warn_if_boolean("max_active", max_active)
-        warn_if_boolean("expire", expire)
+        refuse_boolean("slots", slots)
+        refuse_boolean("max_active", max_active)
+        refuse_boolean("expire", expire)
 
         def decorate(cls: C) -> C:
             self._define(
@@ -763,8 +763,8 @@ class App:
             name, "", node, zone, weight, labels, version=self.version, dedicated=bool(dedicated),
             queues=None if queues is None else select_queues(self.queues, queues), is_django=self._is_django,
         )  # fmt: skip
-        warn_if_boolean("ttl", ttl)
-        warn_if_boolean("stop_seconds", stop_seconds)
+        refuse_boolean("ttl", ttl)
+        refuse_boolean("stop_seconds", stop_seconds)
         ttl = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         stop_seconds = stop_seconds.total_seconds() if isinstance(stop_seconds, timedelta) else stop_seconds
         options = WorkerOptions(

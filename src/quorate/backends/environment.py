@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from quorate._switches import parse_boolean
 from quorate._system import expand_home
 from quorate.backends.urls import TLS_OPTIONS, ServiceUrl
-from quorate.client.urls import BOOLEAN_WORDS
 from quorate.errors import ConfigError
 
 __all__ = ["with_environment"]
@@ -57,7 +57,7 @@ def _tls_switch(url: ServiceUrl, environ: Mapping[str, str]) -> str | None:
     if any(f"https://{address}" in addresses for address in url.addresses):
         return "yes"
     if url.scheme == "consul" and (text := environ.get("CONSUL_HTTP_SSL", "").strip()):
-        if text.lower() not in BOOLEAN_WORDS:
+        if parse_boolean(text) is None:
             raise ConfigError(f"invalid CONSUL_HTTP_SSL {text!r}: expected true or false")
         return text
     return "no" if all(f"http://{address}" in addresses for address in url.addresses) else None

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeAlias, TypeVar, final
 
 from quorate._forks import after_fork
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.engine.interrupts import attempt, guarded
 from quorate.engine.shutdown import rest_if_over
 from quorate.errors import Indeterminate, InvalidArgument, NodeFailed, QuorateError, Rejected
@@ -141,7 +141,7 @@ def seconds(timeout: float, name: str = "timeout") -> float:
     if not isinstance(timeout, (int, float)) or not 0 <= timeout < 1e9:
         raise InvalidArgument(f"invalid timeout {timeout!r}: expected a finite number of seconds, at least 0")
     if type(timeout) is bool:
-        warn_if_boolean(name, timeout)
+        refuse_boolean(name, timeout)
     return float(timeout)
 
 

@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import parse_qsl, unquote
 
+from quorate._switches import parse_boolean
 from quorate.engine.addresses import parse_address
 from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX, LABEL_BYTES_MAX, MEMBERS_MAX
 
 __all__ = [
-    "BOOLEAN_WORDS",
     "COMMAND_URL_VARIABLE",
     "DEFAULT_PORT",
     "VARIABLE",
@@ -46,16 +46,6 @@ URL_EXAMPLE: Final = "quorate://host:7400,host:7400/namespace?timeout=5 or unix:
 URL_EXAMPLES: Final = f"{URL_EXAMPLE}, or postgresql://, zookeeper://, etcd:// or consul://"
 OPTIONS: Final = ("cluster", "follow", "label", "namespace", "near", "secret", "timeout")
 OTHER_SERVICES: Final = {"zookeeper": "ZooKeeper", "consul": "Consul", "etcd": "etcd"}
-BOOLEAN_WORDS: Final = {
-    "1": True,
-    "true": True,
-    "yes": True,
-    "on": True,
-    "0": False,
-    "false": False,
-    "no": False,
-    "off": False,
-}
 
 _CREDENTIAL: Final = re.compile(
     r"""(?isx) (?: password | [?&;,\s] [\w-]* (?:passwd|pwd|token|api_?key) | [?&;,\s] pass ) \s* =
@@ -231,8 +221,8 @@ def _target(hosts: list[str], path: str, query: str, where: str) -> Target:
         parse_timeout(options["timeout"], where) if "timeout" in options else None,
         parse_cluster(options["cluster"], where) if "cluster" in options else None,
         options.get("label", ""),
-        parse_switch("near", options.get("near", "yes"), where),
-        parse_switch("follow", options.get("follow", "yes"), where),
+        "near" not in options or parse_switch("near", options["near"], where),
+        "follow" not in options or parse_switch("follow", options["follow"], where),
         options.get("secret") or None,
     )
 
@@ -286,6 +276,6 @@ def parse_cluster(text: str, where: str) -> bytes:
 
 def parse_switch(name: str, text: str, where: str) -> bool:
     """Return the value of an option that is yes or no."""
-    if text.lower() not in BOOLEAN_WORDS:
+    if (value := parse_boolean(text)) is None:
         raise ConfigError(f"{where}: invalid value {text!r} for {name}; expected yes or no")
-    return BOOLEAN_WORDS[text.lower()]
+    return value

@@ -19,7 +19,8 @@ from types import NoneType
 from typing import Any, Final, Literal
 from uuid import UUID
 
-from quorate.mapping.text import AMBIGUOUS, THOUSANDS, number_advice
+from quorate._switches import parse_boolean
+from quorate.mapping.text import THOUSANDS, number_advice
 
 __all__ = ["advice", "construct", "rewritten"]
 
@@ -65,7 +66,7 @@ def rewritten(text: str, kinds: Sequence[Any]) -> Any:
     if others in ([float], [Decimal], [int], [int, float], [float, int]):
         return _number(text)
     if others == [bool]:
-        return AMBIGUOUS.get(text.lower(), text)
+        return text if (truth := parse_boolean(text)) is None else truth
     if others == [timedelta]:
         return _duration(text)
     if others == [time]:

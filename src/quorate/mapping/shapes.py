@@ -19,10 +19,11 @@ from decimal import Decimal
 from typing import Annotated, Any, Final, Protocol, Union
 
 from quorate._fork_delay import lazy_import
+from quorate._switches import parse_boolean
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.mapping import models
 from quorate.mapping.notation import advice, construct, rewritten
-from quorate.mapping.text import AMBIGUOUS, plain, text_of
+from quorate.mapping.text import plain, text_of
 
 __all__ = ["Plain", "Shape", "shape_of"]
 
@@ -161,10 +162,9 @@ class _Typed:
         try:
             return convert(rewritten(text, kinds), field_type, strict=False)
         except ValueError:
-            if text.lower() not in AMBIGUOUS:
-                raise
-            with contextlib.suppress(ValueError):
-                return convert(AMBIGUOUS[text.lower()], field_type, strict=False)
+            if (truth := parse_boolean(text)) is not None:
+                with contextlib.suppress(ValueError):
+                    return convert(str(truth).lower(), field_type, strict=False)
             raise
 
     def build(self, prefix: str, values: Mapping[str, Any]) -> Any:

@@ -8,13 +8,13 @@ import math
 import re
 from typing import Any, Final
 
+from quorate._switches import parse_boolean
 from quorate.errors import ConfigError
 
 __all__ = ["MARKS", "NO_MARK", "decoded", "number_advice", "plain", "text_of"]
 
 MARKS: Final = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
 NO_MARK: Final = "it has NUL bytes, as UTF-16 without a byte order mark has; save it as UTF-8"
-AMBIGUOUS: Final = {"yes": "true", "on": "true", "no": "false", "off": "false"}
 DECIMAL_COMMA: Final = re.compile(r"[+-]?\d+,\d+")
 THOUSANDS: Final = re.compile(r"[+-]?[1-9]\d{0,2}([,.'\s])\d{3}(?:\1\d{3})*")
 
@@ -68,11 +68,10 @@ def plain(text: str) -> Any:
     >>> plain("1.5"), plain("True"), plain("eu-west"), plain('"no"'), plain("[80, 443]")
     (1.5, True, 'eu-west', 'no', [80, 443])
     """
-    word = text.lower()
-    if word in ("true", "false"):
-        return word == "true"
-    if word in AMBIGUOUS:
-        raise ValueError(f'write {AMBIGUOUS[word]}, or "{text}" in quotation marks for the text')
+    if text.isalpha() and (truth := parse_boolean(text)) is not None:
+        if text.lower() != json.dumps(truth):
+            raise ValueError(f'write {json.dumps(truth)}, or "{text}" in quotation marks for the text')
+        return truth
     if DECIMAL_COMMA.fullmatch(text):
         number = number_advice(text) if THOUSANDS.fullmatch(text) else text.lstrip("+").replace(",", ".")
         items = ",".join(str(int(item)) for item in text.split(","))

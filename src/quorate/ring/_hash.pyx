@@ -19,7 +19,7 @@ from cpython.bytes cimport PyBytes_FromStringAndSize
 from cpython.unicode cimport PyUnicode_Check
 from libc.stdint cimport uint32_t, uint64_t
 
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.errors import InvalidArgument
 
 cdef extern from "Python.h":
@@ -87,7 +87,7 @@ cdef uint64_t checked_unsigned(object value, str name, uint64_t maximum) except?
     if not 0 <= value <= maximum:
         raise InvalidArgument(f"{name} must be from 0 to {maximum}, not {value}")
     if value is True or value is False:
-        warn_if_boolean(name, value)
+        refuse_boolean(name, value)
     return value
 
 

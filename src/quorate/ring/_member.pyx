@@ -8,7 +8,7 @@ from cython cimport final, total_ordering
 from libc.stdint cimport uint64_t
 
 from quorate import limits
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.errors import InvalidArgument
 
 cdef extern from "Python.h":
@@ -77,7 +77,7 @@ cdef double checked_weight(object weight) except -1.0:
     if not 0 < weight <= WEIGHT_MAX:
         raise InvalidArgument(f"a weight must be above 0 and at most {WEIGHT_MAX:g}, not {short_repr(weight)}")
     if weight is True:
-        warn_if_boolean("weight", weight)
+        refuse_boolean("weight", weight)
     return weight
 
 
@@ -87,7 +87,7 @@ cdef uint64_t checked_unsigned(object value, str name, object minimum, object ma
     if not minimum <= value <= maximum:
         raise InvalidArgument(f"{name} must be from {minimum} to {maximum}, not {short_repr(value)}")
     if value is True or value is False:
-        warn_if_boolean(name, value)
+        refuse_boolean(name, value)
     return value
 
 

@@ -48,7 +48,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass as _dataclass
 from math import gcd
 from quorate import limits
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.errors import EmptyRing, InvalidArgument, LimitExceeded
 from quorate.limits import (
     NODE_NAME_MAX as _NAME_MAX,

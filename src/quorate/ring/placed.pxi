@@ -154,7 +154,7 @@ cdef class Placed:
         if not 1 <= n <= self._count:
             raise InvalidArgument(f"n must be from 1 to {self._count}, the number of nodes, not {n!r:.60}")
         if n is True:
-            warn_if_boolean("n", n)
+            refuse_boolean("n", n)
         cdef uint32_t wanted = n, i
         if zones and self._has_zones:
             wanted = self._count

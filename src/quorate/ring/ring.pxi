@@ -360,7 +360,7 @@ cdef class Ring:
         cdef PyObject *name
         cdef tuple result
         if n is True:
-            warn_if_boolean("n", n)
+            refuse_boolean("n", n)
         if wanted < 1 or wanted > nodes:
             if nodes == 0:
                 raise EmptyRing()

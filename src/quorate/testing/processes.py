@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, Final, Literal, final
 
 from quorate._paths import real_directory
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate._system import expand_home, keep_port
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, RequestTimeout
@@ -74,7 +74,7 @@ class ProcessCluster:
         durability: Literal["fsync", "memory"] = "fsync",
         config: RaftConfig | None = None,
     ) -> None:
-        warn_if_boolean("nodes", nodes)
+        refuse_boolean("nodes", nodes)
         names = list(LETTERS[:nodes]) if isinstance(nodes, int) else list(nodes)
         if not names or len(set(names)) != len(names) or (isinstance(nodes, int) and len(names) != nodes):
             raise InvalidArgument(f"invalid nodes {nodes!r}: expected 1 to {len(LETTERS)}, or distinct names")

@@ -6,7 +6,7 @@ import math
 from datetime import timedelta
 from typing import Final, TypeAlias, final
 
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.errors import InvalidArgument
 
 __all__ = ["CALL_TIMEOUT", "FOREVER_SECONDS", "DefaultTimeout", "Duration", "to_seconds"]
@@ -42,5 +42,5 @@ def to_seconds(duration: Duration, name: str, *, may_be_infinite: bool = False) 
         raise InvalidArgument(
             f"invalid {name}={duration!r}: expected a number of seconds or a timedelta, at least 0{endless}"
         )
-    warn_if_boolean(name, seconds)
+    refuse_boolean(name, seconds)
     return float(seconds)

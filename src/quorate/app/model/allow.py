@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Literal, NamedTuple, TypeAlias, final, get_args
 
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.app.model import context
 from quorate.errors import ConfigError, InvalidArgument
 
@@ -81,7 +81,7 @@ class Allow:
         group, priority = self.group, self.priority
         if not ((group is None or isinstance(group, str)) and (priority is None or isinstance(priority, int))):
             raise InvalidArgument(f"invalid group={group!r} or priority={priority!r}: expected text and an int")
-        warn_if_boolean("priority", priority)
+        refuse_boolean("priority", priority)
         if self.headers:
             with context.headers(**self.headers):  # a mistake is the server's, so it must not look like a bad request
                 pass

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from typing import Generic, Literal, TypeVar, final
 
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.errors import InvalidArgument, Overloaded
 
 __all__ = ["Feed"]
@@ -37,7 +37,7 @@ class Feed(Generic[T]):
     """
 
     def __init__(self, *, limit: int = 100, overflow: Literal["error", "drop"] = "error") -> None:
-        warn_if_boolean("limit", limit)
+        refuse_boolean("limit", limit)
         if not isinstance(limit, int) or limit < 1:
             raise InvalidArgument(f"invalid limit={limit!r}: expected an integer of at least 1")
         if overflow not in ("error", "drop"):

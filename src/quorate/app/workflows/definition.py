@@ -7,7 +7,7 @@ from datetime import timedelta
 from types import FunctionType, GenericAlias
 from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 
-from quorate._switches import warn_if_boolean
+from quorate._switches import refuse_boolean
 from quorate.app.core.durations import Duration, to_seconds
 from quorate.app.core.records.runs import JournalEntry, RunRecord
 from quorate.app.core.records.slots import Declaration
@@ -82,7 +82,7 @@ def define_workflow(
     types = _check_class(cls)
     if not isinstance(slots, int) or not 1 <= slots <= SLOTS_MAX:
         raise ConfigError(f"invalid slots={slots!r}: expected an integer from 1 to {SLOTS_MAX}")
-    warn_if_boolean("slots", slots)
+    refuse_boolean("slots", slots)
     signals = {member.name: member.type for member in members_of(cls, Signal).values()}
     outputs = {member.name: member.type for member in members_of(cls, Output).values()}
     # Convert an instance of a str subclass to a plain str, as Definition does. A name of any other type is left for

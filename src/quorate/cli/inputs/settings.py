@@ -6,6 +6,7 @@ default.
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import importlib
 import os
@@ -20,6 +21,7 @@ import click
 from click.core import ParameterSource
 
 from quorate._nesting import is_too_deep
+from quorate._switches import parse_boolean
 from quorate.cli.inputs.options import ListOption
 from quorate.cli.inputs.text import words
 from quorate.config import RaftConfig
@@ -114,12 +116,10 @@ class RaftParam(RaftType):
         if not equals or name not in known:
             self.fail(f"unknown setting {value!r}; expected NAME=VALUE with one of {', '.join(known)}", param, ctx)
         kind = known[name]
-        try:
-            if kind is bool:
-                return name, {"true": True, "false": False}[text.lower()]
-            return name, kind(text)
-        except ValueError, KeyError:
-            return self.fail(f"invalid value {text!r} for {name}: expected {TYPE_NAMES[kind]}", param, ctx)
+        with contextlib.suppress(ValueError):
+            if (parsed := parse_boolean(text) if kind is bool else kind(text)) is not None:
+                return name, parsed
+        return self.fail(f"invalid value {text!r} for {name}: expected {TYPE_NAMES[kind]}", param, ctx)
 
 
 def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
