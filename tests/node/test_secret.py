@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import shutil
 import struct
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
@@ -346,30 +346,52 @@ def test_unusable_secret_file_is_refused_with_a_reason(tmp_path: Path, text: str
         quorate.connect("quorate://127.0.0.1:1", secret=tmp_path / "key")
 
 
-def test_secret_that_every_user_can_read_causes_one_warning(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+@pytest.fixture
+def open_key() -> Iterator[Path]:
+    """A secret in a folder that every user can enter, unlike those of pytest."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+        Path(folder).chmod(0o711)
+        quorate_secret("new", key := Path(folder, "the cluster.key").resolve())
+        yield key
+
+
+@pytest.mark.parametrize("user", ["client", "node", "shared node"])
+def test_secret_that_every_user_can_read_is_refused(
+    open_key: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, user: str
 ) -> None:
     """A file that the service shares with a group is usual, and so is one that a container runtime mounted."""
-    key, link = tmp_path / "the cluster.key", tmp_path / "link"
-    quorate_secret("new", key)
-    link.symlink_to(key)  # every user can read any link
+    (link := tmp_path / "link").symlink_to(open_key)  # every user can read any link
 
-    def warnings() -> list[str]:
-        """The cluster of this module may log at any moment that it refused the clients of earlier tests."""
-        return [message for message in caplog.messages if str(tmp_path) in message]
+    def use() -> None:
+        if user == "client":
+            quorate.connect(f"unix:{tmp_path}/socket", secret=link).close()
+        else:
+            options: dict[str, Any] = {"data_dir": tmp_path / "a", "secret": link, "shared": user != "node"}
+            quorate.Node("a", listen="127.0.0.1:0", **options).start().stop()
 
-    with caplog.at_level(logging.WARNING, "quorate"):
-        key.chmod(0o440)
-        quorate.connect("quorate://127.0.0.1:1", secret=link).close()
-        key.chmod(0o644)
-        with monkeypatch.context() as patched:
-            patched.setattr(os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_RDONLY))
-            quorate.connect("quorate://127.0.0.1:1", secret=link).close()
-        assert warnings() == []
-        with quorate.Node("a", listen="127.0.0.1:0", durability="memory", secret=key) as node:
-            assert node.reload_secret() is False
-        quorate.connect("quorate://127.0.0.1:1", secret=key).close()
-        assert warnings() == [f"every user of this machine can read the secret {key}; run: chmod o= '{key}'"]
+    open_key.chmod(0o644)
+    with pytest.raises(ConfigError, match=re.escape(f"can read the secret {open_key}; run: chmod o= '{open_key}'")):
+        use()
+    with monkeypatch.context() as patched:
+        read_only = SimpleNamespace(f_flag=os.ST_RDONLY)
+        patched.setattr(os, "statvfs", lambda path, real=os.statvfs: read_only if path == open_key else real(path))
+        use()
+    open_key.chmod(0o440)
+    use()
+    open_key.chmod(0o644)
+    open_key.parent.chmod(0o750)
+    use()
+
+
+def test_running_node_reloads_a_secret_that_every_user_can_read(
+    open_key: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with quorate.Node("a", listen="127.0.0.1:0", durability="memory", secret=open_key) as node:
+        open_key.write_text(open_key.read_text() + "refuse billing\n")
+        open_key.chmod(0o644)
+        assert node.reload_secret()
+        assert f"cannot start again: every user of this machine can read the secret {open_key}" in caplog.text
+        node.start()
 
 
 def test_missing_openssl_error_names_the_package(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

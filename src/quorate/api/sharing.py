@@ -114,12 +114,12 @@ class Sharing:
         """
         self._run_or_wait()
         stop_in_order_at_end(self)
-        self._node.warn_of_secret()
 
     def _run_or_wait(self) -> None:
         with self._turn:
             if self.wanted:
                 return
+            self._node.check_secret()
             self._directory.mkdir(mode=PRIVATE, parents=True, exist_ok=True)
             self.wanted, self._is_inherited = True, False
             try:
@@ -166,7 +166,6 @@ class Sharing:
                     self._run(has_waited=True)
                 # Log without the lock, for which a handler of the program may be waiting.
                 _log.info("process %d runs the shared node %s", os.getpid(), self._node.name)
-                self._node.warn_of_secret()
                 return
             except (QuorateError, OSError) as error:
                 with self._turn:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import shlex
 import stat
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from quorate._paths import PinnedFile
@@ -16,16 +16,14 @@ from quorate.errors import ConfigError
 if TYPE_CHECKING:
     from quorate.engine._engine import Secret
 
-__all__ = ["VARIABLE", "pin_secret", "read_secret", "secret_of", "warn_of_readers"]
+__all__ = ["VARIABLE", "check_readers", "pin_secret", "read_secret", "secret_of"]
 
 VARIABLE: Final = "QUORATE_SECRET"
 """The environment variable that is read if no secret is given."""
 
-_warned: set[str] = set()  # paths
 
-
-def warn_of_readers(path: str) -> None:
-    """Log a warning if every user of the machine can read a secret, once for each file.
+def check_readers(path: str | os.PathLike[str] | None) -> None:
+    """Raise ConfigError if every user of the machine can read the file that :func:`read_secret` would read.
 
     ssh accepts a key that only its owner can read; PostgreSQL also one that belongs to root and that a group can read.
     A group is usual for services, and Kubernetes gives the file to one (fsGroup), so only other users count here. On a
@@ -33,13 +31,18 @@ def warn_of_readers(path: str) -> None:
     told otherwise, and only the container sees them.
     """
     try:
-        is_open = os.stat(path).st_mode & stat.S_IROTH and not os.statvfs(path).f_flag & os.ST_RDONLY
-    except OSError:
-        return  # it was replaced just now
-    if is_open and path not in _warned:
-        _warned.add(path)
-        logging.getLogger("quorate").warning(
-            f"every user of this machine can read the secret {path}; run: chmod o= {shlex.quote(path)}"
+        file = Path(os.path.expanduser(_path_in(os.environ) if path is None else path)).resolve()
+        is_open = (
+            file.is_file()
+            and file.stat().st_mode & stat.S_IROTH
+            and all(folder.stat().st_mode & stat.S_IXOTH for folder in file.parents)
+            and not os.statvfs(file).f_flag & os.ST_RDONLY
+        )
+    except OSError, ValueError:
+        return  # reading the file reports that
+    if is_open:
+        raise ConfigError(
+            f"every user of this machine can read the secret {file}; run: chmod o= {shlex.quote(str(file))}"
         )
 
 
@@ -56,7 +59,7 @@ def pin_secret(path: str | os.PathLike[str] | None) -> str | os.PathLike[str] | 
 def read_secret(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str] | None = None) -> Secret | None:
     """Read the secret from the given file, or from that in QUORATE_SECRET. Return None without a file.
 
-    Raises ConfigError if the file cannot be used. Logs nothing.
+    Raises ConfigError if the file cannot be used.
     """
     if path is None:
         path = _path_in(os.environ if environ is None else environ)
@@ -70,10 +73,10 @@ def read_secret(path: str | os.PathLike[str] | None, *, environ: Mapping[str, st
 
 
 def secret_of(path: str | os.PathLike[str] | None, *, environ: Mapping[str, str] | None = None) -> Secret | None:
-    """Do the same as :func:`read_secret`, for a client. Log a warning if every user can read the file."""
+    """Do the same as :func:`read_secret`, for a client. Refuse a file that every user can read."""
     if (secret := read_secret(path, environ=environ)) is None:
         return None
-    warn_of_readers(secret.path)
+    check_readers(secret.path)
     if secret.refused and not secret.is_cluster:
         raise ConfigError(
             f"`refuse` revokes nothing in the grant {secret.path}; move the line to the cluster's secret on each node"

@@ -24,7 +24,7 @@ from quorate._switches import check_switch
 from quorate.config import RaftConfig
 from quorate.engine._engine import ClientSession, PendingReply, RequestQueue, check_interpreter
 from quorate.engine.addresses import Address, close_listeners, listen_on, parse_address, unprotected
-from quorate.engine.secret import pin_secret, read_secret, warn_of_readers
+from quorate.engine.secret import check_readers, pin_secret, read_secret
 from quorate.engine.shutdown import at_end
 from quorate.engine.slot import Turn
 from quorate.errors import ConfigError, InvalidArgument, NodeFailed, NoQuorum, NotHappened, NotLeader, QuorateError
@@ -223,9 +223,9 @@ class NativeNode:
 
         Raises ConfigError (address taken, directory in use or a running member's copy), StorageError (damaged data).
         """
+        self.check_secret()
         if self.wait_for_own_name(is_canceled):
             self.start_without_logging()
-            self.warn_of_secret()
         return self
 
     def wait_for_own_name(self, is_canceled: Callable[[], bool]) -> bool:
@@ -243,10 +243,10 @@ class NativeNode:
         self._resolved = wait_for_name(address, self.name, pause)
         return self._resolved is not None and self._stops == stops
 
-    def warn_of_secret(self) -> None:
-        """Warn once if every user can read the secret. Hold no lock, because a log handler may be waiting for it."""
-        if (secret := self._secret) is not None:
-            warn_of_readers(secret.path)
+    def check_secret(self) -> None:
+        """Raise ConfigError if every user can read the secret. A node that restarts by itself does not ask."""
+        if self._listen is not None and not self.running:
+            check_readers(self._secret_path)
 
     def start_without_logging(self) -> None:
         """Do the part of :meth:`start` that calls no code of the program."""

@@ -14,7 +14,7 @@ import weakref
 from typing import Any, Final, final
 
 from quorate._inherited import DaemonThread, rest_if_forked
-from quorate.engine.secret import read_secret, warn_of_readers
+from quorate.engine.secret import check_readers, read_secret
 from quorate.errors import ConfigError, NodeFailed
 
 __all__ = ["SecretWatch"]
@@ -56,7 +56,10 @@ class SecretWatch:
             newer = linked if linked is not None and linked.is_cluster else run.secret.again()
             if has_changed := _content_of(newer) != _content_of(run.secret) or newer.path != run.secret.path:
                 run.replace_secret(newer)
-        warn_of_readers(newer.path)
+        try:
+            check_readers(newer.path)
+        except ConfigError as error:  # refusing the file would keep its `refuse` lines from taking effect
+            _log.error("the node cannot start again: %s", error, extra={"fields": {"node": self._name}})
         return bool(has_changed)
 
     def _watch(self) -> None:
