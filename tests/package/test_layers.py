@@ -18,6 +18,7 @@ LAYERS = [
         "version",
         "config",
         "_cached",
+        "_durations",
         "_nesting",
         "_paths",
         "_switches",

@@ -19,24 +19,12 @@ from types import NoneType
 from typing import Any, Final, Literal
 from uuid import UUID
 
+from quorate._durations import parse_duration
 from quorate._switches import parse_boolean
 from quorate.mapping.text import THOUSANDS, number_advice
 
 __all__ = ["advice", "construct", "rewritten"]
 
-_SECONDS: Final = {
-    name: seconds
-    for names, seconds in {
-        "ms millisecond milliseconds": 0.001,
-        "s sec secs second seconds": 1,
-        "m min mins minute minutes": 60,
-        "h hr hrs hour hours": 3600,
-        "d day days": 86_400,
-        "w week weeks": 604_800,
-    }.items()
-    for name in names.split()
-}
-_DURATION_PART: Final = re.compile(r"(\d{1,12}(?:\.\d+)?|\.\d+) *([A-Za-z]+) *")
 _FORMS: Final[dict[Any, str]] = {
     bool: "write true or false",
     int: "write a whole number without a unit or leading zeros, as 1000",
@@ -85,14 +73,10 @@ def _number(text: str) -> str:
 
 
 def _duration(text: str) -> timedelta | str:
-    if match := re.fullmatch(r"(\d{1,6}):([0-5]\d):([0-5]\d)", text):  # but 03:00 may be hours or minutes
-        return timedelta(hours=int(match[1]), minutes=int(match[2]), seconds=int(match[3]))
-    if not re.fullmatch(f"(?:{_DURATION_PART.pattern})+", text):
-        return _number(text)
-    parts = _DURATION_PART.findall(text)
-    if any(unit == "M" or unit.lower() not in _SECONDS for _, unit in parts):  # 1M may be a month
-        return text
-    return timedelta(seconds=sum(float(number) * _SECONDS[unit.lower()] for number, unit in parts))
+    try:
+        return parse_duration(text)
+    except ValueError:
+        return _number(text)  # msgspec reads seconds and ISO 8601
 
 
 def _time(text: str) -> str:

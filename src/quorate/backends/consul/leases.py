@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import queue
-import re
 import time
 from collections.abc import Callable
 from typing import Any, Final, final
 
+from quorate._durations import parse_duration
 from quorate._inherited import DaemonThread, rest_if_forked
 from quorate._system import lease_clock
 from quorate.backends.consul.names import id_of
@@ -43,9 +43,10 @@ def _parse_min_ttl(refusal: str) -> float:
     >>> _parse_min_ttl("Invalid Session TTL '10000000000', must be between [1m30s=24h0m0s]")
     90.0
     """
-    units = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 0.001}
-    duration = refusal.partition("between [")[2].partition("=")[0]
-    return sum(float(number) * units[unit] for number, unit in re.findall(r"([\d.]+)(ms|h|m|s)", duration))
+    try:
+        return parse_duration(refusal.partition("between [")[2].partition("=")[0]).total_seconds()
+    except ValueError:
+        return 0.0
 
 
 def create_session(agents: Agents, label: str, ttl: float, delay: float) -> Reply[Answer]:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from quorate._durations import parse_duration
 from quorate.api.client import Client
 from quorate.api.connect import connect
 from quorate.api.limits import limit_named
@@ -24,7 +26,7 @@ CLIENT_LIMITS: Final = ("client_sessions", "client_permits", "client_bytes")
 """The limits of one client, in the order of :class:`~quorate.engine.messages.ClientUse`."""
 UNITS: Final = {
     "bytes": {"": 1, "b": 1, "kb": 10**3, "mb": 10**6, "gb": 10**9, "kib": 1 << 10, "mib": 1 << 20, "gib": 1 << 30},
-    "ms": {"": 1, "ms": 1, "s": 1000, "min": 60_000, "h": 3_600_000},
+    "ms": {"": 1},
     "count": {"": 1, "k": 10**3, "m": 10**6},
 }
 
@@ -37,10 +39,15 @@ def parse_limit(text: str) -> tuple[str, int]:
     """
     name, equals, value = text.partition("=")
     limit = limit_named(name.strip().replace("-", "_")).name.lower()
+    if limit.endswith("_ms") and re.search("[A-Za-z:]", value):
+        try:
+            return limit, round(parse_duration(value) / timedelta(milliseconds=1))
+        except ValueError as error:
+            raise InvalidArgument(f"invalid limit: {text!r} {error}; write it as 500ms, 90s or 1h30m") from None
     units = UNITS["bytes" if limit.endswith("_bytes") else "ms" if limit.endswith("_ms") else "count"]
     match = re.fullmatch(r"\s*(\d{1,3}(?:,\d{3})+|[\d_]*\d)\s*([a-z]*)\s*", value, re.IGNORECASE)
     if not equals or match is None or match[2].lower() not in units:
-        known = ", ".join(unit for unit in units if unit)
+        known = ", ".join(unit for unit in units if unit) or "as in 1h30m"
         raise InvalidArgument(f"invalid limit {text!r}: expected {limit}=NUMBER, optionally with a unit ({known})")
     return limit, int(re.sub("[,_]", "", match[1])) * units[match[2].lower()]
 

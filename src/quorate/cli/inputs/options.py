@@ -1,4 +1,4 @@
-"""Options and parameter types that several commands share. This module imports only click, so it loads quickly."""
+"""Options and parameter types that several commands share. This module imports little, so it loads quickly."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
+from quorate._durations import parse_duration
 from quorate._system import expand_home
 
 __all__ = [
@@ -73,32 +74,21 @@ class Seconds(click.FloatRange):
     """A duration in seconds, or with units: ``90``, ``500ms``, ``1.5h``, ``1h30m``."""
 
     name = "duration"
-    UNITS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "min": 60.0, "h": 3600.0, "d": 86400.0}
-    PART: Final = re.compile(r"(\d+(?:\.\d+)?|\.\d+)\s*([A-Za-z]+)\s*")
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         try:
             seconds = self._parse(value.strip()) if isinstance(value, str) else value
         except ValueError as error:
-            self.fail(f"{value!r} {error}; write seconds, or one of {', '.join(self.UNITS)}, as in 1h30m", param, ctx)
+            self.fail(f"{value!r} {error}; write seconds, or use ms, s, m, h, d or w, as in 1h30m", param, ctx)
         return super().convert(seconds, param, ctx)
 
     def _parse(self, text: str) -> float:
         with contextlib.suppress(ValueError):
             if not math.isnan(seconds := float(text)):
                 return seconds
-        if not (parts := self.PART.findall(text)) or self.PART.sub("", text):
-            raise ValueError("is not a valid duration")
-        seconds, previous_size = 0.0, math.inf
-        for number, unit in parts:
-            if unit == "M":  # `runs erase --older-than 6M` must not erase what is seven minutes old
-                raise ValueError("has the unit 'M', which could mean minutes or months (a month is 30d)")
-            if (size := self.UNITS.get(unit.lower())) is None:
-                raise ValueError(f"has the unknown unit {unit!r}")
-            if size >= previous_size:  # in 1m2d, the user probably means a month
-                raise ValueError("does not begin with its largest unit")
-            seconds, previous_size = seconds + float(number) * size, size
-        return seconds
+        if re.search(r"(?i)\d *m *[\d.]+ *[dw]", text):  # in 1m2d, the user probably means a month
+            raise ValueError("has minutes before days or weeks (a month is 30d)")
+        return parse_duration(text).total_seconds()
 
     def _describe_range(self) -> str:
         """Return the range for the help text. For one without bounds, click would print ``x<=None``."""
