@@ -22,6 +22,7 @@ LAYERS = [
         "_nesting",
         "_paths",
         "_switches",
+        "_text",
         "_untraced",
     },
     {"ring", "raft"},

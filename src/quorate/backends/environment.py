@@ -9,6 +9,7 @@ from typing import Final
 
 from quorate._switches import parse_boolean
 from quorate._system import expand_home
+from quorate._text import decode_text
 from quorate.backends.urls import TLS_OPTIONS, ServiceUrl
 from quorate.errors import ConfigError
 
@@ -66,7 +67,7 @@ def _tls_switch(url: ServiceUrl, environ: Mapping[str, str]) -> str | None:
 def _consul_token(environ: Mapping[str, str]) -> str | None:
     path = environ.get("CONSUL_HTTP_TOKEN_FILE", "").strip()
     try:
-        token = Path(expand_home(path)).read_text("utf-8-sig", "replace").strip() if path else ""
+        token = decode_text(Path(expand_home(path)).read_bytes(), path).strip() if path else ""
     except OSError as error:
         raise ConfigError(
             f"cannot read CONSUL_HTTP_TOKEN_FILE {path!r}: {error.strerror}; correct or unset the variable"

@@ -1,41 +1,19 @@
-"""Decodes text from editors and shells: byte order marks, UTF-16, Windows line ends, and untyped values."""
+"""Reads the text of a setting as editors and shells write it, and untyped values."""
 
 from __future__ import annotations
 
-import codecs
 import json
 import math
 import re
 from typing import Any, Final
 
 from quorate._switches import parse_boolean
-from quorate.errors import ConfigError
+from quorate._text import decode_text
 
-__all__ = ["MARKS", "NO_MARK", "decoded", "number_advice", "plain", "text_of"]
+__all__ = ["number_advice", "plain", "text_of"]
 
-MARKS: Final = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
-NO_MARK: Final = "it has NUL bytes, as UTF-16 without a byte order mark has; save it as UTF-8"
 DECIMAL_COMMA: Final = re.compile(r"[+-]?\d+,\d+")
 THOUSANDS: Final = re.compile(r"[+-]?[1-9]\d{0,2}([,.'\s])\d{3}(?:\1\d{3})*")
-
-
-def decoded(data: bytes, source: str) -> str:
-    """Decode UTF-8, or UTF-16 with a byte order mark. Raises ConfigError that names ``source``.
-
-    >>> decoded("a = 1".encode("utf-16"), "x.toml")
-    'a = 1'
-    """
-    encoding = next((encoding for mark, encoding in MARKS.items() if data.startswith(mark)), "utf-8")
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ConfigError(
-            f"{source}, line {line}: byte {data[error.start]:#04x} is not UTF-8; save it as UTF-8"
-        ) from None
-    if "\0" in text:
-        raise ConfigError(f"{source}: {NO_MARK}")
-    return text
 
 
 def text_of(value: bytes, key: str) -> str:
@@ -44,7 +22,7 @@ def text_of(value: bytes, key: str) -> str:
     >>> text_of(b"\\xef\\xbb\\xbf42\\r\\n", "config/rate")
     '42'
     """
-    return decoded(value, key).replace("\r\n", "\n").strip()
+    return decode_text(value, key).replace("\r\n", "\n").strip()
 
 
 def number_advice(text: str, *, is_integer: bool = False) -> str:

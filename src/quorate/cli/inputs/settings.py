@@ -22,11 +22,11 @@ from click.core import ParameterSource
 
 from quorate._nesting import is_too_deep
 from quorate._switches import parse_boolean
+from quorate._text import decode_text
 from quorate.cli.inputs.options import ListOption
 from quorate.cli.inputs.text import words
 from quorate.config import RaftConfig
 from quorate.errors import ConfigError
-from quorate.mapping.text import decoded
 
 __all__ = ["MembersParam", "RaftParam", "check_variables", "read_file", "setting"]
 
@@ -130,7 +130,7 @@ def read_file(path: Path, known: Mapping[str, type]) -> dict[str, Any]:
     text = ""
     try:
         toml = importlib.import_module("tomllib" if sys.version_info >= (3, 11) else "tomli")
-        text = decoded(path.read_bytes(), str(path))
+        text = decode_text(path.read_bytes(), str(path))
         settings: dict[str, Any] = toml.loads(text)
         if is_too_deep(settings):
             raise RecursionError

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import chain
 from typing import Final
 
-from quorate.errors import ConfigError
-from quorate.mapping.text import MARKS, NO_MARK
+from quorate._text import decode_chunks
 
 __all__ = ["read_lines", "without_comments", "words"]
 
@@ -18,24 +18,15 @@ CHUNK_BYTES: Final = 1 << 18
 
 def read_lines(read: Callable[[int], bytes], source: str) -> Iterator[list[bytes]]:
     """Yield non-empty lines without line endings, in batches as they arrive. UTF-16 is converted to UTF-8."""
-    chunk = read(CHUNK_BYTES)
-    while chunk and any(mark.startswith(chunk) and mark != chunk for mark in MARKS) and (more := read(CHUNK_BYTES)):
-        chunk += more
-    decoder = None
-    if chunk.startswith(codecs.BOM_UTF8):
-        chunk = chunk.removeprefix(codecs.BOM_UTF8) or read(CHUNK_BYTES)
-    elif chunk.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        decoder = codecs.getincrementaldecoder("utf-16")()
-    rest = b""
-    while chunk:
-        if decoder is not None:
-            chunk = decoder.decode(chunk).encode()
-        if b"\0" in chunk:
-            raise ConfigError(f"{source}: {NO_MARK}; expected one name on each line, not the output of find -print0")
+    chunks, rest = iter(partial(read, CHUNK_BYTES), b""), b""
+    first = next(chunks, b"")
+    if first[1:] == b"\n":  # the decoder would hold this short line back until a third byte arrives
+        first += b"\n"
+    for text in decode_chunks(chain([first], chunks), source, "surrogateescape"):
+        chunk = text.encode(errors="surrogateescape")  # a key need not be valid UTF-8
         complete, end, rest = (rest + chunk).rpartition(b"\n")
         if batch := [line for line in (complete + end).splitlines() if line.strip()]:
             yield batch
-        chunk = read(CHUNK_BYTES)
     if batch := [line for line in rest.splitlines() if line.strip()]:
         yield batch
 

@@ -12,9 +12,9 @@ import sys
 from collections.abc import Iterable
 from typing import Final
 
+from quorate._text import decode_text
 from quorate.cli.inputs.text import without_comments, words
 from quorate.errors import InvalidArgument
-from quorate.mapping.text import decoded
 from quorate.ring import Member
 
 __all__ = ["NOTATION", "parse_member", "parse_members"]
@@ -80,7 +80,7 @@ def parse_members(texts: Iterable[str]) -> list[Member]:
     if any(text.strip() == "-" for text in texts):
         if sys.stdin is None:
             raise InvalidArgument("cannot read the list of nodes: standard input is closed; pipe it in")
-        piped = decoded(sys.stdin.buffer.read(), "standard input")
+        piped = decode_text(sys.stdin.buffer.read(), "standard input")
         texts = [piped if text.strip() == "-" else text for text in texts]
     if "#" in texts:  # the shell has split the lines, so the end of the comment is lost
         raise InvalidArgument('a comment is among the nodes; put the list in quotation marks, as "$(cat FILE)"')
