@@ -19,7 +19,7 @@ def decode_chunks(chunks: Iterable[bytes], source: str, errors: str = "strict") 
             if "\0" in text:
                 raise ConfigError(
                     f"{source}: it has NUL bytes, as UTF-16 without a byte order mark or the output of find -print0 "
-                    "has; save it as lines of UTF-8"
+                    "has; save it as UTF-8"
                 )
             lines += text.count("\n")
             yield text

@@ -120,7 +120,7 @@ def test_values_are_converted_to_their_field_types(name: str, value: str | bytes
         ("db", "localhost", 'expected object; write JSON, as {"a": 1}'),
         ("db__port", "x", "expected int"),
         ("anything", "yes", "write true"),
-        ("name", b"\xff\xfe\x00", "is not UTF-8"),
+        ("name", b"\xff\xfe\x00", "is not UTF-16"),
     ],
 )
 def test_typed_value_errors_name_the_key_and_the_cause(name: str, value: str | bytes, advice: str) -> None:
