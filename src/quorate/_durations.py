@@ -1,4 +1,4 @@
-"""Durations as people write them, in options and in live settings."""
+"""Durations as people write and read them: in options, live settings, tables and messages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from typing import Final
 
 import durationpy
 
-__all__ = ["parse_duration"]
+from quorate._fork_delay import lazy_import
+
+__all__ = ["format_duration", "parse_duration"]
 
 _UNITS: Final = {
     name: names.split()[0]
@@ -23,6 +25,8 @@ _UNITS: Final = {
     for name in names.split()
 }
 """The names of each unit, and the one that the library reads. Live settings store them, so none may be removed."""
+_UNIT: Final = re.compile(r"(?<=[\d.]) *([^\W\d]+)(?: +(?=[\d.]))?")
+_SHOWN_UNITS: Final = {"days": 86_400, "hours": 3600, "minutes": 60}
 
 
 def parse_duration(text: str) -> timedelta:
@@ -35,7 +39,7 @@ def parse_duration(text: str) -> timedelta:
     if spelled.startswith("-"):
         raise ValueError("is negative")
     try:
-        duration: timedelta = durationpy.from_str(re.sub(r" *([^\W\d]+) *", _short_unit, spelled))
+        duration: timedelta = durationpy.from_str(_UNIT.sub(_short_unit, spelled))
     except durationpy.DurationError:
         raise ValueError("is not a valid duration") from None
     return duration
@@ -47,3 +51,18 @@ def _short_unit(match: re.Match[str]) -> str:
     if match[1].lower() not in _UNITS:
         raise ValueError(f"has the unknown unit {match[1]!r}")
     return _UNITS[match[1].lower()]
+
+
+def format_duration(seconds: float) -> str:
+    """Format a duration in one unit, with at least two digits of precision.
+
+    >>> [format_duration(seconds) for seconds in (0.0012, 42, 610, 7500, 30 * 86_400)]
+    ['1.2 ms', '42 s', '10 minutes', '2.1 hours', '30 days']
+    """
+    with lazy_import():
+        from humanize import metric, precisedelta
+    if not 120 <= seconds < timedelta.max.total_seconds():
+        return metric(seconds, "s", precision=2)
+    unit, length = next(shown for shown in _SHOWN_UNITS.items() if seconds >= 2 * shown[1])
+    others = {"years", "months", *_SHOWN_UNITS} - {unit}
+    return precisedelta(seconds, unit, suppress=others, format="%.1f" if seconds < 10 * length else "%.0f")

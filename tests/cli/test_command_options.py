@@ -42,8 +42,8 @@ def test_a_duration_may_have_a_unit(text: str, seconds: float) -> None:
 
 
 def test_an_unknown_unit_is_named() -> None:
-    with pytest.raises(click.BadParameter, match="unit 'weeks'; write seconds, or one of ms, s"):
-        lock.make_context("lock", ["-w", "2weeks", "job"])
+    with pytest.raises(click.BadParameter, match="unit 'months'; write seconds, or use ms, s"):
+        lock.make_context("lock", ["-w", "2months", "job"])
 
 
 def test_options_of_up_end_at_the_command() -> None:

@@ -21,7 +21,7 @@ def test_same_spellings_are_accepted(text, seconds):
     assert rewritten(text, [timedelta]) == timedelta(seconds=seconds)
 
 
-@pytest.mark.parametrize("text", ["6M", "5mm", "1y", "03:00", "1h30", "1,5h", "1 30m", "-1h", "9" * 20 + "w", "1 0"])
+@pytest.mark.parametrize("text", ["6M", "5mm", "1y", "03:00", "1h30", "1,5h", "1m m", "-1h", "9" * 20 + "w", "1 0"])
 def test_same_spellings_are_refused(text):
     with pytest.raises(click.BadParameter, match="1h30m"):
         Seconds()(text)

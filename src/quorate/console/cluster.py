@@ -10,9 +10,10 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from typing import Final, TypeAlias, final
 
+from quorate._durations import format_duration
 from quorate.aio import Client
 from quorate.app.admin.state import Document
-from quorate.console.display import HISTORY_SECONDS, chart, duration
+from quorate.console.display import HISTORY_SECONDS, chart
 from quorate.errors import AccessDenied, QuorateError
 from quorate.node.cluster.split_brain import WAITING, second_cluster_reports
 from quorate.node.reports.lost_files import describe_loss
@@ -162,7 +163,7 @@ class Monitor:
             if trouble := describe_snapshots(member):
                 yield f"Member {name}: {trouble}."
             if member.get("sync", 0) > SLOW_DISK_SECONDS:
-                yield f"The disk of {name} takes {duration(member['sync'])} for a sync. Check what else uses it."
+                yield f"The disk of {name} takes {format_duration(member['sync'])} for a sync. Check what else uses it."
             if member["lag"] > LAG_ENTRIES:
                 yield f"Member {name} is {member['lag']:,} entries behind. Check its disk and network."
             if not member["leader"] and member["uptime"] > SILENT_SECONDS:

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlencode
 
+from quorate._durations import format_duration
 from quorate.app.values.json import key_of, timestamp
 
 __all__ = [
@@ -18,7 +19,6 @@ __all__ = [
     "HISTORY_SECONDS",
     "Chart",
     "chart",
-    "duration",
     "link",
     "seconds_of",
     "text",
@@ -41,18 +41,6 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
 
 
-def duration(seconds: float) -> str:
-    """Format a duration.
-
-    >>> duration(0.00037), duration(42), duration(7500)
-    ('0.37 ms', '42 s', '2.1 h')
-    """
-    for unit, length, least in (("days", 86400, 172800), ("h", 3600, 5400), ("min", 60, 120), ("s", 1, 1)):
-        if seconds >= least:
-            return f"{number(seconds / length)} {unit}"
-    return f"{number(seconds * 1000)} ms"
-
-
 def size(count: int) -> str:
     """Format a number of bytes.
 
@@ -71,7 +59,13 @@ def seconds_of(moment: str) -> float:
 def relative(moment: str) -> str:
     """Say how far a timestamp is from now."""
     seconds = round(seconds_of(moment) - time.time())
-    return "now" if not seconds else f"in {duration(seconds)}" if seconds > 0 else f"{duration(-seconds)} ago"
+    return (
+        "now"
+        if not seconds
+        else f"in {format_duration(seconds)}"
+        if seconds > 0
+        else f"{format_duration(-seconds)} ago"
+    )
 
 
 def text(data: bytes) -> str:
@@ -154,6 +148,5 @@ def chart(
 
 
 FILTERS: Final[dict[str, Callable[..., object]]] = {
-    function.__name__: function
-    for function in (as_arguments, as_json, duration, key_of, number, relative, size, text, timestamp)
-}
+    function.__name__: function for function in (as_arguments, as_json, key_of, number, relative, size, text, timestamp)
+} | {"duration": format_duration}

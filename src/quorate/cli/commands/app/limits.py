@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorate._durations import format_duration
 from quorate.cli import visible
 from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value
 from quorate.cli.commands.app.state import print_page
@@ -56,7 +57,7 @@ async def limits(
         rows = [
             [
                 one.name, one.bounds, f"{one.running_steps + one.admitted_runs:,}",
-                f"{one.waiting_steps + one.queued_runs:,}", _seconds(one.oldest_seconds) if one.lanes else "",
+                f"{one.waiting_steps + one.queued_runs:,}", format_duration(one.oldest_seconds) if one.lanes else "",
                 f"{one.starts_per_second:,.1f}", describe_limit(one),
             ]
             for one in statuses
@@ -72,17 +73,13 @@ def _show_limit(status: LimitStatus, state: str) -> None:
         "allows": str(status.bounds), "state": state,
         "holders": f"{counted(status.running_steps, 'step')}, {counted(status.admitted_runs, 'run')}",
         "waiters": f"{counted(status.waiting_steps, 'step')}, {counted(status.queued_runs, 'run')}",
-        "oldest wait": _seconds(status.oldest_seconds) if status.lanes else "",
+        "oldest wait": format_duration(status.oldest_seconds) if status.lanes else "",
         "starts per second": f"{status.starts_per_second:,.1f}",
     }  # fmt: skip
     for name, text in facts.items():
         if text:
             click.echo(f"{name}: {visible(text)}")
     holders = [[one.name, one.group, one.priority, one.worker] for one in status.holders]
-    lanes = [[one.group, one.priority, f"{one.waiting:,}", _seconds(one.oldest_seconds)] for one in status.lanes]
+    lanes = [[one.group, one.priority, f"{one.waiting:,}", format_duration(one.oldest_seconds)] for one in status.lanes]
     print_page({"next": None}, False, "holders", ["holder", "group", "priority", "worker"], holders, wrapped="holder")
     print_page({"next": None}, False, "waiters", ["group", "priority", "waiters", "oldest"], lanes, wrapped="group")
-
-
-def _seconds(seconds: float) -> str:
-    return f"{seconds:.1f} s" if seconds < 120 else f"{seconds // 60:,.0f} min"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from quorate._durations import format_duration
 from quorate.cli import visible
 from quorate.cli.commands.app.admin import app_argument, asynchronous, connect_admin, print_value, store_option
 from quorate.cli.inputs.connection import client_options
@@ -179,12 +180,4 @@ def _rate(per_second: float | None) -> str:
 
 
 def _duration(seconds: float | None) -> str:
-    """
-    >>> [_duration(seconds) for seconds in (None, 3.2, 400, 9000)]
-    ['-', '3s', '6min', '2.5h']
-    """
-    if not seconds:
-        return "-"
-    if seconds < 120:
-        return f"{seconds:.0f}s"
-    return f"{seconds // 60:.0f}min" if seconds < 7200 else f"{seconds / 3600:,.1f}h"
+    return format_duration(seconds) if seconds else "-"
