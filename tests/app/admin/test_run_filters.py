@@ -289,7 +289,7 @@ def test_interrupted_cancel_can_be_repeated(shell, office, monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(runs, "CANCELS_MAX", 1)
-        patch.setattr(run_selection, "LOG_SECONDS", 0)
+        patch.setattr("quorate.cli.output.progress.LOG_SECONDS", 0)
         patch.setattr(RunControl, "cancel", interrupt_at_c)
         errors = shell.run("runs cancel office --stage delayed --yes", code=130).stderr
     assert "canceled 1 of 5\n" in errors
@@ -340,7 +340,8 @@ def test_cancel_waits_for_earlier_tasks(url, shell, tmp_path, monkeypatch, sourc
         with monkeypatch.context() as patch:
             patch.setattr(arrivals, "STALL_SECONDS", 0)
             assert "nothing was canceled" in shell.run(cancel, code=None).stderr
-        monkeypatch.setattr(run_selection.Progress, "show", lambda self, text: "incoming" in text and is_free.set())
+        progress = contextlib.nullcontext(lambda text, *_: "incoming" in text and is_free.set())
+        monkeypatch.setattr("quorate.cli.commands.app.run_repair.show_progress", lambda: progress)
         assert shell.json(cancel)["canceled"] == 3
 
 

@@ -9,7 +9,6 @@ import asyncio
 import concurrent.futures
 import contextlib
 import contextvars
-import itertools
 import sys
 import threading
 from collections.abc import Callable, Coroutine
@@ -22,6 +21,7 @@ from quorate.cli.commands.app.admin import connect_admin, print_value, store_opt
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import Seconds
 from quorate.cli.output.formats import counted
+from quorate.cli.output.progress import show_progress
 
 if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.run_check import CheckReport, RunCheck
@@ -29,7 +29,6 @@ if TYPE_CHECKING:  # the framework has optional dependencies
 __all__ = ["check"]
 
 TICK_SECONDS: Final = 0.1
-PROGRESS_TICKS: Final = 100
 UNCHECKED: Final = 3
 """The exit code if no run is known to be stuck, but some could not be checked."""
 _HEADINGS: Final = {
@@ -106,13 +105,12 @@ def _watch(work: Callable[[], Coroutine[Any, Any, CheckReport]], run_check: RunC
     # The context has the decimal settings that the program has made when it was imported.
     thread = threading.Thread(target=contextvars.copy_context().run, args=(run,), name="replays", daemon=True)
     thread.start()
-    ticks = itertools.count(1)
-    while not concurrent.futures.wait([result], TICK_SECONDS).done:
-        silent_ticks += 1
-        if next(ticks) % PROGRESS_TICKS == 0:
-            click.echo(f"checked {counted(run_check.open_runs, 'open run')} so far", err=True)
-        if silent_ticks > seconds / TICK_SECONDS + 1:
-            _fail_if_replaying(run_check, thread, seconds)
+    with show_progress() as show:
+        while not concurrent.futures.wait([result], TICK_SECONDS).done:
+            silent_ticks += 1
+            show(f"checked {counted(run_check.open_runs, 'open run')} so far")
+            if silent_ticks > seconds / TICK_SECONDS + 1:
+                _fail_if_replaying(run_check, thread, seconds)
     return result.result()
 
 

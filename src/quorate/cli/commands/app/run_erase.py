@@ -10,10 +10,10 @@ import click
 from quorate.cli.commands.app.admin import app_argument, store_option
 from quorate.cli.commands.app.erase import yes_option
 from quorate.cli.commands.app.run_selection import (
-    Progress,
     change_selection,
     confirm,
     connect_runs,
+    describe_search,
     filter_options,
     make_filter,
     pop_conditions,
@@ -23,6 +23,7 @@ from quorate.cli.commands.app.run_selection import (
 )
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import single_option
+from quorate.cli.output.progress import show_progress
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
@@ -57,8 +58,8 @@ def erase(workflow: str | None, yes: bool, store: str, as_json: bool, **target: 
 
     async def survey() -> Selection:
         async with connect_runs(store, action="erase", **target) as reader:
-            with Progress() as progress:
-                selection = await select_runs(reader, filter, on_progress=progress.show_selection)
+            with show_progress() as show:
+                selection = await select_runs(reader, filter, on_progress=lambda found: show(describe_search(found)))
             await report_omissions(reader, filter)
             return selection
 

@@ -14,10 +14,10 @@ from quorate.cli import visible
 from quorate.cli.commands.app.admin import app_argument, connect_admin, store_option
 from quorate.cli.commands.app.erase import yes_option
 from quorate.cli.commands.app.run_selection import (
-    Progress,
     change_selection,
     confirm,
     connect_runs,
+    describe_search,
     filter_options,
     has_terminal,
     make_filter,
@@ -29,6 +29,7 @@ from quorate.cli.commands.app.run_selection import (
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import Seconds, single_option
 from quorate.cli.output.formats import counted, report_done
+from quorate.cli.output.progress import Show, show_progress
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument
 
@@ -77,10 +78,10 @@ def cancel(
 
     async def survey() -> Selection:
         async with connect_runs(store, action="cancel", **target) as reader:
-            with Progress() as progress:
+            with show_progress() as show:
                 selection = await select_for_cancel(
-                    reader, filter, waits=not no_wait, on_progress=progress.show_selection,
-                    on_waiting=lambda left: progress.show(f"waiting for {counted(left, 'incoming task')}"),
+                    reader, filter, waits=not no_wait, on_progress=lambda found: show(describe_search(found)),
+                    on_waiting=lambda left: show(f"waiting for {counted(left, 'incoming task')}"),
                 )  # fmt: skip
             await report_omissions(reader, filter)
             return selection
@@ -215,20 +216,20 @@ def _resume_many(
         )
         children.extend(_describe_children(effects))
 
-    async def survey(progress: Progress) -> Selection:
+    async def survey(show: Show) -> Selection:
         async with connect_runs(store, action="resume", **target) as reader:
-            selection = await select_for_resume(reader, filter, on_progress=progress.show_selection)
+            selection = await select_for_resume(reader, filter, on_progress=lambda found: show(describe_search(found)))
             await report_omissions(reader, filter)
             for workflow, ids in selection.ids_by_workflow().items():
                 # The only step of a task is the one that has failed.
                 if from_step is not None or (filter.status == "failed" and not await reader.queue_of(workflow)):
                     async for effects in read_effects(reader.admin, workflow, ids, from_step):
                         add_effects(effects)
-                        progress.show(f"looking at the steps of {counted(len(selection), 'run')}")
+                        show(f"looking at the steps of {counted(len(selection), 'run')}")
             return selection
 
-    with Progress() as progress:
-        selection = asyncio.run(survey(progress))
+    with show_progress() as show:
+        selection = asyncio.run(survey(show))
     if not selection:
         return []
     print_selection(selection)

@@ -1,14 +1,13 @@
-"""Shared parts of the commands that take many runs: the options of a filter, progress, and confirmation."""
+"""Shared parts of the commands that take many runs: the options of a filter, confirmation, and the outcome."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -16,6 +15,7 @@ from quorate.cli import visible
 from quorate.cli.commands.app.admin import connect_admin, report_masks
 from quorate.cli.inputs.options import Seconds, combine, single_option
 from quorate.cli.output.formats import counted, print_json, utc_time
+from quorate.cli.output.progress import show_progress
 from quorate.cli.output.tables import aligned
 from quorate.errors import InvalidArgument
 
@@ -27,17 +27,13 @@ if TYPE_CHECKING:  # the framework has optional dependencies
     from quorate.app.admin.runs import Outcome
 
 __all__ = [
-    "Progress", "change_selection", "confirm", "connect_runs", "filter_options", "has_terminal", "make_filter",
+    "change_selection", "confirm", "connect_runs", "describe_search", "filter_options", "has_terminal", "make_filter",
     "pop_conditions", "print_selection", "report_omissions", "report_outcomes",
 ]  # fmt: skip
 
 LISTED_MAX: Final = 20
 """The most tasks or refusals that the text output lists. The JSON output has all runs."""
 EXAMPLES_SHOWN: Final = 3
-TERMINAL_SECONDS: Final = 0.2
-"""How often progress is shown on a terminal."""
-LOG_SECONDS: Final = 5.0
-"""How often progress is shown if standard error is not a terminal."""
 AGE_SECONDS_MAX: Final = 1e10
 INTERRUPTED: Final = 130
 
@@ -111,36 +107,9 @@ async def connect_runs(store: str, *, action: str = "", **target: Any) -> AsyncI
             yield reader
 
 
-@final
-class Progress:
-    """A line on standard error that says how far slow work has come. A terminal shows only the latest one."""
-
-    def __init__(self) -> None:
-        self._is_terminal = sys.stderr.isatty()
-        self._shown_at = time.monotonic()
-        self._width = 0
-
-    def __enter__(self) -> Progress:
-        return self
-
-    def __exit__(self, *exception: object) -> None:
-        if self._width:
-            click.echo(f"\r{'':{self._width}}\r", nl=False, err=True)
-
-    def show(self, text: str) -> None:
-        """Show this text, unless the last one is recent."""
-        if time.monotonic() - self._shown_at < (TERMINAL_SECONDS if self._is_terminal else LOG_SECONDS):
-            return
-        self._shown_at = time.monotonic()
-        if self._is_terminal:
-            self._width = max(self._width, len(text))
-            click.echo(f"\r{text:{self._width}}", nl=False, err=True)
-        else:
-            click.echo(text, err=True)
-
-    def show_selection(self, selection: Selection) -> None:
-        """Show how far the search for matches has come."""
-        self.show(f"counting: {len(selection):,} of {counted(selection.scanned, 'run')} selected")
+def describe_search(selection: Selection) -> str:
+    """Say how far the search for matches has come."""
+    return f"counting: {len(selection):,} of {counted(selection.scanned, 'run')} selected"
 
 
 def print_selection(selection: Selection) -> None:
@@ -189,14 +158,14 @@ def change_selection(
     def count(outcome: Outcome) -> None:
         nonlocal changed
         changed += outcome.outcome == success
-        progress.show(f"{success} {changed:,} of {len(selection):,}")
+        show(f"{success} {changed:,} of {len(selection):,}", changed, len(selection))
 
     async def run() -> list[Outcome]:
         async with connect_admin(**target) as admin:
             return await change(admin, count)
 
     try:
-        with Progress() as progress:
+        with show_progress() as show:
             return asyncio.run(run()) if selection else []
     except KeyboardInterrupt:
         done = f"at least {changed:,} of {counted(len(selection), 'run')} {'was' if changed == 1 else 'were'} {success}"

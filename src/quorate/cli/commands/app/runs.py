@@ -24,7 +24,6 @@ from quorate.cli.commands.app.run_check import check
 from quorate.cli.commands.app.run_erase import erase
 from quorate.cli.commands.app.run_repair import cancel, resume
 from quorate.cli.commands.app.run_selection import (
-    Progress,
     connect_runs,
     filter_options,
     make_filter,
@@ -35,6 +34,7 @@ from quorate.cli.commands.app.state import after_option, limit_option, print_pag
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import KEY, single_option
 from quorate.cli.output.formats import counted, print_json, report_done, utc_time
+from quorate.cli.output.progress import show_progress
 from quorate.cli.output.tables import console, fitted
 from quorate.errors import InvalidArgument
 
@@ -93,10 +93,10 @@ async def list_command(
             _print_counts(await count_all_runs(reader, statuses), statuses, as_json)
             await report_omissions(reader, filter)
             return
-        with Progress() as progress:
+        with show_progress() as show:
             page = await list_page(
                 reader, filter, after=after, limit=limit, reverse=reverse,
-                on_progress=lambda scanned: progress.show(f"searched {counted(scanned, 'run')}"),
+                on_progress=lambda scanned: show(f"searched {counted(scanned, 'run')}"),
             )  # fmt: skip
         columns = ["id", "task", "arguments", "status", "enqueued", "ended", "detail"]
         document = {"runs": to_document(page.rows), "next": page.next}

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -17,16 +16,14 @@ from quorate.cli.commands.app.admin import app_argument, store_option
 from quorate.cli.inputs.connection import client_options
 from quorate.cli.inputs.options import PathParam, UrlOption
 from quorate.cli.output.formats import report_done
-from quorate.cli.output.tables import console
+from quorate.cli.output.progress import show_progress
 from quorate.errors import InvalidArgument
 
 if TYPE_CHECKING:  # the framework has optional dependencies
-    from quorate.app.admin.transfer import Place, Progress, Transfer
+    from quorate.app.admin.transfer import Place, Transfer
 
 __all__ = ["TRANSFER_COMMANDS"]
 
-REPORT_SECONDS: Final = 5.0
-"""The interval between progress lines when standard error is not a terminal."""
 
 T = TypeVar("T")
 
@@ -156,41 +153,15 @@ def _run(
 ) -> T:  # fmt: skip
     from quorate.app.admin.transfer import Transfer
 
-    async def run(progress: Progress) -> T:
+    def report(step: str, rows: int, total: int | None) -> None:
+        show(f"{step}: {rows:,}{'' if total is None else f' of {total:,}'} rows", rows, total, step)
+
+    async def run() -> T:
         async with _open_place(name, url, store, timeout) as place:
-            return await work(Transfer(progress, slots, replace), place)
+            return await work(Transfer(report, slots, replace), place)
 
-    with _show_bar() if console(stderr=True).is_terminal else _show_lines() as progress:
-        return asyncio.run(run(progress))
-
-
-@contextmanager
-def _show_bar() -> Iterator[Progress]:
-    from rich import progress
-
-    columns = ("{task.description}", progress.BarColumn(), "{task.completed:,} rows", progress.TimeRemainingColumn())
-    tasks: dict[str, progress.TaskID] = {}
-
-    def report(step: str, rows: int, total: int | None) -> None:
-        if step not in tasks:
-            tasks[step] = bars.add_task(step, total=total)
-        bars.update(tasks[step], completed=rows)
-
-    with progress.Progress(*columns, console=console(stderr=True), transient=True) as bars:
-        yield report
-
-
-@contextmanager
-def _show_lines() -> Iterator[Progress]:
-    report_at = time.monotonic() + REPORT_SECONDS
-
-    def report(step: str, rows: int, total: int | None) -> None:
-        nonlocal report_at
-        if rows == total or time.monotonic() >= report_at:
-            report_at = time.monotonic() + REPORT_SECONDS
-            click.echo(f"{step}: {rows:,}{'' if total is None else f' of {total:,}'} rows", err=True)
-
-    yield report
+    with show_progress() as show:
+        return asyncio.run(run())
 
 
 def _report(as_json: bool, rows: int, summary: str) -> None:
