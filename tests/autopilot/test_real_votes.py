@@ -2,6 +2,7 @@
 
 import errno
 import json
+import tempfile
 from functools import partialmethod
 
 import pytest
@@ -49,6 +50,13 @@ def test_servers_keep_a_majority_while_one_restarts_and_the_memory_nodes_crash(f
     fleet.kill("xyz")
     fleet.run("c")
     assert fleet.get("c") == b"kept"
+
+
+def test_node_on_tmpfs_counts_as_one_without_a_disk(fleet):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+        fleet.run("a", size=1, data_dir=folder)
+        assert not fleet.card("a")["is_durable"]
+        fleet.kill("a")
 
 
 def test_votes_leave_a_host_that_has_the_majority_and_status_names_it_until_then(fleet):

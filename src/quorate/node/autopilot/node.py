@@ -19,6 +19,7 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any, Final, final
 
+from quorate._system import is_in_memory
 from quorate.config import RaftConfig
 from quorate.engine.addresses import parse_address
 from quorate.engine.secret import read_secret
@@ -82,7 +83,7 @@ class PeerNode(NativeNode):
             advertise=advertise or (listed_address if listen else None),
             zone=zone,
             voter=voter,
-            is_durable=options.get("durability") != "memory",
+            is_durable=options.get("durability") != "memory" and not (data_dir and is_in_memory(data_dir)),
             election_seconds=(config or RaftConfig()).election_timeout_max_ms / 1000,
         )
         has_ipv6 = any(address.startswith("[") for address in (*self.settings.peers, self.settings.advertise))
