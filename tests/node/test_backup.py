@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import subprocess
+import sys
 import time
 from pathlib import Path
 from types import SimpleNamespace
@@ -54,6 +56,18 @@ def test_node_runs_from_a_restored_backup_and_from_a_recovered_directory(tmp_pat
     serve(tmp_path / "old", "third", above=continued + INDEX_GAP)
     run("check", tmp_path / "old" / "a")
     run("check", tmp_path / "new" / "a")
+
+
+def test_backup_of_a_killed_node_has_its_last_acknowledged_write(tmp_path: Path) -> None:
+    program = (
+        "import os, sys, quorate; client = quorate.Node('a', data_dir=sys.argv[1]).start().client(); "
+        "[client.increment('count', timeout=60) for _ in range(10)]; os._exit(0)"
+    )
+    subprocess.run([sys.executable, "-c", program, tmp_path / "old"], check=True)
+    run("snapshot", "save", tmp_path / "old", tmp_path / "backup")
+    run("snapshot", "restore", tmp_path / "backup", tmp_path / "new", "--name", "a")
+    with quorate.Node("a", data_dir=tmp_path / "new") as node, node.client() as client:
+        assert client.increment("count", timeout=PATIENCE) == 11
 
 
 def test_recovered_cluster_accepts_new_members(tmp_path: Path) -> None:

@@ -170,7 +170,7 @@ def test_failed_restore_leaves_nothing_and_can_be_repeated(tmp_path: Path) -> No
     assert check_directory(tmp_path / "new").whole
 
 
-def test_saved_snapshot_contains_all_committed_entries(tmp_path: Path) -> None:
+def test_saved_snapshot_contains_all_entries(tmp_path: Path) -> None:
     path = tmp_path / "d"
     with Storage(path, node=3, segment_bytes=SMALL) as storage:
         log = storage.log
@@ -179,9 +179,9 @@ def test_saved_snapshot_contains_all_committed_entries(tmp_path: Path) -> None:
         save_snapshot(path, tmp_path / "none")
     before = sorted(snapshot.name for snapshot in (path / "snapshots").iterdir())
     meta, last = save_snapshot(path, tmp_path / "log alone", fold=fold)
-    assert (meta.term, meta.index, meta.configuration, meta.configuration_index, last) == (2, 3, b"new members", 2, 4)
+    assert (meta.term, meta.index, meta.configuration, meta.configuration_index, last) == (2, 4, b"new members", 2, 4)
     with open_reader(str(tmp_path / "log alone")) as reader:
-        assert reader.read(0, 1000) == b"|1 1 0 a|2 1 2 new members|3 2 0 c@3"
+        assert reader.read(0, 1000) == b"|1 1 0 a|2 1 2 new members|3 2 0 c|4 2 0 d@4"
     assert sorted(snapshot.name for snapshot in (path / "snapshots").iterdir()) == before
     with Storage(path) as storage:
         writer = storage.snapshots.create(
@@ -191,9 +191,21 @@ def test_saved_snapshot_contains_all_committed_entries(tmp_path: Path) -> None:
         writer.finish()
         storage.log.wait(storage.log.append(base=(1, 2)))
     meta, last = save_snapshot(path, tmp_path / "both", fold=fold)
-    assert (meta.index, meta.configuration, meta.content_format, last) == (3, b"new members", 7, 4)
+    assert (meta.index, meta.configuration, meta.content_format, last) == (4, b"new members", 7, 4)
     with open_reader(str(tmp_path / "both")) as reader:
-        assert reader.read(0, 1000) == b"up to 2|3 2 0 c@3"
+        assert reader.read(0, 1000) == b"up to 2|3 2 0 c|4 2 0 d@4"
+
+
+def test_saved_snapshot_omits_a_log_that_the_snapshot_has_replaced(tmp_path: Path) -> None:
+    """As after a crash between the receipt of the leader's snapshot and the reset of the log."""
+    with Storage(tmp_path / "d", node=3, segment_bytes=SMALL) as storage:
+        storage.log.wait(storage.log.append([(1, b"stale")] * 4, hard_state=(2, 0, 1)))
+        writer = storage.snapshots.create(term=2, index=3, configuration=b"", configuration_index=0, content_format=7)
+        writer.write(b"up to 3")
+        writer.finish()
+    save_snapshot(tmp_path / "d", tmp_path / "backup", fold=fold)
+    with open_reader(str(tmp_path / "backup")) as reader:
+        assert reader.read(0, 1000) == b"up to 3"
 
 
 def test_missing_folder_is_reported_as_damage(tmp_path: Path) -> None:
@@ -437,7 +449,7 @@ def test_snapshot_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     store_directory(tmp_path / "d")
     saved = run("snapshot", "save", tmp_path / "d", tmp_path / "backup")
     assert saved.exit_code == 0, saved.output
-    assert "8 to 9" in saved.output
+    assert "up to entry 9 " in saved.output
     first = run("snapshot", "restore", tmp_path / "backup", tmp_path / "n1", "--node", 1, "--members", "1,2", "--json")
     assert first.exit_code == 0, first.output
     assert "Warning: without --time" in first.stderr
@@ -459,10 +471,10 @@ def test_snapshot_commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     one, two = read_store(tmp_path / "n1"), read_store(tmp_path / "n2")
     assert one[1] == two[1]
     assert one[1].incoming == (1, 2)
-    assert one[0].applied_index == two[0].applied_index == 7 + INDEX_GAP
+    assert one[0].applied_index == two[0].applied_index == 9 + INDEX_GAP
     assert one[0].reader.get("k4").value == b"v4"
     assert one[0].reader.get("k6").value == b"v6"
-    assert one[0].reader.get("k7") is None
+    assert one[0].reader.get("k8").value == b"v8"
     wrong = run("snapshot", "restore", tmp_path / "backup", tmp_path / "n3", "--node", 3, "--members", "1,2")
     assert wrong.exit_code == 2
     assert "must contain this node" in wrong.output

@@ -7,7 +7,6 @@ that it reads: a recovery builds a new one beside it, and keeps the old one unde
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import secrets
 import shutil
@@ -238,10 +237,9 @@ def save_snapshot(
 ) -> tuple[SnapshotMeta, int]:
     """Write the newest snapshot of a data directory to a file, and read it back.
 
-    With ``fold`` the file also contains the entries up to the last one that this node knew to be committed, so a
-    directory without a snapshot can be saved too. Returns the description of the snapshot, and the last index of the
-    log: the entries between the two are not in the file. Raises StorageError if the directory is damaged,
-    InvalidArgument if the target exists.
+    With ``fold`` the file also contains all later entries of the log, so a directory without a snapshot can be saved
+    too. Returns the description of the snapshot, and the last index of the log. Raises StorageError if the directory
+    is damaged, InvalidArgument if the target exists.
     """
     with whole_file(Path(target)) as temporary, DataDirectory(path, create=False) as directory:
         log = replay(directory.log_path)
@@ -249,7 +247,7 @@ def save_snapshot(
         if (log.cluster, log.node, log.incarnation) != (identity.cluster, identity.node, identity.incarnation):
             raise StorageError("the log belongs to another cluster, node or incarnation", file=directory.log_path)
         snapshots = Snapshots(directory)
-        folded = _fold_committed(snapshots, log, fold) if fold is not None else None
+        folded = _fold_log(snapshots, log, fold) if fold is not None else None
         with (folded or snapshots).open() as reader:
             reader.prove()
             meta: SnapshotMeta = reader.meta
@@ -267,35 +265,40 @@ def save_snapshot(
     return meta, log.last[1]
 
 
-def _fold_committed(snapshots: Snapshots, log: Replayed, fold: Fold) -> Snapshots | None:
-    """Return a snapshot in memory at the commit index, or None if the newest one in the directory is at that index."""
-    commit = log.hard_state[2]
-    start, configuration, configuration_index, content_format = 0, b"", 0, 0
+def _fold_log(snapshots: Snapshots, log: Replayed, fold: Fold) -> Snapshots | None:
+    """Return a snapshot in memory at the end of the log, or None if the log adds nothing to the newest snapshot.
+
+    The stored commit index lags behind the writes that were acknowledged. So all entries count, as in a recovery.
+    """
+    last_term, last_index = log.last
+    start, start_term, configuration, configuration_index, content_format = 0, 0, b"", 0, 0
     with contextlib.ExitStack() as stack:
         content: Iterator[bytes] = iter(())
         if snapshots.list():
             reader = stack.enter_context(snapshots.open())
             reader.prove()
             meta: SnapshotMeta = reader.meta
-            start, content = meta.index, reader.chunks()
+            start, start_term, content = meta.index, meta.term, reader.chunks()
             configuration, configuration_index = meta.configuration, meta.configuration_index
             content_format = meta.content_format
-        if commit <= start:
+        if last_index <= start:
             return None
         if log.base[1] > start:
             raise StorageError(f"the log begins after entry {log.base[1]}, and no snapshot reaches that far")
-        for index, _, kind, data in itertools.islice(log.entries_after(start), commit - start):
+        if start and log.term_of(start) != start_term:  # Raft §7: the leader's snapshot has replaced this log
+            return None
+        for index, _, kind, data in log.entries_after(start):
             if kind == _CONFIGURATION:
                 configuration, configuration_index = data, index
         folded = Snapshots(None, identity=snapshots.identity)
         writer = folded.create(
-            term=log.term_of(commit),
-            index=commit,
+            term=last_term,
+            index=last_index,
             configuration=configuration,
             configuration_index=configuration_index,
             content_format=content_format,
         )
-        for part in fold(content, itertools.islice(log.entries_after(start), commit - start), commit):
+        for part in fold(content, log.entries_after(start), last_index):
             writer.write(part)
         writer.finish()
     return folded

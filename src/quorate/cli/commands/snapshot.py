@@ -56,8 +56,8 @@ def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: f
       quorate snapshot save /var/lib/quorate backup
 
     The backup of a running cluster has every write that was acknowledged before the command started. It needs operator
-    rights. The backup of a directory has every entry that its node knew to be committed. If a running member has
-    lost its files, the backup needs no quorum.
+    rights. The backup of a directory has every write that its node had received. If a running member has lost its
+    files, the backup needs no quorum.
     """
     from quorate.node.cluster.restore import fold
 
@@ -75,13 +75,7 @@ def save(ctx: click.Context, paths: tuple[str, ...], url: str | None, timeout: f
     if as_json:
         print_json({"file": str(file), "term": meta.term, "index": meta.index, "last": last})
         return
-    out = console()
-    out.print(f"saved everything up to entry {meta.index} of term {meta.term}")
-    if last > meta.index:
-        out.print(
-            f"Not saved: entries {meta.index + 1} to {last}, which this node did not know to be committed. Keep "
-            "the directory too, or save that of the member with the most complete log."
-        )
+    console().print(f"saved everything up to entry {meta.index} of term {meta.term}")
 
 
 def _save_running(url: str | None, file: Path, timeout: float) -> SnapshotMeta:
