@@ -17,7 +17,7 @@ from pathlib import Path
 
 import nox
 
-nox.needs_version = ">=2025.2.9"
+nox.needs_version = ">=2026.12.24"
 nox.options.sessions = ["test"]
 nox.options.default_venv_backend = "none"
 
@@ -52,7 +52,7 @@ the same code in the same ways."""
 def tools(session: nox.Session) -> None:
     """Install what the other sessions need into the active environment, except Quorate."""
     requirements = [*PROJECT["build-system"]["requires"], *PROJECT["project"]["dependencies"]]
-    requirements += [*EXTRAS["test"], *EXTRAS["docs"], *EXTRAS["lint"], "build", "coverage"]
+    requirements += [*EXTRAS["test"], *EXTRAS["test-binary"], *EXTRAS["docs"], *EXTRAS["lint"], "build", "coverage"]
     requirements.append("uvloop")  # not in the extra `test`, so that the default tests cover asyncio's own loop
     requirements.append("playwright")  # mypy checks tools/console_screenshots.py against it
     # Its plugin would triple the start of each pytest that a check runs. The stage `costly` has its test.
@@ -114,6 +114,8 @@ def costly(session: nox.Session, *more_paths: str) -> None:
     """Run the tests of tests/costly.txt, in the environment of the README's command."""
     if not Path(".venv/bin/pytest").exists():
         session.run("bash", "-c", "python3 -m venv .venv && .venv/bin/pip install '.[test]'")
+    if session.name != "py315t":
+        session.run(".venv/bin/pip", "install", *EXTRAS["test-binary"])
     files = sorted({line.partition("::")[0] for line in Path("tests/costly.txt").read_text("utf-8").splitlines()})
     session.env["PATH"] = f"{Path.cwd()}/.venv/bin:{os.environ['PATH']}"
     session.env["QUORATE_SERVERS"] = os.path.abspath("no-servers")  # the same tests on every machine
@@ -258,24 +260,20 @@ def portable(session: nox.Session) -> None:
         session.run(".venv/bin/python", "-I", "-c", "from quorate._system import USES_LINUX; assert not USES_LINUX")
 
 
-def other_python(session: nox.Session) -> None:
-    """Run the README's two commands and the costly tests on this Python, from PATH or else from conda-forge."""
-    version = session.name.replace("py3", "3.")
-    python = f"python{version}"
+@nox.session
+def py315t(session: nox.Session) -> None:
+    """Run the README's two commands and the costly tests on free-threaded Python, from PATH or from conda-forge."""
+    python = "python3.15t"
     with tempfile.TemporaryDirectory() as folder, copy_of_tree(session, "release"):
         if subprocess.call(["env", python, "-c", "import ensurepip"]) != 0:
-            packages = [f"python={version.rstrip('t')}", f"python_abi=*=*_cp{version.replace('.', '')}"]
+            packages = ["python=3.15", "python_abi=*=*_cp315t"]
             channel = ["--override-channels", "-c", "conda-forge"]
             session.run("micromamba", "create", "-q", "-y", "-p", f"{folder}/conda", *channel, *packages)
             python = f"{folder}/conda/bin/python"
         session.run(python, "-m", "venv", "--without-pip", f"{folder}/env")  # its only programs are Pythons
         session.env["PATH"] = f"{folder}/env/bin:{os.environ['PATH']}"
         run_as_new_user(session)
-        if version == "3.14":  # the gate's Python is too old for the current Django
-            session.run(".venv/bin/python", "-c", "import django.tasks")
-            session.run(".venv/bin/pytest", "-q", "-n", "auto", "tests/postgres/test_django.py")
-        if version == "3.14t":
-            session.run(".venv/bin/python", "tests/nightly/shared_objects")
+        session.run(".venv/bin/python", "tests/nightly/shared_objects")
 
 
 def scheduled(session: nox.Session) -> None:
@@ -290,8 +288,6 @@ def scheduled(session: nox.Session) -> None:
         session.run("bash", "-uxc", f"status=0\n{on_failure}\n{commands}\nexit $status", log=False)
 
 
-for name in ("py310", "py312", "py313", "py314", "py314t", "py315"):
-    nox.session(other_python, name=name)
 for name in SCHEDULE:
     nox.session(scheduled, name=name)
 
@@ -299,7 +295,7 @@ for name in SCHEDULE:
 # Checks in environments of their own, which no stage runs
 
 
-@nox.session(python="3.10", venv_backend="venv")
+@nox.session(venv_backend="venv")
 def lowest(session: nox.Session) -> None:
     """Build and run the tests with the lowest declared version of each dependency."""
     session.install("uv")

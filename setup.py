@@ -28,10 +28,12 @@ import sysconfig
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+C_STANDARD, CPP_STANDARD = "-std=gnu23", "-std=gnu++23"
+
 
 def require_compiler() -> None:
-    """Stop with the name of the package to install if a compiler or Python's headers are missing."""
-    for language, variable in ("c", "CC"), ("c++", "CXX"):
+    """Stop with the name of the package to install if a compiler is missing or old, or Python's headers are missing."""
+    for language, variable, standard in ("c", "CC", C_STANDARD), ("c++", "CXX", CPP_STANDARD):
         compiler = shlex.split(os.environ.get(variable) or sysconfig.get_config_var(variable))
         if not shutil.which(compiler[0]):
             raise SystemExit(
@@ -39,8 +41,13 @@ def require_compiler() -> None:
                 "Alpine), gcc-c++ (Fedora, RHEL) or the Xcode command line tools (macOS)"
             )
         flags = [*shlex.split(os.environ.get("CFLAGS", "")), "-I", sysconfig.get_path("include")]
-        probe = [*compiler, *flags, "-fsyntax-only", "-x", language, "-"]
+        probe = [*compiler, *flags, standard, "-fsyntax-only", "-x", language, "-"]
         result = subprocess.run(probe, input="#include <Python.h>\n", stderr=subprocess.PIPE, text=True, check=False)
+        if result.returncode and standard in result.stderr:
+            raise SystemExit(
+                f"{result.stderr}cannot build quorate: the compiler is too old for {standard}; install GCC 16, and put "
+                "it first on PATH or name it in the variables CC and CXX"
+            )
         if result.returncode and "Python.h" not in result.stderr:
             raise SystemExit(
                 f"{result.stderr}cannot build quorate: the compiler {compiler[0]!r} does not work; check the variables "
@@ -74,7 +81,6 @@ BUILDS = {
     "coverage": (["-O0", "-g"], []),
     "gcov": (["-O0", "-g", "--coverage", "-fprofile-update=atomic"], ["--coverage"]),
 }
-C_STANDARD, CPP_STANDARD = "-std=gnu23", "-std=gnu++23"
 CORES = os.cpu_count() or 1
 NOINLINE = "src/quorate/noinline.hpp"
 FOR_TESTS = ["src/quorate/testing/_session_rig.pyx"]

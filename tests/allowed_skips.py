@@ -12,8 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-PYTHONS = ("py310", "py312", "py313", "py314", "py314t", "py315")
-DEFAULT = ("test", "costly", *PYTHONS, "portable")
+DEFAULT = ("test", "costly", "py315t", "portable")
 """The stages that run tests of all folders on a release build, mostly with nothing but the extra ``test``."""
 SANITIZED = ("sanitize", "sanitize_all")
 RING = (*DEFAULT, *SANITIZED, "coverage", "slow")
@@ -36,19 +35,17 @@ ALLOWED = [
     Allowed("QUORATE_DIST names no folder", DEFAULT, "`package` runs them"),
     Allowed("could not import '(Cython|ruff)'", DEFAULT, "`package` runs them", "tests/package/*"),
     Allowed("could not import 'uvloop'", DEFAULT, "`apps` runs it; the default tests stay on asyncio"),
-    Allowed("psycopg2 needs libpq", ("py314", "py314t", "py315"), "`test` runs them; its wheels are missing there"),
+    Allowed("psycopg2 needs libpq", ("py315t",), "`backends` runs them; its wheels are missing there"),
     Allowed("not in release builds", (*DEFAULT, "slow"), "`sanitize` runs them"),
     Allowed("a release build cannot put bugs back", (*DEFAULT, "slow"), "`debug` runs them"),
     Allowed("the sanitizer has an allocator of its own", SANITIZED, "`test` runs them"),
-    Allowed("Python code can export a buffer since 3.12", ANY, "`py312` runs it"),
-    Allowed("needs Python 3.11|(TaskGroup|asyncio.timeout) is new in Python 3.11", ANY, "only Python 3.10 skips them"),
-    Allowed("could not import '_testcapi'", PYTHONS, "`test` runs them; some builds of Python lack it"),
-    Allowed("this system does not .* the end of a process", (*PYTHONS, "portable"), "`test` runs them"),
+    Allowed("could not import '_testcapi'", ("py315t",), "`test` runs them; some builds of Python lack it"),
+    Allowed("this system does not .* the end of a process", ("portable",), "`test` runs them"),
     Allowed("this system does not tell processes apart", ("portable",), "`test` runs them"),
     Allowed("other builds (have no such timers|do not name threads)", ("portable",), "`test` runs them"),
-    Allowed("uWSGI is not installed for this Python", PYTHONS, "`test` runs them; Debian has one plugin"),
-    Allowed("there is no GIL", ("py314t",), "`test` runs them"),
-    Allowed("this Python always has a GIL", DEFAULT, "`py314t` runs it"),
+    Allowed("could not import 'pyuwsgi'", ("py315t",), "`costly` runs them; its wheels are missing there"),
+    Allowed("there is no GIL", ("py315t",), "`test` runs them"),
+    Allowed("this Python always has a GIL", DEFAULT, "`py315t` runs it"),
     # No stage runs these tests.
     Allowed("root writes everywhere", DEFAULT, "`nox -s unprivileged` runs it"),
     Allowed("zookeeper-3.9 is not prepared", ("slow",), "tests/nightly/backends runs them"),

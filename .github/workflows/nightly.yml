@@ -39,14 +39,12 @@ jobs:
         exclude:
           - stage: deployments # it needs cgroups 1, which hosted runners lack; the next job runs it
     steps:
-      - run: apt-get update && apt-get install -y git procps && git config --global safe.directory '*'
+      - run: apt-get update && apt-get install -y bzip2 ca-certificates git procps && git config --global safe.directory '*'
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # some stages build earlier releases
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          init-shell: none
+      - uses: ./.github/actions/toolchain
       - run: .ci/run
         env:
           CI_STAGES: ${{ matrix.stage }}
@@ -57,7 +55,7 @@ jobs:
           path: ~/.cache/quorate/logs
           include-hidden-files: true
 
-  # The variable names your own runner: Debian 12 with root, cgroups 1 and micromamba.
+  # The variable names your own runner: Debian 12 with root, cgroups 1, Python 3.15, GCC 16 and micromamba.
   deployments:
     if: vars.DEPLOYMENTS_RUNNER != ''
     runs-on: ${{ vars.DEPLOYMENTS_RUNNER }}

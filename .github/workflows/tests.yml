@@ -18,11 +18,12 @@ jobs:
     container: debian:bookworm # the gate takes its servers from Debian's packages
     timeout-minutes: 90
     steps:
-      - run: apt-get update && apt-get install -y git procps && git config --global safe.directory '*'
+      - run: apt-get update && apt-get install -y bzip2 ca-certificates git procps && git config --global safe.directory '*'
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the gate builds earlier releases
           persist-credentials: false
+      - uses: ./.github/actions/toolchain
       - run: .ci/run
 
   nox:
@@ -32,21 +33,13 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { python: "3.10", session: py310 }
-          - { python: "3.12", session: py312 }
-          - { python: "3.13", session: py313 }
-          - { python: "3.14", session: py314 }
-          - { python: "3.14t", session: py314t }
-          - { python: "3.10", session: lowest }
+        session: [py315t, lowest]
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: ${{ matrix.python }}
-      - run: pipx run nox -s ${{ matrix.session }}
+      - uses: ./.github/actions/toolchain
+      - run: pip install nox && nox -s ${{ matrix.session }}
 
   arm:
     runs-on: ubuntu-24.04-arm
@@ -55,10 +48,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.13"
-      - run: pipx run nox -s py313
+      - uses: ./.github/actions/toolchain
+      - run: pip install nox && nox -s main test costly
 
   # Other tests look at processes with the tools of Linux and glibc, so these two jobs run only a part.
   macos:
@@ -70,7 +61,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12" # it lacks os.waitid
+          python-version-file: .python-version
       - run: pip install '.[test]'
       - run: python examples/count_words.py README.md docs/guide/*.md
       - run: quorate up -- quorate lock job -- true
@@ -78,7 +69,7 @@ jobs:
 
   musl:
     runs-on: ubuntu-24.04
-    container: python:3.13-alpine
+    container: python:3.15-alpine
     timeout-minutes: 45
     steps:
       - run: apk add g++ git

@@ -17,7 +17,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: pipx run build --sdist
+      - uses: ./.github/actions/toolchain
+      - run: pip install build && python -m build --sdist
       - uses: actions/upload-artifact@v4
         with:
           name: sdist
@@ -40,9 +41,9 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           name: sdist
-      - run: pipx run --spec 'cibuildwheel>=3.2' cibuildwheel --archs ${{ matrix.arch }} ./*.tar.gz
+      - run: pipx run --spec 'cibuildwheel>=4.4' cibuildwheel --archs ${{ matrix.arch }} ./*.tar.gz
         env:
-          CIBW_BUILD: cp3{10,11,12,13,14,14t}-${{ matrix.system }}_*
+          CIBW_BUILD: cp3{15,15t}-${{ matrix.system }}_*
       - uses: actions/upload-artifact@v4
         with:
           name: wheels-${{ matrix.system }}-${{ matrix.arch }}

@@ -1,10 +1,10 @@
 # One image for nodes, the console, and workers of examples/auction. Build it in the root of the checkout:
 #   docker build -f examples/deploy/Dockerfile -t example.org/quorate:0.10.0 .
-FROM python:3.13 AS build
+FROM python:3.15 AS build
 COPY . /source
 RUN pip wheel --no-deps --wheel-dir /wheels /source
 
-FROM python:3.13-slim
+FROM python:3.15-slim
 ENV PATH=/opt/quorate/bin:$PATH PYTHONUNBUFFERED=1
 RUN --mount=from=build,source=/wheels,target=/wheels \
     python3 -m venv /opt/quorate \

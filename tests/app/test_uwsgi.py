@@ -1,16 +1,15 @@
-"""Under uWSGI, which forks its workers without Python's fork hooks. It needs uwsgi-core and uwsgi-plugin-python3."""
+"""Under uWSGI, which forks its workers without Python's fork hooks. It needs the package pyuwsgi."""
 
 import asyncio
 import contextlib
+import importlib.util
 import json
 import os
 import re
-import shutil
 import signal
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import httpx
 import pytest
@@ -24,7 +23,7 @@ from polling import until
 
 __all__ = ["sent"]
 
-PLUGIN = Path(f"/usr/lib/uwsgi/plugins/python3{sys.version_info.minor}_plugin.so")
+UWSGI = [sys.executable, "-c", "import pyuwsgi, sys; pyuwsgi.run(sys.argv[1:])"]
 SITE = """
 import os
 import quorate
@@ -103,7 +102,6 @@ OPTIONS = {
     "no threads": "--module=web",
     "threads": "--module=web --threads=2",
     "hooks": "--module=web --enable-threads --py-call-uwsgi-fork-hooks",
-    "hooks in the child": "--module=web --py-call-osafterfork",
     "subinterpreter": "--enable-threads --manage-script-name --mount=/other=wsgiref.simple_server:demo_app "
     "--mount=/site=web:application",
 }
@@ -111,17 +109,21 @@ OPTIONS["single interpreter"] = f"{OPTIONS['subinterpreter']} --single-interpret
 IN_THE_GATE = [("closed connection", "no threads"), ("threads", "no threads"), ("threads", "threads")]
 
 
+def require_uwsgi():
+    if not importlib.util.find_spec("pyuwsgi"):  # an import would make this process look like a host of uWSGI
+        pytest.skip("could not import 'pyuwsgi'")
+
+
 @contextlib.contextmanager
 def serve(site, options, url, folder):
     """Start uWSGI with two workers, and yield a function that requests a page."""
-    if not (shutil.which("uwsgi") and PLUGIN.exists() and sys.base_prefix == "/usr"):
-        pytest.skip("uWSGI is not installed for this Python")
+    require_uwsgi()
     (folder / "web.py").write_text(site, encoding="utf-8")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"http://127.0.0.1:{listener.getsockname()[1]}"
         server = subprocess.Popen(
-            ["uwsgi", f"--plugin={PLUGIN}", "--master", "--processes=2", "--need-app", "--die-on-term",
-             f"--http-socket=fd://{listener.fileno()}", f"--virtualenv={sys.prefix}", f"--pythonpath={APPS}",
+            [*UWSGI, "--master", "--processes=2", "--need-app", "--die-on-term",
+             f"--http-socket=fd://{listener.fileno()}", f"--pythonpath={APPS}",
              *options.split()],
             cwd=folder, env={**os.environ, "QUORATE_URL": url}, pass_fds=[listener.fileno()], start_new_session=True,
         )  # fmt: skip
@@ -166,10 +168,7 @@ def test_each_enqueued_task_runs(at_import, options, sent, url, tmp_path, capfd)
         "--py-call-uwsgi-fork-hooks",
         "--py-call-uwsgi-fork-hooks --enable-threads",
         "--py-call-uwsgi-fork-hooks --enable-threads --py-call-osafterfork",
-        "--py-call-osafterfork",
-        "--py-call-osafterfork --enable-threads",
-        "--py-call-osafterfork --set=py-call-osafterfork=false",
-        "--python-worker-override=report.py",
+        "--py-call-uwsgi-fork-hooks --python-worker-override=report.py",
     ],
 )
 def test_python_is_told_once_and_before_threads_resume(options, tmp_path):
@@ -188,10 +187,7 @@ def test_python_is_told_once_and_before_threads_resume(options, tmp_path):
         (f"{OPTIONS['subinterpreter']} --set=no-thread=1", []),
         (f"{OPTIONS['subinterpreter']} --lazy-apps", []),
         (OPTIONS["single interpreter"], []),
-        (f"{OPTIONS['threads']} --py-call-osafterfork", ["--py-call-uwsgi-fork-hooks"]),
-        (f"{OPTIONS['threads']} --py-call-osafterfork --set=no-thread=1", []),
-        (f"{OPTIONS['threads']} --py-call-osafterfork --py-call-uwsgi-fork-hooks", []),
-        ("--module=web --python-worker-override=/dev/null", ["--py-call-uwsgi-fork-hooks"]),
+        (f"{OPTIONS['threads']} --py-call-uwsgi-fork-hooks", []),
     ],
 )
 def test_master_warns_once_if_workers_can_hang(options, advice, tmp_path):

@@ -4,7 +4,6 @@ import http.client
 import os
 import re
 import shlex
-import shutil
 import signal
 import socket
 import subprocess
@@ -14,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from app.test_uwsgi import PLUGIN
+from app.test_uwsgi import UWSGI, require_uwsgi
 from app.test_uwsgi import serve as serve_uwsgi
 from autopilot.fleet import PATIENCE, STEADY
 from autopilot.test_real_sharing import configuration_index, wait_until_left
@@ -24,7 +23,6 @@ from polling import until
 GUIDE = (Path(__file__).parents[2] / "docs/guide/web-servers.md").read_text(encoding="utf-8")
 PROGRAMS = dict(re.findall(r"^```python\n# (\S+)\n(.*?)^```", GUIDE, re.M | re.S))
 COMMANDS = {command.split()[0]: command for command in re.findall(r"^```sh\n(.*)$", GUIDE, re.M)}
-COMMANDS["uwsgi"] = COMMANDS["uwsgi"].replace("uwsgi", f"uwsgi --plugin={PLUGIN} --virtualenv={sys.prefix}", 1)
 LISTEN = {"gunicorn": "--bind=fd://{}", "uvicorn": "--fd={}", "uwsgi": "--http-socket=fd://{}", "celery": ""}
 PATIENT = f"""
 import quorate.api.sharing
@@ -76,8 +74,8 @@ def extend(site, name, code):
 @contextmanager
 def serve(site, name, options=""):
     """Run a server until its node votes. Yield its process, and a function that counts a visit."""
-    if name == "uwsgi" and not (shutil.which("uwsgi") and PLUGIN.exists() and sys.base_prefix == "/usr"):
-        pytest.skip("uWSGI is not installed for this Python")
+    if name == "uwsgi":
+        require_uwsgi()
 
     def visit():
         connection = http.client.HTTPConnection(*listener.getsockname(), timeout=PATIENCE)
@@ -90,7 +88,7 @@ def serve(site, name, options=""):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         command = shlex.split(f"{COMMANDS[name]} {options} {LISTEN[name].format(listener.fileno())}")
         server = subprocess.Popen(
-            command if name == "uwsgi" else [sys.executable, "-m", *command],
+            [*UWSGI, *command[1:]] if name == "uwsgi" else [sys.executable, "-m", *command],
             cwd=site.folder,
             env=os.environ | {"HOME": str(site.folder)},
             pass_fds=[listener.fileno()],

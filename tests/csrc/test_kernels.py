@@ -14,8 +14,8 @@ CSRC = Path(__file__).resolve().parents[2] / "csrc"
 TESTS = CSRC / "tests"
 CORPUS = Path(__file__).parents[1] / "fuzz" / "corpus"
 KERNELS = sorted(CSRC.glob("*.c"))
-WARNINGS = ["-std=gnu11", "-Wall", "-Wextra", "-Wconversion", "-Werror"]
-COMPILERS = [name for name in ("gcc", "clang") if shutil.which(name)]
+WARNINGS = ["-std=gnu23", "-Wall", "-Wextra", "-Wconversion", "-Werror"]
+COMPILERS = [name for name in ("gcc", "clang-22") if shutil.which(name)]
 
 
 def run(*command: str | Path, cwd: Path | None = None) -> None:
@@ -80,7 +80,7 @@ def test_kernel_has_no_data_race(name: str, thread_sanitizer: None, tmp_path: Pa
     test = TESTS / f"test_{name}.c"
     run(
         COMPILERS[0],
-        "-std=gnu11",
+        "-std=gnu23",
         "-O1",
         "-g",
         "-fsanitize=thread",
@@ -99,7 +99,7 @@ def test_kernel_has_no_data_race(name: str, thread_sanitizer: None, tmp_path: Pa
 def test_no_freed_block_of_a_pool_is_used(name: str, tmp_path: Path) -> None:
     test, program = TESTS / f"test_{name}.c", tmp_path / name
     sanitize = ["-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
-    run(COMPILERS[0], "-std=gnu11", "-O1", "-g", *sanitize, test, *kernels_of(test), "-lpthread", "-o", program)
+    run(COMPILERS[0], "-std=gnu23", "-O1", "-g", *sanitize, test, *kernels_of(test), "-lpthread", "-o", program)
     run(*without_random_addresses(program), cwd=tmp_path)
 
 
@@ -113,18 +113,18 @@ def test_compiles_without_a_warning(source: Path, compiler: str) -> None:
 @pytest.mark.parametrize("header", sorted(CSRC.glob("*.h")), ids=lambda path: path.name)
 def test_header_compiles_as_cpp(header: Path, compiler: str) -> None:
     """Cython's modules are C++ and include these headers."""
-    run(compiler, "-x", "c++", *WARNINGS[1:], "-O2", "-fsyntax-only", "-include", header, os.devnull)
+    run(compiler, "-x", "c++", "-std=gnu++23", *WARNINGS[1:], "-O2", "-fsyntax-only", "-include", header, os.devnull)
 
 
 @pytest.mark.slow
-@pytest.mark.skipif("clang" not in COMPILERS, reason="libFuzzer needs clang")
+@pytest.mark.skipif("clang-22" not in COMPILERS, reason="libFuzzer needs clang-22")
 @pytest.mark.parametrize("fuzzer", sorted(TESTS.glob("fuzz_*.c")), ids=lambda path: path.stem)
 def test_fuzz(fuzzer: Path, tmp_path: Path) -> None:
     """Fuzz for a limited time. QUORATE_FUZZ_SECONDS makes it longer."""
     program = tmp_path / fuzzer.stem
     inputs = [fuzzer, *kernels_of(fuzzer), "-lpthread"]
     sanitize = "-fsanitize=fuzzer,address,undefined"
-    run("clang", *WARNINGS, "-O1", "-g", sanitize, "-fno-sanitize-recover=all", *inputs, "-o", program)
+    run("clang-22", *WARNINGS, "-O1", "-g", sanitize, "-fno-sanitize-recover=all", *inputs, "-o", program)
     seconds = os.environ.get("QUORATE_FUZZ_SECONDS", "")
     bound = f"-max_total_time={seconds}" if seconds else "-runs=20000"
     corpus = tmp_path / "corpus"

@@ -1,4 +1,4 @@
-"""Docker in the box, and its images. Debian 12 with Python 3.11 stands in for those that the box cannot pull."""
+"""Docker in the box, and its images. Debian 12 with conda-forge's Python stands in for those that the box cannot pull."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PAUSE_IMAGE = "example.org/pause:1"
 
 PYTHON = r"""
 COPY . /opt/wheels
-RUN printf '[global]\nno-index = true\nfind-links = /opt/wheels\n' > /etc/pip.conf
+RUN printf '[global]\nno-index = true\nfind-links = /opt/wheels\n' > /etc/pip.conf && ldconfig
 """
 POSTGRES = r"""
 ENV PATH=/usr/lib/postgresql/15/bin:$PATH PGDATA=/var/lib/postgresql/data
@@ -31,8 +31,8 @@ CMD if [ ! -e $PGDATA/PG_VERSION ]; then \
     exec postgres -h 0.0.0.0
 """
 STAND_INS = {
-    "python:3.13-slim": ("slim", PYTHON),
-    "python:3.13": ("full", PYTHON),
+    "python:3.15-slim": ("slim", PYTHON),
+    "python:3.15": ("full", PYTHON),
     "postgres:15": ("postgres", POSTGRES),
 }
 
@@ -61,10 +61,10 @@ def remove_containers(box: Box) -> None:
 
 
 def pack_wheel(python: str, folder: Path) -> Path:
-    """Make a wheel of the Quorate that a Python 3.11 has installed, which saves a compilation."""
+    """Make a wheel of the Quorate that a Python 3.15 has installed, which saves a compilation."""
     ask = "import importlib.metadata as m, quorate; print(quorate.__path__[0]); print(m.distribution('quorate')._path)"
     package, information = map(Path, subprocess.check_output([python, "-c", ask], text=True).splitlines())
-    assert any(package.glob("*.cpython-311-*.so")), f"the images need a build for Python 3.11, which {python} lacks"
+    assert any(package.glob("*.cpython-315-*.so")), f"the images need a build for Python 3.15, which {python} lacks"
     installed = Distribution.at(information)
     name = f"quorate-{installed.version}"
     files = {
@@ -80,7 +80,7 @@ def pack_wheel(python: str, folder: Path) -> Path:
     }
     files |= {f"{name}.dist-info/{file}": text.encode() for file, text in metadata.items()}
     folder.mkdir(parents=True, exist_ok=True)
-    with zipfile.ZipFile(folder / f"{name}-cp311-none-any.whl", "w") as wheel:
+    with zipfile.ZipFile(folder / f"{name}-cp315-none-any.whl", "w") as wheel:
         for file, content in files.items():
             wheel.writestr(zipfile.ZipInfo(file), content)  # without a date, so that Docker's cache applies
     return Path(wheel.filename)

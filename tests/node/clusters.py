@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 from collections.abc import Iterable
 from pathlib import Path
@@ -23,7 +22,7 @@ PATIENT = RaftConfig(election_timeout_min_ms=300, election_timeout_max_ms=600)
 """Election timeouts for busy machines, where an unwanted election would fail a test."""
 STORE_VERSION = 4
 """The store version to which a cluster of this build upgrades by itself."""
-WATCHES_PROCESSES = USES_LINUX and hasattr(os, "pidfd_open")
+WATCHES_PROCESSES = USES_LINUX
 """Whether a node learns of the end of a client's process."""
 T = TypeVar("T")
 

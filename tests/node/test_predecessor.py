@@ -9,7 +9,7 @@ import pytest
 import quorate
 from node.clusters import WATCHES_PROCESSES, free_sockets
 
-pytestmark = pytest.mark.skipif(not WATCHES_PROCESSES, reason="needs Linux")
+pytestmark = pytest.mark.skipif(not WATCHES_PROCESSES, reason="this system does not report the end of a process")
 
 HOLDER = """
 import sys, quorate

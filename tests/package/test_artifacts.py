@@ -81,7 +81,7 @@ def test_licence(wheel: dict[str, bytes], metadata: Message) -> None:
 def test_metadata(wheel: dict[str, bytes], metadata: Message) -> None:
     assert metadata["Name"] == "quorate"
     assert metadata["Version"] == __version__
-    assert metadata["Requires-Python"] == ">=3.10"
+    assert metadata["Requires-Python"] == ">=3.15"
     assert metadata["Description-Content-Type"] == "text/markdown"
     assert metadata.get_payload().startswith("# Quorate")
     required = {need.split(";")[0] for need in metadata.get_all("Requires-Dist", []) if "extra ==" not in need}
@@ -91,7 +91,6 @@ def test_metadata(wheel: dict[str, bytes], metadata: Message) -> None:
         "humanize",
         "rich",
         "sortedcontainers",
-        "tomli",  # only where Python has no tomllib
         "webencodings",
         "xxhash",
     }

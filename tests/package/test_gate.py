@@ -24,7 +24,7 @@ STAGES = " ".join(re.findall(r"^(?:gate|pythons|nightly)\+?='(.*?)'", SCRIPT, re
 
 def test_every_stage_is_defined_once_and_runs_in_the_gate_or_at_night() -> None:
     sessions = re.findall(r"^@nox.session\ndef (\w+)", NOXFILE, re.M)
-    sessions += re.findall(r'"(py3\d+t?)"', NOXFILE) + re.findall(r"^(\w+) = ", SCHEDULE, re.M)
+    sessions += re.findall(r"^(\w+) = ", SCHEDULE, re.M)
     assert sorted(sessions) == sorted(["tools", "install", *STAGES])
 
 
@@ -86,10 +86,10 @@ def test_nightly_tier_resumes_with_the_stages_that_have_not_passed(tmp_path: Pat
         ran = set(re.findall(r"ran (\w+)", output)) - {"tools", "install"}
         return night.returncode, ran, re.findall(r"^(\w+) +has not passed", output, re.M)
 
-    nightly = set(STAGES[STAGES.index("py310") :])
-    assert run("", "py312 | etcd) exit 1 ;;") == (1, nightly - {"py312", "etcd"}, ["py312", "etcd"])
-    assert run("--status") == (0, set(), ["py312", "etcd"])
-    assert run("--resume") == (0, {"py312", "etcd"}, [])
+    nightly = set(STAGES[STAGES.index("py315t") :])
+    assert run("", "py315t | etcd) exit 1 ;;") == (1, nightly - {"py315t", "etcd"}, ["py315t", "etcd"])
+    assert run("--status") == (0, set(), ["py315t", "etcd"])
+    assert run("--resume") == (0, {"py315t", "etcd"}, [])
     assert run("--resume") == (0, set(), [])
     assert run("--resum") == (2, set(), [])
     assert run("") == (0, nightly, [])

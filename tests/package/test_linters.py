@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import re
 import subprocess
 import sys
@@ -35,29 +34,6 @@ def test_ruff_checks_every_python_script() -> None:
     }
     assert scripts
     assert scripts - checked == set()
-
-
-def test_no_comprehension_awaits_only_in_an_inner_one() -> None:
-    """Python 3.10 cannot compile that, and neither ruff nor mypy reports it."""
-    comprehensions = ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp
-
-    def awaits(node: ast.AST, *, looks_inside: bool) -> bool:
-        return any(
-            isinstance(child, ast.Await)
-            or getattr(child, "is_async", False)
-            or ((looks_inside or not isinstance(child, comprehensions)) and awaits(child, looks_inside=looks_inside))
-            for child in ast.iter_child_nodes(node)
-        )
-
-    found = []
-    for path in (TREE / "src").rglob("*.py"):
-        if b"await " in (source := path.read_bytes()):
-            for node in ast.walk(ast.parse(source)):
-                if isinstance(node, comprehensions):
-                    node.generators[0].iter = ast.Constant(None)  # the enclosing function evaluates it
-                    if awaits(node, looks_inside=True) and not awaits(node, looks_inside=False):
-                        found.append(f"{path.relative_to(TREE)}:{node.lineno}")
-    assert found == []
 
 
 @pytest.mark.parametrize(

@@ -39,6 +39,10 @@ def test_broken_compiler_is_not_reported_as_missing_headers(environment: dict[st
     assert "does not work; check the variables" in last_line("setup.py", "--version", **environment)
 
 
+def test_old_compiler_is_named_with_the_version_to_install() -> None:
+    assert "too old for -std=gnu23; install GCC 16" in last_line("setup.py", "--version", CC="gcc -std=gnu23-unknown")
+
+
 def test_missing_headers_are_named_with_their_package() -> None:
     program = "import runpy, sysconfig; sysconfig.get_path = lambda name: '/nowhere'; runpy.run_path('setup.py')"
     line = last_line("-c", program, CPATH="", CPLUS_INCLUDE_PATH="", C_INCLUDE_PATH="")
@@ -50,7 +54,7 @@ def test_missing_headers_are_named_with_their_package() -> None:
 def test_compiled_files_are_reused_after_a_new_cython_installation(tmp_path: Path) -> None:
     """pip installs a new Cython for each build, and its files are newer than ours."""
     pytest.importorskip("Cython")
-    pytest.importorskip("setuptools.modified", reason="needs setuptools 77 or later")
+    pytest.importorskip("setuptools.modified")
     shutil.copy(TREE / "setup.py", tmp_path)
     package = tmp_path / "src" / "quorate"
     package.mkdir(parents=True)
