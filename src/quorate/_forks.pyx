@@ -13,12 +13,9 @@ A host such as uWSGI calls fork(2) and goes on running Python in the child, with
 The last case includes a C library that starts a helper program. So the child finalizes no object of the other threads,
 and resumes our work only if it goes on to run Python.
 
-With some options, uWSGI tells Python itself, but only in the child. Python then discards all other threads, even those
-that the child has started. So the handlers leave that call to uWSGI, and our work resumes only after it.
-
-Only PyOS_AfterFork_Child() repairs the GIL. The handlers cannot call it if there are subinterpreters, which it deletes,
-or if uWSGI calls it later. Holding the GIL during the fork is not enough, because the child would inherit its waiters.
-So these children can still hang, and the master logs which option prevents that.
+Only PyOS_AfterFork_Child() repairs the GIL. The handlers cannot call it if there are subinterpreters, which it deletes.
+Holding the GIL during the fork is not enough, because the child would inherit its waiters. So these children can still
+hang, and the master logs which option prevents that.
 
 This file imports nothing of Quorate.
 """
@@ -83,12 +80,10 @@ cdef extern from *:
     static void keep_variables_of(PyThreadState *thread) {
         Py_XINCREF(thread->context);
         Py_XINCREF(thread->dict);
-    #if PY_VERSION_HEX >= 0x030D0000
         Py_XINCREF(thread->threading_local_sentinel);
-    #endif
     }
 
-    /* Since 3.13, Python tells only the parent's main thread of a pending call. Others see it when they take the GIL. */
+    /* Python tells only the parent's main thread of a pending call. Others see it when they take the GIL. */
     static void notice_pending_call(void) {
     #ifdef Py_GIL_DISABLED
         PyThreadState_Get()->eval_breaker |= 1 << 2; /* _PY_CALLS_TO_DO_BIT, which no public function sets */
@@ -106,7 +101,6 @@ cdef enum:
     RUN_OWN_HOOKS
     TELL_PYTHON
     TELL_PYTHON_IN_PARENT
-    AWAIT_UWSGI
 
 cdef tuple EXEC_MODULES = ("subprocess", "multiprocessing.util")  # they fork only to exec a program
 
@@ -128,12 +122,7 @@ cdef bint has_uwsgi_option(str name):
     return not isinstance(value, bytes) or value.lower() not in (b"false", b"off", b"no", b"0")
 
 
-cdef bint uwsgi_tells_at_once = False, uwsgi_tells_all_later = False, uwsgi_tells_workers_later = False
-if has_uwsgi_option("py-call-uwsgi-fork-hooks"):  # it turns the other two cases off
-    uwsgi_tells_at_once = uwsgi.has_threads
-else:
-    uwsgi_tells_all_later = has_uwsgi_option("py-call-osafterfork") or has_uwsgi_option("py-call-fork-hooks")
-    uwsgi_tells_workers_later = has_uwsgi_option("python-worker-override")
+cdef bint uwsgi_tells_python = has_uwsgi_option("py-call-uwsgi-fork-hooks") and uwsgi.has_threads
 
 
 def after_fork(hook):
@@ -194,15 +183,10 @@ cdef void before_fork() noexcept:
     elif has_subinterpreters():  # Python would delete them in the child
         fork_plan = RUN_OWN_HOOKS
         if may_warn and (has_other_threads() or own_interpreter_may_have_threads()):
-            warn_of_hang("--single-interpreter")
-    elif uwsgi_tells_at_once and PyGILState_Check() and not is_called_by_python():  # it takes the GIL only for workers
+            warn_of_hang()
+    elif uwsgi_tells_python and PyGILState_Check() and not is_called_by_python():  # it takes the GIL only for workers
         PyOS_BeforeFork()
         fork_plan = TELL_PYTHON_IN_PARENT
-    elif (uwsgi_tells_all_later or uwsgi_tells_workers_later) and not is_called_by_python():
-        fork_plan = AWAIT_UWSGI
-        # A child that already has the GIL is safe if uWSGI tells Python before it runs any Python code.
-        if may_warn and has_other_threads() and not (uwsgi_tells_all_later and PyGILState_Check()):
-            warn_of_hang("--py-call-uwsgi-fork-hooks")
     elif not has_other_threads():
         fork_plan = RUN_OWN_HOOKS
     else:
@@ -237,19 +221,16 @@ cdef void after_fork_in_child() noexcept:
     elif fork_plan == TELL_PYTHON_IN_PARENT:
         keep_variables_of_other_threads()
         _imp.release_lock()  # both uWSGI and PyOS_BeforeFork() took it, and Python releases it once
-    elif fork_plan == AWAIT_UWSGI:
-        Py_AddPendingCall(await_uwsgi, NULL)
 
 
-cdef void warn_of_hang(const char *option) noexcept:
+cdef void warn_of_hang() noexcept:
     """Write to uWSGI's log without the GIL."""
     global may_warn
     may_warn = False
     fprintf(
         stderr,
         "quorate: with these uWSGI options, a worker can hang forever if it is forked while a thread is running; "
-        "pass --lazy-apps or %s\n",
-        option,
+        "pass --lazy-apps or --single-interpreter\n",
     )
 
 
@@ -299,15 +280,6 @@ cdef bint is_called_by_python() noexcept:
 cdef bint is_starting_program() noexcept:
     cdef PyObject *caller_globals = PyEval_GetGlobals()
     return caller_globals != NULL and (<object>caller_globals).get("__name__") in EXEC_MODULES
-
-
-cdef int await_uwsgi(void *unused) noexcept:
-    """Renew the state, but leave the paused work to _after_python_fork() if uWSGI is going to tell Python."""
-    if uwsgi_tells_all_later or uwsgi.worker_id():
-        forget_parent()
-    else:
-        run_hooks()
-    return 0
 
 
 cdef int run_hooks_in_own_interpreter(void *unused) noexcept:
