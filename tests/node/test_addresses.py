@@ -1,4 +1,4 @@
-"""Listening: which files a Unix socket may replace, and the errors for an address that is in use."""
+"""Parsing and listening: which files a Unix socket may replace, and the errors for an address that is in use."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.engine.addresses import listen_on, parse_address
+from quorate.engine.addresses import join_address, listen_on, parse_address, split_address
 from quorate.errors import ConfigError
 
 
@@ -71,3 +71,18 @@ def test_listening_does_not_replace_a_socket_that_is_in_use() -> None:
         with pytest.raises(ConfigError, match=r"unix:node\.sock is already in use in this process"):
             listen_on(parse_address("unix:node.sock"))
         client.connect("node.sock")
+
+
+@pytest.mark.parametrize("text", ["Web1:80", "İzmir:80", "[FD00::1]:7400", "[fe80::1%eth0]:1", "%2Ftmp:5432", "a@b:1"])
+def test_address_keeps_its_spelling(text: str) -> None:
+    host, port = split_address(text)
+    assert port is not None
+    assert join_address(host, port) == str(parse_address(text)) == text
+
+
+@pytest.mark.parametrize(
+    "text", ["h:", "h:http", "h:65536", "h:-1", "h: 1", "::1", "::1:80", "[::1", "[a:b]:1", "[::1]x"]
+)
+def test_malformed_address_is_refused(text: str) -> None:
+    with pytest.raises(ConfigError, match="expected host:port"):
+        parse_address(text, default_port=7400)

@@ -25,6 +25,7 @@ from quorate.client.urls import (
     parse_timeout,
     redact,
 )
+from quorate.engine.addresses import join_address, split_address
 from quorate.errors import ConfigError
 from quorate.limits import KEY_BYTES_MAX
 
@@ -70,7 +71,7 @@ class ServiceUrl:
     @property
     def addresses(self) -> list[str]:
         """The servers as host:port."""
-        return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host, port in self.hosts]
+        return [join_address(host, port) for host, port in self.hosts]
 
     @property
     def shown(self) -> str:
@@ -201,21 +202,15 @@ def _namespace(scheme: str, path: str, option: str, where: str) -> str:
 
 def _hosts(text: str, default: int, where: str, form: str) -> tuple[tuple[str, int], ...]:
     hosts: dict[tuple[str, int], None] = {}
-    for address in text.split(","):
-        match = re.fullmatch(r"(\[[0-9a-fA-F:.%]+\]|[^\s:\[\]]+)(?::(\d*))?", address.strip())
-        if match is None:
-            problem = (
-                "an empty address"
-                if not address.strip()
-                else f"the address {address.strip()!r}, which is not host:port"
-            )
+    for address in map(str.strip, text.split(",")):
+        try:
+            host, port = split_address(address)
+        except ValueError as error:
+            raise ConfigError(f"{where} has the address {address!r}: {error}; write {form}") from None
+        if len(host.split()) != 1 or port == 0:
+            problem = f"the address {address!r}, to which nobody can connect" if address else "an empty address"
             raise ConfigError(f"{where} has {problem}; write {form}")
-        if match[2] == "":
-            raise ConfigError(f"{where} has a colon without a port in {address.strip()!r}; write {form}")
-        port = default if match[2] is None else int(match[2])
-        if not 0 < port < 65536:
-            raise ConfigError(f"{where} has the port {port}; a port is a number from 1 to 65535")
-        hosts[match[1].strip("[]"), port] = None
+        hosts[host, port or default] = None
     if len(hosts) > HOSTS_MAX:
         raise ConfigError(f"{where} has more than {HOSTS_MAX} addresses; name a few servers")
     return tuple(hosts)

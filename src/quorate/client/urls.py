@@ -248,10 +248,8 @@ def parse_options(query: str, known: tuple[str, ...], where: str) -> dict[str, s
 def _address(text: str, where: str) -> str:
     if not text:
         raise ConfigError(f"{where}: empty address; expected {URL_EXAMPLE}")
-    if not text.startswith("unix:") and ":" not in text.rpartition("]")[2]:
-        text = f"{text}:{DEFAULT_PORT}"
     try:
-        return str(parse_address(text))
+        return str(parse_address(text, default_port=DEFAULT_PORT))
     except ConfigError as error:
         raise ConfigError(f"{where}: {error}") from None
 

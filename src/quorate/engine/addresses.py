@@ -14,12 +14,13 @@ import stat
 import weakref
 from dataclasses import dataclass
 from typing import Any, Final
+from urllib.parse import quote, unquote, urlsplit
 
 from quorate._fork_delay import delay_forks
 from quorate.errors import ConfigError
 from quorate.storage.descriptors import socket_above_standard
 
-__all__ = ["Address", "close_listeners", "listen_on", "parse_address", "unprotected"]
+__all__ = ["Address", "close_listeners", "join_address", "listen_on", "parse_address", "split_address", "unprotected"]
 
 BACKLOG = 128
 
@@ -37,7 +38,7 @@ class Address:
     def __str__(self) -> str:
         if self.path is not None:
             return f"unix:{self.path}"
-        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return join_address(self.host, self.port)
 
     @property
     def is_any_port(self) -> bool:
@@ -67,7 +68,26 @@ def _resolve(
     return infos  # type: ignore[return-value]
 
 
-def parse_address(text: str, *, any_port: bool = False) -> Address:
+def split_address(text: str) -> tuple[str, int | None]:
+    """Return the host, which may be empty, and the port if there is one. Raises ValueError.
+
+    >>> split_address("Web1:80"), split_address("[fe80::1%eth0]"), split_address(":0")
+    (('Web1', 80), ('fe80::1%eth0', None), ('', 0))
+    """
+    with contextlib.suppress(ValueError):
+        url = urlsplit(f"//{quote(text, safe='[]:')}")
+        if not text.endswith(":"):
+            # The host keeps its case, because addresses are compared with stored ones.
+            return text.removeprefix("[")[: len(unquote(url.hostname or ""))], url.port
+    raise ValueError("expected host:port or [IPv6]:port, where a port is a number up to 65535")
+
+
+def join_address(host: str, port: int) -> str:
+    """Return ``host:port``, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def parse_address(text: str, *, any_port: bool = False, default_port: int | None = None) -> Address:
     """Parse an address. Raises ConfigError if it is invalid.
 
     ``any_port`` accepts port 0, which lets the system choose one when a node or a server listens.
@@ -81,14 +101,14 @@ def parse_address(text: str, *, any_port: bool = False) -> Address:
         if not path:
             raise ConfigError(f"invalid address {text!r}: no path; expected unix:/path/to/socket")
         return Address(path=path)
-    host, colon, port = text.rpartition(":")
-    if host.startswith("[") and host.endswith("]"):
-        host = host[1:-1]
-    elif ":" in host:
-        colon = ""
-    if not colon or not host or not port.isascii() or not port.isdigit() or int(port) > 65535:
+    try:
+        host, port = split_address(text)
+    except ValueError:
+        host, port = "", None
+    port = default_port if port is None else port
+    if not host or port is None:
         raise ConfigError(f"invalid address {text!r}: expected host:port, [IPv6]:port or unix:/path")
-    if int(port) == 0 and not any_port:
+    if port == 0 and not any_port:
         raise ConfigError(
             f"invalid address {text!r}: others cannot connect to port 0, which stands for any free port; write the port"
         )
@@ -96,7 +116,7 @@ def parse_address(text: str, *, any_port: bool = False) -> Address:
         host.encode("idna")
     except UnicodeError:
         raise ConfigError(f"invalid address {text!r}: {host!r} is not a valid host name") from None
-    return Address(host, int(port))
+    return Address(host, port)
 
 
 def unprotected(address: Address | str) -> str:

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from quorate.client.keys import name_of
-from quorate.engine.addresses import parse_address
+from quorate.engine.addresses import join_address, parse_address
 from quorate.errors import ConfigError, InvalidArgument
 from quorate.limits import NODE_NAME_MAX
 
@@ -59,7 +59,7 @@ class Instance:
         return len(self._requests)
 
     def __str__(self) -> str:
-        return f"[{self.address}]:{self.port}" if ":" in self.address else f"{self.address}:{self.port}"
+        return join_address(self.address, self.port)
 
     def __enter__(self) -> Instance:
         self._requests.append(None)

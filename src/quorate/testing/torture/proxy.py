@@ -23,6 +23,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import IO, Any, Final
 
+from quorate.engine.addresses import parse_address
 from quorate.testing.child_process import Child, die_with_parent, send_reply
 
 __all__ = ["CLIENT", "Network"]
@@ -180,9 +181,9 @@ class ProxiedConnection:
         self.task = self.proxy.loop.create_task(self.connect())
 
     async def connect(self) -> None:
-        host, _, port = self.proxy.addresses[self.target].rpartition(":")
+        node = parse_address(self.proxy.addresses[self.target])
         try:
-            await self.proxy.loop.create_connection(lambda: self.node, host, int(port))
+            await self.proxy.loop.create_connection(lambda: self.node, node.host, node.port)
         except OSError:
             self.reset()
             return

@@ -33,6 +33,7 @@ from quorate.cli.processes.signals import Signals, handling
 from quorate.cli.processes.waiting import wait_for_store
 from quorate.client.reporting.exits import hide_locals_in_record
 from quorate.client.urls import redact
+from quorate.engine.addresses import join_address, split_address
 from quorate.engine.python import python_module
 from quorate.errors import CallFailed, ConfigError
 from quorate.node.reports.health import Health
@@ -92,10 +93,10 @@ class WorkerSettings:
         fields = dict(vars(self))
         if self.name:
             fields["name"] = f"{self.name}-{number + 1}"
-        if self.listen is not None:
-            host, _, port = self.listen.rpartition(":")
-            if port.isdecimal() and int(port):
-                fields["listen"] = f"{host}:{int(port) + number}"
+        with contextlib.suppress(ValueError):  # the worker reports an invalid address
+            host, port = split_address(self.listen or "")
+            if port:
+                fields["listen"] = join_address(host, port + number)
         return WorkerSettings(**fields)
 
     def create_worker(self, app: App) -> Running:
