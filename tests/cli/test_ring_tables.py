@@ -29,3 +29,10 @@ def test_table_is_refused_also_if_the_shell_has_split_it(text):
 def test_list_on_one_line_or_in_one_column_is_read(text):
     result = CliRunner().invoke(main, ["ring", "share", "-", "--json"], input=text)
     assert [row["node"] for row in json.loads(result.output)["nodes"]] == list("abcd")
+
+
+def test_huge_word_gets_a_short_message():
+    """A search that begins at each character would take hours."""
+    result = CliRunner().invoke(main, ["ring", "share", "-"], input="x" * 2_000_000)
+    assert result.exit_code != 0
+    assert len(result.output) < 1000

@@ -88,7 +88,7 @@ def parse_members(texts: Iterable[str]) -> list[Member]:
     for text in texts:
         if any("\udc80" <= char <= "\udcff" for char in text):
             raise InvalidArgument(f"the list of nodes {text!r} is not valid UTF-8; save its file as UTF-8")
-        if comma := re.search(r"\S+:\d+,\d+(?![^\s,;])", text):
+        if comma := re.search(r"(?<!\S)\S+:\d+,\d+(?![^\s,;])", text):
             raise InvalidArgument(
                 f"{comma[0]!r} has a comma in its weight; write {comma[0].replace(',', '.')!r}, or put a space "
                 "after the comma if another node follows"
