@@ -309,9 +309,7 @@ def test_write_in_flight_cannot_add_a_key_to_the_former_lease(cluster, connect, 
 def test_large_session_moves_while_its_keys_change(cluster, connect, count):
     client, other = connect(), connect()
     with client.session(LEASE) as session, other.session(LEASE) as taker:
-        for start in range(0, count, 100):
-            puts = [op.put(f"key/{number}", b"", owned=True) for number in range(start, start + 100)]
-            client.transaction().then(*puts).commit(session=session)
+        fill(client, session, [f"key/{number}" for number in range(count)])
         known = elect(cluster)
         for number in range(50):
             other.delete(f"key/{number}")
@@ -321,6 +319,52 @@ def test_large_session_moves_while_its_keys_change(cluster, connect, count):
         revoke(cluster, known)
         owners = [row.session for row in client.range(prefix="key/")]
         assert (owners.count(session.id), owners.count(taker.id), len(owners)) == (count - 50, 50, count)
+
+
+def puts_of(request):
+    for operation in request.success:
+        if operation.HasField("request_txn"):
+            yield from puts_of(operation.request_txn)
+        elif operation.HasField("request_put"):
+            yield operation.request_put
+
+
+def fill(client, session, keys):
+    for start in range(0, len(keys), 100):
+        client.transaction().then(*(op.put(key, b"", owned=True) for key in keys[start : start + 100])).commit(
+            session=session
+        )
+
+
+@pytest.mark.parametrize(("count", "key_bytes", "transactions"), [(5000, 60, 1), (1000, 1000, 2)])
+def test_move_costs_etcd_few_checks_of_rights(cluster, connect, monkeypatch, count, key_bytes, transactions):
+    """Since 3.5.30, etcd checks all keys of a put's lease, as they are before the transaction."""
+    client, real, checks = connect(), MemberConnection.ask, {}
+
+    def count_checks(self, method, request):
+        if moves_keys(method, request):
+            puts = list(puts_of(request))
+            body = {"ID": puts[0].lease, "keys": True}
+            checks[puts[0].key] = len(puts) * len(ask_leader(cluster, "/v3/lease/timetolive", body)["keys"])
+        return real(self, method, request)
+
+    with client.session(LEASE) as session:
+        fill(client, session, [f"{number:0{key_bytes}}" for number in range(count)])
+        monkeypatch.setattr(MemberConnection, "ask", count_checks)
+        survive_election(cluster, session)
+        assert [row.session for row in client.range(prefix="0")] == [session.id] * count
+    assert len(checks) == transactions
+    assert min(checks.values()) <= count
+    assert transactions > 1 or sum(checks.values()) == count
+
+
+def test_move_adapts_to_a_lower_limit_of_the_servers(cluster, connect, monkeypatch):
+    monkeypatch.setattr("quorate.backends.etcd.moves.BATCH_BYTES", 5_000_000)
+    client = connect()
+    with client.session(LEASE) as session:
+        fill(client, session, [f"{number:01000}" for number in range(1700)])
+        survive_election(cluster, session)
+        assert [row.session for row in client.range(prefix="0")] == [session.id] * 1700
 
 
 def test_user_with_rights_to_a_prefix_can_move_its_keys(deployments, monkeypatch):

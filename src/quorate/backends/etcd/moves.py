@@ -9,11 +9,16 @@ queue. Any request may be lost or arrive late, so each one is conditional, and a
    the first step, and so it lacks no key.
 3. The move is complete when the witness is the only key that is left. The former lease still exists then, so no key was
    deleted with it on the way.
+
+For each put of a user other than root, etcd checks the rights on all keys that the put's lease has (etcd#21677). It
+does so before it applies the transaction, and serves no other write meanwhile. So the keys move in as few transactions
+as possible: in the first one, the new lease has only the sentinel.
 """
 
 from __future__ import annotations
 
-from collections import deque
+import bisect
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, Final, final
 
@@ -23,13 +28,19 @@ from quorate.backends.layout import Layout
 from quorate.backends.reply import Reply, settled
 from quorate.backends.service import KeyRow
 from quorate.client.flow import Flow
-from quorate.errors import NotHappened, SessionLost
+from quorate.errors import LimitExceeded, NotHappened, SessionLost
 
 __all__ = ["Ask", "KeyMover", "is_move"]
 
-BATCH_KEYS: Final = 127
-"""The keys of one transaction. etcd allows 128 operations by default, and counts a level of nesting as one."""
-BATCHES_IN_FLIGHT: Final = 16
+BATCH_BYTES: Final = 1_500_000
+"""The size of one transaction. etcd allows 1.5 MiB by default."""
+KEY_OVERHEAD_BYTES: Final = 48
+"""What the move of a key adds to a transaction at most, besides two copies of the key."""
+BRANCHES: Final = 16
+"""The operations on each level of a nested transaction.
+
+etcd allows 128 by default, in the sum of the levels from the top to any one put. Four levels hold more keys than fit.
+"""
 
 Ask = Callable[[str, Any], Reply[Any]]
 """Sends a request to a method of etcd."""
@@ -54,6 +65,7 @@ class KeyMover:
         self._layout = layout
         self._session = session
         self._former: dict[int, None] = {}  # the leases that the sentinel has left, and that may still have keys
+        self._batch_bytes = BATCH_BYTES
         self._committed = (b"", 0)  # the sentinel's value at the latest move, and the revision that wrote this value
 
     def as_committed(self, row: KeyRow) -> KeyRow:
@@ -105,22 +117,40 @@ class KeyMover:
         return sorted(keys)  # etcd writes neighbors faster
 
     def _move_keys(self, ask: Ask, keys: Sequence[bytes], former: int, lease: int) -> Flow[None]:
-        in_flight: deque[Reply[Any]] = deque()
-        starts = deque(range(0, len(keys), BATCH_KEYS))
-        while starts or in_flight:
-            if starts and len(in_flight) < BATCHES_IN_FLIGHT:
-                start = starts.popleft()
-                in_flight.append(ask("KV/Txn", self._batch(keys[start : start + BATCH_KEYS], former, lease)))
-            elif not (yield in_flight.popleft()).succeeded:
+        start = 0
+        while start < len(keys):
+            batch = _first_batch(keys[start:], self._batch_bytes)
+            request = message["TxnRequest"]()
+            request.compare.add(key=self.sentinel, target=LEASE, lease=lease)  # it must not arrive after the next move
+            _add_moves(request, batch, former, lease)
+            try:
+                answer = yield ask("KV/Txn", request)
+            except LimitExceeded:  # the servers have lower limits than the default ones
+                if len(batch) == 1:
+                    raise
+                self._batch_bytes = request.ByteSize() // 2
+                continue
+            if not answer.succeeded:
                 raise SessionLost("the sentinel of the session was deleted while its keys were moved")
+            start += len(batch)
 
-    def _batch(self, keys: Sequence[bytes], former: int, lease: int) -> Any:
-        """Return a transaction that moves keys. It skips those that other sessions have deleted or taken meanwhile."""
-        request = message["TxnRequest"]()
-        request.compare.add(key=self.sentinel, target=LEASE, lease=lease)  # it must not arrive after the next move
-        for key in keys:
-            branch = request.success.add().request_txn
-            branch.compare.add(key=key, target=LEASE, lease=former)
+
+def _first_batch(keys: Sequence[bytes], batch_bytes: int) -> Sequence[bytes]:
+    """Return the first keys that fit into a transaction, and at least one."""
+    sizes = list(itertools.accumulate(2 * len(key) + KEY_OVERHEAD_BYTES for key in keys))
+    return keys[: max(bisect.bisect_right(sizes, batch_bytes), 1)]
+
+
+def _add_moves(request: Any, keys: Sequence[bytes], former: int, lease: int) -> None:
+    """Add a tree of transactions that moves keys. It skips those that other sessions have since deleted or taken."""
+    step = 1
+    while step * BRANCHES < len(keys):
+        step *= BRANCHES
+    for start in range(0, len(keys), step):
+        branch = request.success.add().request_txn
+        if step > 1:
+            _add_moves(branch, keys[start : start + step], former, lease)
+        else:
+            branch.compare.add(key=keys[start], target=LEASE, lease=former)
             put = branch.success.add().request_put
-            put.key, put.lease, put.ignore_value = key, lease, True
-        return request
+            put.key, put.lease, put.ignore_value = keys[start], lease, True
