@@ -198,6 +198,27 @@ async def test_concurrent_reads_share_their_wait_for_the_standby(synchronous, st
 
 
 @in_event_loop
+async def test_readers_that_wait_together_create_no_multixact(synchronous, be_patient):
+    """Enough of those force a vacuum of all tables, including the user's."""
+    url = patient_url(synchronous)
+
+    def count_multixacts():
+        query = "SELECT next_multixact_id FROM pg_control_checkpoint()"
+        return int(synchronous.primary.sql("CHECKPOINT", query).split()[-1])
+
+    be_patient()
+    async with contextlib.AsyncExitStack() as stack:
+        stores = [await stack.enter_async_context(opener(url)) for opener in (bare_store, bare_store, command_store)]
+        before = count_multixacts()
+        with paused(synchronous.standby):
+            searches = asyncio.gather(*(store.search(INDEX, 5, False) for store in stores))
+            await until(lambda: len(waiters(synchronous)) >= len(stores))
+        await searches
+        await asyncio.gather(*(store.count(INDEX) for store in stores * 20))
+        assert count_multixacts() == before
+
+
+@in_event_loop
 async def test_registration_is_not_returned_before_the_standby_has_it(synchronous):
     """The cluster would record an identity that the promoted standby does not know."""
     url = patient_url(synchronous)

@@ -7,56 +7,72 @@ standby has confirmed a later commit of the same server.
 
 from __future__ import annotations
 
+import contextlib
 from typing import Final, final
 
 from quorate.errors import Unreachable
-from quorate.postgres.database import Database
-from quorate.postgres.sql import COMMIT_OPTIONS, HAS_STANDBY, LOG_NOTHING
+from quorate.postgres.database import Database, ServerChanged
+from quorate.postgres.sql import COMMIT_OPTIONS, HAS_STANDBY, LOG_NOTHING, OTHER_SERVER
 
 __all__ = ["SERVER_START", "Standby"]
 
 SERVER_START: Final = "(extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint::text"
 """Identifies the server that answers, until it restarts."""
 
-_INSPECT: Final = f"SELECT {SERVER_START}, {HAS_STANDBY}, has_table_privilege($1::text, 'UPDATE')"
-# Taking a row lock counts as a write, so it waits for the standby. FOR KEY SHARE is the weakest lock, so other
-# transactions are not blocked. If there is no row that the role may lock, an empty message is logged instead.
-_CONFIRM: Final = f"SELECT {SERVER_START}, {HAS_STANDBY}, {COMMIT_OPTIONS}, %s"
-_LOCK_ROW: Final = f"coalesce((SELECT true FROM %s LIMIT 1 FOR KEY SHARE), {LOG_NOTHING} IS NULL)"
+_INSPECT: Final = f"SELECT {SERVER_START}, {HAS_STANDBY}"
+# Only a transaction that has written to the log waits for the standby. A row lock counts, even if it is taken back at
+# once, and it leaves nothing to vacuum or to replicate. It must be exclusive: PostgreSQL records the holders of a
+# shared lock in a multixact, and too many of those force a vacuum of all tables. If there is no row that the role may
+# lock, an empty message is logged instead.
+_CONFIRM: Final = f"""DO $$ BEGIN
+    IF {SERVER_START} <> '%s' OR NOT {HAS_STANDBY} THEN
+        RAISE 'it was restarted, replaced or reconfigured' USING ERRCODE = '{OTHER_SERVER}';
+    END IF;
+    PERFORM {COMMIT_OPTIONS};
+    BEGIN
+        PERFORM FROM {{schema}}.quorate_version FOR UPDATE;
+        IF NOT FOUND THEN
+            RAISE no_data_found;
+        END IF;
+        RAISE raise_exception;
+    EXCEPTION
+        WHEN raise_exception THEN NULL;
+        WHEN insufficient_privilege OR no_data_found THEN PERFORM {LOG_NOTHING};
+    END;
+END $$"""
 
 
 @final
 class Standby:
-    """The synchronous standby of a database, if it has one. The rows of ``table`` may be locked."""
+    """The synchronous standby of a database with the tables of a store, if it has one."""
 
-    def __init__(self, database: Database, table: str) -> None:
+    def __init__(self, database: Database) -> None:
         self.exists = False
         self.server = ""
         """The ``SERVER_START`` of the server that has answered last. ``exists`` is about that server."""
         self._database = database
-        self._table = table
-        self._confirm_statement = ""
-        """Empty while the server has to be inspected."""
 
     async def inspect(self) -> None:
         """Find out which server answers, and whether it has a standby."""
-        [(self.server, self.exists, may_lock)] = await self._database.fetch(
-            _INSPECT, self._database.expand(self._table)
-        )
-        self._confirm_statement = _CONFIRM % (_LOCK_ROW % self._table if may_lock else LOG_NOTHING)
+        [(self.server, self.exists)] = await self._database.fetch(_INSPECT)
 
     async def confirm(self, timeout: float | None = None) -> str:
         """Wait until the standby has all commits that were visible before this call. Raises Unreachable.
 
         Returns the ``SERVER_START`` of the server that vouches for that. It says nothing about reads of another server.
         """
-        if not (self.exists and self._confirm_statement):
-            await self.inspect()
-            if not self.exists:
-                return self.server
+        if self.exists and self.server:
+            with contextlib.suppress(ServerChanged):
+                return await self._wait(timeout)
+        await self.inspect()
+        return await self._wait(timeout) if self.exists else self.server
+
+    async def _wait(self, timeout: float | None) -> str:
+        server = self.server
         try:
-            [(self.server, self.exists, *_)] = await self._database.fetch(self._confirm_statement, timeout=timeout)
+            await self._database.fetch(_CONFIRM % int(server), timeout=timeout)
+        except ServerChanged:
+            raise
         except Unreachable as error:
-            self._confirm_statement = ""  # the server may have become read-only
             raise Unreachable(f"{error}, while a read waited for its synchronous standby") from None
-        return str(self.server)
+        return server

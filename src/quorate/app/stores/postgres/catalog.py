@@ -11,7 +11,7 @@ import msgspec
 
 from quorate.app.core.entropy import random_id
 from quorate.app.core.records.slots import Declaration
-from quorate.app.stores.postgres.schema import APPS_TABLE, CREATE, REWRITE, TABLES, UPGRADE, UPGRADES, VERSION
+from quorate.app.stores.postgres.schema import CREATE, REWRITE, TABLES, UPGRADE, UPGRADES, VERSION
 from quorate.app.stores.postgres.store import PostgresStore
 from quorate.app.tunnel.table import TABLE as TUNNEL_TABLE
 from quorate.backends.postgres.schema import TABLES as COORDINATION_TABLES
@@ -157,7 +157,7 @@ class Catalog:
         """
         while await self._has_tables() and (rows := await self._database.fetch(_FIND, self.app)):
             [(*fields, components, has_standby, server)] = rows
-            if not has_standby or await Standby(self._database, APPS_TABLE).confirm() == server:
+            if not has_standby or await Standby(self._database).confirm() == server:
                 return Registration._make((*fields, msgspec.json.decode(components, type=dict[str, Declaration])))
         return None
 
@@ -210,9 +210,8 @@ class Catalog:
             f"components) {_DURABLY} WHERE name = $1 AND cluster = $2 AND strpos(components::text, $4) = 0 RETURNING 1",
             self.app, cluster, markers, markers[-1],
         )  # fmt: skip
-        if not is_changed:  # a synchronous standby may lack an earlier attempt; a row lock waits for it like a write
-            query = f"SELECT {_DURABLY}, {{schema}}.quorate_apps a WHERE name = $1 FOR KEY SHARE OF a"
-            await self._database.fetch(query, self.app)
+        if not is_changed:  # a synchronous standby may lack an earlier attempt
+            await Standby(self._database).confirm()
 
     async def highest_epoch(self, registration: Registration) -> int:
         """Return the highest epoch at which a slot was taken, or 0."""

@@ -29,7 +29,7 @@ from quorate._system import lease_clock
 from quorate.app.core.entropy import random_id
 from quorate.app.stores.batcher import Batcher
 from quorate.app.stores.failover import DatabaseServer, Fence
-from quorate.app.stores.postgres.schema import APPS_TABLE, WRITER_DAYS
+from quorate.app.stores.postgres.schema import WRITER_DAYS
 from quorate.errors import Indeterminate, QuorateError, Unreachable
 from quorate.postgres.database import Database, ServerChanged
 from quorate.postgres.sql import BY_INDEX, HAS_STANDBY
@@ -105,7 +105,7 @@ class Continuity:
         """The number and time of the last write, by writer."""
         self._unknown_writes = self._settled_writes = 0
         """How many writes had an unknown outcome, and how many of those are settled because a later write succeeded."""
-        self._standby = Standby(database, APPS_TABLE)
+        self._standby = Standby(database)
         self._confirmations: Batcher[None, str] = Batcher(self._confirm_group)
 
     async def close(self) -> None:

@@ -12,7 +12,7 @@ from quorate.app.stores.postgres import schema_indexes as indexes
 from quorate.postgres.rights import owned_like, without_public_rights
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
-__all__ = ["APPS_TABLE", "CREATE", "REWRITE", "TABLES", "UPGRADE", "UPGRADES", "VERSION", "WRITER_DAYS"]
+__all__ = ["CREATE", "REWRITE", "TABLES", "UPGRADE", "UPGRADES", "VERSION", "WRITER_DAYS"]
 
 VERSION: Final = 1
 UPGRADES: Final = 2
@@ -20,7 +20,6 @@ UPGRADES: Final = 2
 WRITER_DAYS: Final = 30
 """How long a row of ``quorate_writers`` stays after its last write."""
 
-APPS_TABLE: Final = "{schema}.quorate_apps"
 TABLES: Final = (
     "quorate_version", "quorate_apps", "quorate_slots", "quorate_heads", "quorate_entries", "quorate_upgrades",
     "quorate_writers", "quorate_indexed", "quorate_seals",
