@@ -1,6 +1,7 @@
 """Apps with nothing but the URL of PostgreSQL."""
 
 import asyncio
+import time
 
 import pytest
 
@@ -117,11 +118,12 @@ def test_worker_recovers_from_a_failover_that_loses_commits(asynchronous):
             await asyncio.to_thread(pair.catch_up)
             await asyncio.to_thread(pair.standby.stop)
             assert await account("anna").deposit(10) == 11
+            failed_us = time.time_ns() // 1000
             await asyncio.to_thread(pair.fail_over)
             assert await account("anna").deposit(1) == 2
             await account("anna").transfer("ben", 2)
             await eventually(account("ben").balance, 2)
-            assert min(owned.epoch for owned in running.host.owned.values()) > max(epochs) + 2**32
+            assert min(owned.epoch for owned in running.host.owned.values()) > failed_us > max(epochs)
 
     asyncio.run(main())
 

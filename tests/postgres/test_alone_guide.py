@@ -78,7 +78,7 @@ def run(page, *endings):
 def test_one_dump_restores_the_app(page):
     run(page, "runs it", "as the backup")
     shell(page, "python visits.py", "3")
-    run(page, "as the restore", "after a snapshot")
+    run(page, "as the restore")
 
 
 def test_app_moves_from_nodes_and_back(page):

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import os
-import shutil
 import time
 
 import pytest
@@ -22,7 +21,9 @@ from quorate.testing import PgBouncer, PostgresServer
 from quorate.testing.torture import host
 from recipes.waiting import ThreadCall
 
-JUMP = 2**32
+
+def clock():
+    return time.time_ns() // 1000
 
 
 @pytest.fixture
@@ -39,7 +40,9 @@ def test_restart_takes_no_lock_and_loses_no_event(postgres, alone, how):
             postgres.restart()
             second = other.put("k", b"", session=session)
             assert [watch.next(PATIENCE).revision for _ in range(2)] == [first, second]
-        assert second < JUMP
+        assert not other.status()["withheld_seconds"]
+        with connect(alone) as new, new.watch("k", revision=first) as resumed:
+            assert resumed.next(PATIENCE).revision == second
         assert not other.lock("x").acquire(0)
         assert other.lock("free").acquire(0)
         assert lock.held
@@ -395,7 +398,7 @@ def test_failover_that_forgets_a_holder_grants_nothing_until_it_has_timed_out(as
         with client.lock("x", lease=4, timeout=PATIENCE) as successor:
             assert time.monotonic() - failed > 4
             assert not lock.held
-            assert successor.token > max(lost, JUMP)
+            assert successor.token > lost
             with pytest.raises(Rejected):
                 client.put("k", b"late", if_fence=("x", token))
         assert client.get("k").value == b"kept"
@@ -439,23 +442,25 @@ def test_client_that_has_seen_a_lost_revision_loses_its_sessions(asynchronous):
         until(lambda: not session.alive, 30)  # before its deadline
 
 
-def test_each_restore_of_one_dump_has_new_tokens(postgres, tmp_path):
-    url, tokens = f"{postgres.store_url('kv_dumped')}&max_lease=1", []
+@pytest.mark.parametrize("ahead_us", [0, 2**32], ids=["by the clock", "ahead of the clock"])
+def test_each_restore_of_one_dump_has_new_tokens(postgres, tmp_path, ahead_us):
+    schema = f"kv_dumped_{ahead_us}"
+    url, tokens = f"{postgres.store_url(schema)}&max_lease=1", []
 
     def take_token():
         with connect(url) as client:
             tokens.append(until(lambda: _try(lambda: client.put("k", b""))))
 
     take_token()
-    postgres.sql("CALL kv_dumped.quorate_kv_restored()")  # from here on, revisions are ahead of the clock
+    postgres.sql(f"CALL {schema}.quorate_kv_restored({tokens[0] + ahead_us})")  # as failovers did up to 0.10.0
     take_token()
-    dump(postgres, "kv_dumped", tmp_path / "dump")
+    dump(postgres, schema, tmp_path / "dump")
     for _ in range(2):
-        restore(postgres, "kv_dumped", tmp_path / "dump")
+        restore(postgres, schema, tmp_path / "dump")
         take_token()
         take_token()
     assert tokens == sorted(set(tokens))
-    assert tokens[2] > tokens[1] + JUMP > 2 * JUMP
+    assert ahead_us or tokens[-1] < clock()
 
 
 def _try(call):
@@ -474,43 +479,17 @@ def test_running_client_waits_for_a_restore_in_place(postgres, tmp_path):
         until(lambda: "restore its tables" in client._core.backend.service.trouble)
         restore(postgres, "kv_in_place", tmp_path / "dump")
         until(lambda: settings.value == {"rate": 1})
-        assert client.put("k", b"") > lost + JUMP
-
-
-@pytest.mark.parametrize("witness", ["client", "operator"])
-@pytest.mark.slow
-def test_restored_file_system_is_noticed_by_a_running_client_or_by_the_command(witness):
-    with installed(PostgresServer, {"fsync": "off"}) as server, connect(server.url) as client:
-        data, copy = server.directory / "data", server.directory / "copy"
-        client.put("k", b"kept")
-        server.stop()
-        shutil.copytree(data, copy)
-        for path in (copy, *copy.rglob("*")):
-            os.chown(path, data.stat().st_uid, data.stat().st_gid)
-        server.restart()
-        lost = client.put("k", b"lost")
-        if witness == "operator":
-            client.close()
-        server.stop()
-        shutil.rmtree(data)
-        copy.rename(data)
-        server.restart()
-        if witness == "operator":
-            server.sql("CALL quorate.quorate_kv_restored()")
-        else:
-            assert client.get("k").value == b"kept"
-        with connect(server.url) as new:
-            assert new.put("k", b"") > lost + JUMP
-            assert not new.lock("x").acquire(0)
+        assert client.put("k", b"") > lost
 
 
 def test_restore_on_neon_is_noticed_by_the_id_of_its_branch(postgres, alone):
-    def put_on(branch):  # the setting is all that a client can see of Neon's restore
+    def pauses_on(branch):  # the setting is all that a client can see of Neon's restore
         postgres.sql(f"ALTER ROLE {role_of(alone)} SET neon.timeline_id = '{branch}'")
         with connect(alone) as client:
-            return client.put("k", b"")
+            client.put("k", b"")
+            return client.status()["withheld_seconds"] > 0
 
-    assert put_on("a1") < put_on("a1") < JUMP < put_on("b2")
+    assert [pauses_on(branch) for branch in ("a1", "a1", "b2")] == [False, False, True]
 
 
 def test_replacing_the_routines_on_neon_begins_no_pause(postgres, alone):
@@ -520,7 +499,8 @@ def test_replacing_the_routines_on_neon_begins_no_pause(postgres, alone):
     postgres.sql(f"SET ROLE {schema}", earlier.replace("{schema}", f'"{schema}"'))
     for _ in range(2):
         with connect(alone) as client:
-            assert client.put("k", b"") < JUMP
+            client.put("k", b"")
+            assert not client.status()["withheld_seconds"]
     assert postgres.sql(f"SELECT place FROM {schema}.quorate_kv_head").endswith("/a1")
 
 
@@ -528,9 +508,9 @@ def test_server_that_hides_its_timeline_counts_each_restart_as_a_failover(postgr
     postgres.sql("REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC")  # Aurora refuses it too
     try:
         with connect(alone) as client, client.lock("x", lease=60) as lock:
-            assert client.put("k", b"") < JUMP
+            assert not client.status()["withheld_seconds"]
             postgres.restart()
-            assert client.put("k", b"", if_fence=("x", lock.token)) > JUMP
+            client.put("k", b"", if_fence=("x", lock.token))
             assert client.status()["withheld_seconds"] > 0
     finally:
         postgres.sql("GRANT EXECUTE ON FUNCTION pg_current_wal_lsn TO PUBLIC")

@@ -111,6 +111,7 @@ class Mirror:
         self._rows: dict[bytes, KeyRow] = {}
         self._revision = 0  # the revision of the state, or 0 before the first one
         self._since = 0  # all changes after this revision are known
+        self._lost = 0  # the revision of the first request if the service has lost it, until that is reported
         self._events: deque[WatchEvent] = deque()
         self._waiting: list[tuple[int, Reply[Events]]] = []
         self.ready: Final[Reply[None]] = Reply()  # once there is a state
@@ -146,7 +147,8 @@ class Mirror:
     def _events_after(self, after: int) -> Events | None:
         if not self._revision:
             return None
-        if after < self._since:
+        if after < self._since or after == self._lost > 0:
+            self._lost = 0 if after == self._lost else self._lost
             return Events([], self._revision, True, self._since)
         events = list(itertools.takewhile(lambda event: event.revision > after, reversed(self._events)))[::-1]
         return Events(events, self._revision, False, 0) if events else None
@@ -157,14 +159,14 @@ class Mirror:
         with self._turn.taken():
             state = {row.key: row for row in rows if not row.key.startswith(self._hidden)}
             if went_back:
-                self._since = revision
+                self._since, self._lost = revision, self._after if self._after > revision else 0
             elif not self._revision:
                 self._begin(state, min(since, revision))
             elif self._floor is not None and self._has_gone_back(self._floor, state, revision):
                 self._since = revision = self._floor.revision
             elif not self._every_change:
                 self._record(self._rows, state, revision)
-            elif not self._is_unchanged(state, self._revision):
+            elif state != self._rows or not self._is_unchanged(state, self._revision):
                 self._since = revision
             self._rows, self._revision = state, max(revision, self._revision)
             self._answer()

@@ -67,6 +67,8 @@ class Head(NamedTuple):
     former_end: int
     """The last revision of the former era that the database has kept."""
     withheld_ms: int
+    oldest: int
+    """The revision after which the history is complete."""
 
 
 @final
@@ -271,7 +273,8 @@ class StatementChannel:
         former, self._is_attached, self.trouble = self.head, True, ""
         if former is not None and former.run == head.run:
             return
-        has_lost = False
+        # A restart may hide a restore. Only the history shows whether the revision that this client knows was kept.
+        has_lost = former is not None and self.revision < head.oldest
         if former is None or (former.era, former.channel) != (head.era, head.channel):
             self.withheld_until = time.monotonic() + head.withheld_ms / 1000
             if former is not None:

@@ -80,7 +80,7 @@ MARK_PENDING: Final = f"""DECLARE
     BEGIN
         {{by_index}}
         SELECT l.total_bytes, {CONFIRMED_BY_ROW} INTO _before, _confirmed FROM {{schema}}.quorate_kv_history l
-        WHERE l.revision = _revision - 1 ORDER BY l.total_bytes DESC LIMIT 1;
+        WHERE l.revision < _revision ORDER BY l.revision DESC, l.total_bytes DESC LIMIT 1;
         {FIND_CONFIRMED}
         SELECT mark, _may_unlock AND _revision - _confirmed <= {PENDING_MAX}
             AND mark * 64 / h.history_bytes = _before * 64 / h.history_bytes

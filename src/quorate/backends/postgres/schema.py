@@ -13,8 +13,10 @@ arrives, so a client that is paused before the end of its request would keep the
 **With a synchronous standby, a notification follows its commit.** A commit with NOTIFY would hold a lock of the whole
 server until the standby has confirmed it. A transaction that only notifies waits for neither the disk nor the standby.
 
-**An era** is a stretch of revisions in which no commit can have been lost. It is named by its first revision, and ends
-when the *place* of the tables changes, or a client knows a later revision than they have.
+**Revisions never go back**, but they have gaps; see `clock.py`.
+
+**An era** is a stretch of revisions in which no commit is known or likely to have been lost. It is named by its first
+revision, and ends when the *place* of the tables changes, or a client knows a revision that they lack.
 
 Each routine takes the *run* that its caller knows and the highest revision that it has seen; see `channel.py`. The
 first column of its last row is a revision that the caller has seen from then on.
@@ -24,7 +26,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from quorate.backends.postgres import pending
+from quorate.backends.postgres import clock, pending
 from quorate.postgres.rights import owned_like, without_public_rights
 from quorate.postgres.sql import CREATE_SCHEMA, exclusively, has_table
 
@@ -34,7 +36,7 @@ TABLES: Final = ("quorate_kv_head", "quorate_kv_rows", "quorate_kv_history", "qu
 HISTORY_BYTES: Final = 16 << 20
 """The size limit of the history. Each change counts with its key, its old value, its new value and 200 more bytes."""
 
-ROUTINES_VERSION: Final = 5
+ROUTINES_VERSION: Final = 6
 """The version of the SQL routines. Each version keeps the signatures and results of the earlier ones.
 
 A database that reports no version has version 1.
@@ -130,8 +132,10 @@ _FINISH_REVISION: Final = """IF _total = _before THEN
         WHERE revision > _head.oldest AND total_bytes > _total - _head.history_bytes ORDER BY revision LIMIT 1;
         IF {client_confirms} THEN  -- readers still need the confirmed revision, and all after it
             SELECT least(_oldest, {confirmed_by_row} - 1) INTO _oldest FROM {schema}.quorate_kv_history l
-            WHERE l.revision = _revision - 1 ORDER BY l.total_bytes DESC LIMIT 1;
+            WHERE l.revision < _revision ORDER BY l.revision DESC, l.total_bytes DESC LIMIT 1;
         END IF;
+        SELECT max(revision) INTO _oldest FROM {schema}.quorate_kv_history  -- a gap is not a missed change
+        WHERE revision BETWEEN _head.oldest AND _oldest;
         IF _oldest > _head.oldest THEN
             DELETE FROM {schema}.quorate_kv_history WHERE revision BETWEEN _head.oldest AND _oldest;
             UPDATE {schema}.quorate_kv_head SET oldest = _oldest WHERE version = 1;
@@ -170,27 +174,28 @@ BEGIN
     END;
 END $$;
 
--- Begins an era above all revisions that may have been lost. Operators call it after a restore that the place misses.
--- While the revisions are ahead of the clock, the last term keeps two restores of one backup apart.
+-- Begins an era above all revisions that may have been lost.
 CREATE PROCEDURE {schema}.quorate_kv_restored(_seen bigint DEFAULT 0) LANGUAGE plpgsql AS $$
 DECLARE
+    _head {schema}.quorate_kv_head;
     _end bigint;
+    _known bigint;
     _era bigint;
-    _now numeric := extract(epoch FROM clock_timestamp()) * 1000000;
 BEGIN
     {durably}
     {by_index}
-    PERFORM FROM {schema}.quorate_kv_head WHERE version = 1 FOR UPDATE;
+    SELECT * INTO _head FROM {schema}.quorate_kv_head WHERE version = 1 FOR UPDATE;
     SELECT max(revision) INTO _end FROM {schema}.quorate_kv_history;
+    _known := greatest(_end, _seen);
+    _era := {next_era};
+    IF {seen_is_lost} THEN  -- later revisions were written without knowing the lost ones
+        SELECT coalesce(max(revision), _head.oldest) INTO _end FROM {schema}.quorate_kv_history WHERE revision < _seen;
+    END IF;
     UPDATE {schema}.quorate_kv_head SET
-        era = greatest(
-            _now, greatest(_end, _seen) + 4294967296 + greatest(_now - extract(epoch FROM era_began) * 1000000, 0) / 16
-        ),
-        era_began = clock_timestamp(), former_era = era, former_end = _end, withheld_ms = max_lease_ms,
-        place = {schema}.quorate_kv_place()
-    WHERE version = 1 RETURNING era INTO _era;
-    UPDATE {schema}.quorate_kv_head SET oldest = _era WHERE version = 1;
-    DELETE FROM {schema}.quorate_kv_history WHERE revision <= _end;
+        era = _era, oldest = _era, era_began = clock_timestamp(), former_era = era, former_end = _end,
+        withheld_ms = max_lease_ms, place = {schema}.quorate_kv_place()
+    WHERE version = 1;
+    DELETE FROM {schema}.quorate_kv_history WHERE revision < _era;
     INSERT INTO {schema}.quorate_kv_history VALUES (_era, 0);
 END $$;
 
@@ -217,7 +222,7 @@ BEGIN
         USING ERRCODE = 'object_not_in_prerequisite_state';
     END IF;
     WHILE (SELECT place FROM {schema}.quorate_kv_head WHERE version = 1) <> {schema}.quorate_kv_place()
-        OR (SELECT max(revision) FROM {schema}.quorate_kv_history) < _seen
+        OR {seen_is_lost}
     LOOP
         IF _is_locked THEN
             CALL {schema}.quorate_kv_restored(_seen);
@@ -289,7 +294,7 @@ END $$;
 CREATE FUNCTION {schema}.quorate_kv_range_at(_run text, _seen bigint, _start bytea, _end bytea, _at bigint) {reads}
 BEGIN
     {check}
-    IF _at NOT BETWEEN _head.oldest AND _confirmed THEN
+    IF _at NOT BETWEEN _head.oldest AND _confirmed OR {at_is_lost} THEN
         _at := _confirmed;
     END IF;
     RETURN QUERY SELECT r.modified, r.key, r.value, r.created, r.version, r.session FROM {schema}.quorate_kv_rows r
@@ -426,7 +431,7 @@ BEGIN
     IF NOT FOUND THEN
         -- The caller must read the pending revisions next. Unless it confirms them, an empty revision does.
         IF _confirmed < _revision AND NOT {client_confirms} THEN
-            _revision := _revision + 1;
+            _revision := {next_revision};
             INSERT INTO {schema}.quorate_kv_history VALUES (_revision, _total);
         END IF;
         RETURN;
@@ -439,7 +444,7 @@ BEGIN
             RETURN;
         END IF;
     END IF;
-    _revision := _revision + 1;
+    _revision := {next_revision};
     _numbers := {schema}.quorate_kv_apply(_head, _revision, _total, _keys, _values, _owners, _hint);
     IF _start IS NOT NULL THEN
         SELECT array_agg(key), array_agg(value), array_agg(ARRAY[created, modified, version, session])
@@ -564,6 +569,7 @@ DECLARE
     _head {schema}.quorate_kv_head;
     _total bigint;
     _confirmed bigint;
+    _former bigint;
     _before bigint;
     _oldest bigint;
     _hint text := '';
@@ -571,7 +577,8 @@ BEGIN
     {check_locked}
     DELETE FROM {schema}.quorate_kv_sessions WHERE session = _session AND renewals = coalesce(_renewals, renewals);
     IF FOUND THEN
-        _revision := _revision + 1;
+        _former := _revision;
+        _revision := {next_revision};
         _before := _total;
         WITH deleted AS (
             DELETE FROM {schema}.quorate_kv_rows WHERE session = _session AND session <> 0 RETURNING *
@@ -582,7 +589,7 @@ BEGIN
             FROM deleted RETURNING total_bytes
         ) SELECT coalesce(max(total_bytes), _before) INTO _total FROM recorded;
         IF _total = _before AND {client_confirms} THEN  -- failed attempts to open must not add pending revisions
-            _revision := _revision - 1;
+            _revision := _former;
             RETURN;
         END IF;
         {finish_revision}
@@ -684,6 +691,10 @@ def create_statement(max_lease: float) -> str:
         ("{finish_revision}", _FINISH_REVISION),
         ("{confirmed_by_row}", pending.CONFIRMED_BY_ROW),
         ("{client_confirms}", pending.CLIENT_CONFIRMS),
+        ("{next_revision}", clock.NEXT_REVISION),
+        ("{next_era}", clock.NEXT_ERA),
+        ("{seen_is_lost}", clock.is_lost("_seen")),
+        ("{at_is_lost}", clock.is_lost("_at")),
         ("{routines_version}", str(ROUTINES_VERSION)),
         ("{run}", _RUN),
         ("{database}", _DATABASE),
