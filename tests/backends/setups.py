@@ -12,6 +12,7 @@ import json
 import os
 import socket
 import time
+import urllib.error
 import urllib.request
 from dataclasses import dataclass
 from pathlib import Path
@@ -69,8 +70,12 @@ def ask(cluster, path, body=None, method=None, member=None):
     data = None if body is None else json.dumps(body).encode()
     address = (member or cluster.members[0]).address
     request = urllib.request.Request(f"http://{address}{path}", data, cluster.headers, method=method)
-    with urllib.request.urlopen(request, timeout=PATIENCE) as response:
-        return json.loads(response.read() or b"null")
+    try:
+        with urllib.request.urlopen(request, timeout=PATIENCE) as response:
+            return json.loads(response.read() or b"null")
+    except urllib.error.HTTPError as error:
+        error.close()
+        raise
 
 
 @contextlib.contextmanager

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import itertools
 import logging
-import os.path
 import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final, final
@@ -211,7 +210,8 @@ class Scan:
 
     def _prefilter_names(self, directory: str, names: list[str]) -> list[str]:
         """Drop most names that are outside the range, without the much slower step of decoding them."""
-        common = os.path.commonprefix([self._start, self._end])  # noqa: RUF071
+        pairs = zip(self._start, self._end, strict=False)
+        common = bytes(byte for byte, _ in itertools.takewhile(lambda pair: pair[0] == pair[1], pairs))
         parent, _, leaf = path_of(common).rpartition("/")
         if parent != directory:
             return names
