@@ -8,7 +8,7 @@ import pytest
 
 from postgres.ledger import deposit
 from postgres.test_upgrade import create_old_tables
-from quorate.errors import AccessDenied
+from quorate.errors import AccessDenied, ConfigError
 
 NUMBERS = itertools.count()
 OPEN_RIGHTS = """
@@ -146,12 +146,15 @@ def test_role_is_told_about_routines_that_are_closed_to_it(project):
     assert deposit(project.url("second"), "cluster") == 2
 
 
-def test_upgrade_keeps_old_rights_and_opens_nothing_new(project, url):
+def test_upgrade_refuses_open_tables_and_opens_nothing_new(project, url):
     create_old_tables(project, project.url(), "team")
     project.sql("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO second")
     before = project.open_objects()
-    assert (deposit(url, project.url()), deposit(url, project.url("second"))) == (1, 2)
+    with pytest.raises(ConfigError, match="public roles can read") as refusal:
+        deposit(url, project.url())
     assert project.open_objects() == before != set()
+    project.sql("SET ROLE team", str(refusal.value).partition("run: ")[2])
+    assert (deposit(url, project.url()), deposit(url, project.url("second"))) == (1, 2)
 
 
 @pytest.mark.parametrize("use", ["both", "store", "coordination"])
@@ -168,9 +171,12 @@ def test_worker_names_readers_once_with_a_statement_that_stops_them(project, url
         "GRANT SELECT ON ALL TABLES IN SCHEMA public TO anon, PUBLIC",
         'GRANT SELECT {1} ON {0} TO "Reports"'.format(*table.split()),
     )
+    with pytest.raises(ConfigError, match=r"public roles can read .*: PUBLIC, anon\. ") as refusal:
+        deposit(target, store)
+    project.sql("SET ROLE team", str(refusal.value).partition("run: ")[2])
     deposit(target, store)
     [warning] = warnings(caplog)
-    assert ': "Reports", PUBLIC, anon. ' in warning
+    assert ': "Reports". ' in warning
     project.sql("SET ROLE team", warning.partition("run: ")[2])
     assert deposit(target, store) == 3
     assert warnings(caplog) == []

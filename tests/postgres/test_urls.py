@@ -202,6 +202,55 @@ def test_jdbc_demands_a_valid_certificate_with_ssl(encrypting, monkeypatch, tmp_
     assert fetch(f"{jdbc}&sslfactory=org.postgresql.ssl.NonValidatingFactory") is True
 
 
+@pytest.mark.parametrize(
+    ("variable", "value", "override"),
+    [
+        ("PGCHANNELBINDING", "require", "channel_binding=prefer"),
+        ("PGGSSENCMODE", "require", "gssencmode="),
+        ("PGREQUIREAUTH", "scram-sha-256", "require_auth="),
+        ("PGREQUIREPEER", "postgres", "requirepeer="),
+        ("PGSSLCERTMODE", "disable", "sslcertmode="),
+        ("PGSSLCRLDIR", "/etc/revoked", "sslcrldir="),
+        ("PGHOSTADDR", "127.0.0.1", None),
+    ],
+)
+def test_security_setting_in_the_environment_is_not_ignored(monkeypatch, variable, value, override):
+    from quorate.postgres.url import parse_url
+
+    monkeypatch.setenv(variable, value)
+    with pytest.raises(ConfigError, match=f"cannot enforce {variable}"):
+        parse_url("postgresql://db/shop")
+    if override is not None:
+        assert parse_url(f"postgresql://db/shop?{override}").dsns == ("postgresql://db/shop?application_name=quorate",)
+
+
+def test_security_setting_in_the_service_file_is_not_ignored(monkeypatch, tmp_path):
+    from quorate.postgres.url import parse_url
+
+    (tmp_path / "services").write_text("[shop]\nchannel_binding=require\n[other]\nchannel_binding=prefer\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    parse_url("postgresql://db/shop?service=other")
+    with pytest.raises(ConfigError, match="cannot enforce channel_binding in the service file"):
+        parse_url("postgresql://db/shop?service=shop")
+    monkeypatch.setenv("PGSERVICE", "other")
+    assert "service=other" in parse_url("postgresql://db/shop").dsns[0]  # asyncpg would ignore its sslmode
+    assert "service" not in parse_url("postgresql://db/shop?service=").dsns[0]
+    (tmp_path / "services").write_text("password=secret\n")
+    with pytest.raises(ConfigError, match="invalid service file") as refusal:
+        parse_url("postgresql://db/shop?service=shop")
+    assert "secret" not in str(refusal.value).replace(str(tmp_path), "")
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "mode"), [("PGREQUIRESSL", "1", "require"), ("PGSSLROOTCERT", "system", "verify-full")]
+)
+def test_environment_can_require_tls_as_in_libpq(monkeypatch, variable, value, mode):
+    from quorate.postgres.url import parse_url
+
+    monkeypatch.setenv(variable, value)
+    assert f"sslmode={mode}" in parse_url("postgresql://db/shop").dsns[0]
+
+
 def test_advice_for_channel_binding_makes_neons_url_verify_the_server():
     from quorate.postgres.url import parse_url
 

@@ -10,14 +10,17 @@ import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from quorate.errors import ConfigError
+
 if TYPE_CHECKING:
     from quorate.postgres.database import Database
 
-__all__ = ["copy_rights_sql", "owned_like", "warn_of_readers", "without_public_rights"]
+__all__ = ["check_readers", "copy_rights_sql", "owned_like", "without_public_rights"]
 
 # `grantee` is a column of aclexplode(), where 0 stands for PUBLIC.
 _GRANTEE: Final = "CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END"
-_IS_PUBLIC: Final = f"{_GRANTEE} IN ('PUBLIC', 'anon', 'authenticated')"
+_PUBLIC_ROLES: Final = ("PUBLIC", "anon", "authenticated")
+_IS_PUBLIC: Final = f"{_GRANTEE} IN {_PUBLIC_ROLES}"
 
 # Existing tables and replaced routines keep their rights, because running workers may depend on them. PostgreSQL lets
 # PUBLIC execute a new routine. That stays, because the routines need their caller's rights on the tables, and so those
@@ -149,16 +152,20 @@ def owned_like(model: str, statements: str, *, only_members: bool = False) -> st
     return _OWNED_LIKE.replace("{model}", model).replace("{condition}", condition).replace("{statements}", statements)
 
 
-async def warn_of_readers(database: Database, tables: Sequence[str]) -> None:
-    """Log one warning if the schema is ``public`` and other roles can read any of these tables.
+async def check_readers(database: Database, tables: Sequence[str]) -> None:
+    """If the schema is ``public``, raise ConfigError if anybody can read one of these tables, and log other readers.
 
     Other schemas are not checked, because their rights were granted with Quorate in mind.
     """
     if database.url.schema != "public" or not (rows := await database.fetch(_OTHER_READERS, list(tables))):
         return
-    roles = ", ".join(sorted({role for _, role in rows}))
-    _log.warning(
-        "other roles can read Quorate's tables in %s, which may hold the state and the secret of an app: %s. Unless "
-        "they belong to your workers, have the owner of the tables run: REVOKE ALL ON %s FROM %s CASCADE;",
-        database.url.shown, roles, ", ".join(sorted({f"public.{table}" for table, _ in rows})), roles,
-    )  # fmt: skip
+    public_rows = [row for row in rows if row[1] in _PUBLIC_ROLES]
+    roles = ", ".join(sorted({role for _, role in public_rows or rows}))
+    names = ", ".join(sorted({f"public.{table}" for table, _ in public_rows or rows}))
+    subject = f"Quorate's tables in {database.url.shown}, which may hold the state and the secret of an app"
+    remedy = f"have the owner of the tables run: REVOKE ALL ON {names} FROM {roles} CASCADE;"
+    if public_rows:
+        raise ConfigError(
+            f"public roles can read {subject}: {roles}. Grant your workers' roles their rights, and {remedy}"
+        )
+    _log.warning("other roles can read %s: %s. Unless they belong to your workers, %s", subject, roles, remedy)

@@ -6,7 +6,7 @@ as a setting, so such options are translated, dropped or refused here. A securit
 
 from __future__ import annotations
 
-import logging
+import configparser
 import os
 import re
 import socket
@@ -64,6 +64,12 @@ _UNSUPPORTED_OPTIONS: Final[dict[str, tuple[str, ...]]] = {
 
 For example, asyncpg's SCRAM never uses channel binding.
 """
+_VARIABLES: Final = {
+    "PGCHANNELBINDING": "channel_binding", "PGGSSENCMODE": "gssencmode", "PGREQUIREAUTH": "require_auth",
+    "PGREQUIREPEER": "requirepeer", "PGSSLCERTMODE": "sslcertmode", "PGSSLCRLDIR": "sslcrldir", "PGSSLSNI": "sslsni",
+    "PGHOSTADDR": "hostaddr",
+}  # fmt: skip
+"""The variables of libpq that protect a connection or choose its server, and that asyncpg ignores."""
 _BARE_IPV6: Final = re.compile(r"(?i)([0-9a-f]*:){2,}[0-9a-f.]*(%\w+)?")
 _SECURITY_OPTION: Final = re.compile(r"(?i)(ssl|tls|gss|krb|require|channel|auth|oauth|scram|socketFactory)\w*")
 _ENFORCED_OPTIONS: Final = (
@@ -99,8 +105,6 @@ _TCP_OPTIONS: Final = {
     "keepalives_count": ("TCP_KEEPCNT", 0), "tcp_user_timeout": ("TCP_USER_TIMEOUT", 0),
 }  # fmt: skip
 """Each option with its name in ``socket`` and its default. As in libpq, 0 keeps the system's value."""
-
-_log = logging.getLogger("quorate.postgres")
 
 
 @dataclass(frozen=True)
@@ -158,6 +162,8 @@ def parse_url(text: str, invalid: str = "invalid store: expected 'cluster' or") 
     connect_timeout = _pop_number(options, "connect_timeout", timeout, least=0.1)
     connections = int(_pop_number(options, "connections", 4, least=1))
     socket_options = _pop_socket_options(options)
+    if service := options.pop("service", os.environ.get("PGSERVICE")):  # asyncpg reads that variable too late
+        options["service"] = service
     _translate_security(options)
     public = {name: options[name] for name in ("host", "port", "dbname") if name in options} | {"schema": schema}
     path = match["path"] or ""
@@ -257,8 +263,39 @@ def _pop_socket_options(options: dict[str, str]) -> tuple[tuple[int, int, int], 
     return tuple(settings)
 
 
+def _read_service(service: str) -> dict[str, str]:
+    """Return the options of a service in libpq's service file."""
+    path = os.environ.get("PGSERVICEFILE") or os.path.expanduser("~/.pg_service.conf")
+    services = configparser.ConfigParser(interpolation=None)
+    try:
+        services.read(path)
+    except configparser.Error, UnicodeError:  # its message may quote a password
+        raise ConfigError(f"invalid service file {path}: expected [SERVICE], and then lines of NAME=VALUE") from None
+    return dict(services[service]) if services.has_section(service) else {}
+
+
+def _check_defaults(options: dict[str, str]) -> None:
+    """Raise ConfigError for a security option that libpq would take from elsewhere, and that asyncpg ignores."""
+    of_service = _read_service(options["service"]) if options.get("service") else {}
+    for variable, name in _VARIABLES.items():
+        value = of_service.get(name, os.environ.get(variable, ""))
+        if name in options or value in ("", *_UNSUPPORTED_OPTIONS.get(name, ())):
+            continue
+        source = f"{name} in the service file" if name in of_service else variable
+        advice = f"or add {name}= to the URL to override it. sslmode=verify-full authenticates the server instead"
+        if name == "hostaddr":
+            advice = "and give the address as the host"
+        raise ConfigError(f"the PostgreSQL driver, asyncpg, cannot enforce {source}: remove it, {advice}")
+
+
 def _translate_security(options: dict[str, str]) -> None:
     """Translate the TLS options into asyncpg's. If several options set a mode, the strictest applies."""
+    _check_defaults(options)
+    has_mode = os.environ.get("PGSSLMODE") or options.keys() & _SSL_SPELLINGS
+    if os.environ.get("PGREQUIRESSL", "").startswith("1") and not has_mode:
+        options["requiressl"] = "1"
+    if os.environ.get("PGSSLROOTCERT") == "system":
+        options.setdefault("sslrootcert", "system")
     for name in [name for name in options if _SECURITY_OPTION.fullmatch(name)]:
         is_known = name in _ENFORCED_OPTIONS or name in _SSL_SPELLINGS
         if not is_known and options.pop(name) not in ("", *_UNSUPPORTED_OPTIONS.get(name, ())):
@@ -267,9 +304,6 @@ def _translate_security(options: dict[str, str]) -> None:
                 "the server by its certificate, replace it with sslrootcert=system if a public authority has signed "
                 "that, as for Neon, or else with sslmode=verify-full&sslrootcert=FILE"
             )
-    for variable in ("PGCHANNELBINDING", "PGGSSENCMODE", "PGREQUIREAUTH"):
-        if os.environ.get(variable, "") not in ("", "disable", "prefer"):
-            _log.warning("Quorate ignores %s, which asyncpg cannot enforce: use sslmode=verify-full", variable)
     # In Prisma, sslcert is the CA's certificate.
     if "sslaccept" in options and "sslcert" in options and "sslkey" not in options:
         options.setdefault("sslrootcert", options.pop("sslcert"))

@@ -227,7 +227,7 @@ async def open_store(
         service = postgres_of(client)
         is_alone = catalog is not None and await (record or StoreRecord()).check_same_database(client, catalog)
         if service is not None and not is_alone:
-            await _warn_if_other_roles_can_read(app, service.database.text)
+            await _check_readers(app, service.database.text)
         if catalog is None:
             store = ClusterStore(client) if isinstance(target, str) else target
             wanted = _describe(store)
@@ -244,7 +244,7 @@ async def open_store(
             await check_workers(client, catalog)
         await _check_epochs(client, app, await catalog.highest_epoch(registration))
         await catalog.upgrade()
-        await catalog.warn_of_readers()
+        await catalog.check_readers()
         postgres = catalog.open_store(registration, record.cluster)
         try:
             failover = FailoverGuard(client, app, record.cluster, catalog, postgres.continuity, is_alone=is_alone)
@@ -295,10 +295,10 @@ async def read_record(client: Client) -> tuple[StoreRecord | None, int]:
     raise Unsupported("the record of the app's store was written by a later version or by hand: upgrade Quorate")
 
 
-async def _warn_if_other_roles_can_read(app: str, url: str) -> None:
+async def _check_readers(app: str, url: str) -> None:
     with open_catalog(app, url) as catalog:
         assert catalog is not None, "the URL is that of a database"
-        await catalog.warn_of_readers()
+        await catalog.check_readers()
 
 
 def _other_cluster(catalog: Catalog) -> ConfigError:

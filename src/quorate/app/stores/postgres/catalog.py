@@ -18,7 +18,7 @@ from quorate.backends.postgres.schema import TABLES as COORDINATION_TABLES
 from quorate.errors import AccessDenied, ConfigError, QuorateError, Rejected, Unreachable, Unsupported
 from quorate.postgres.copies import refuse_empty_copy
 from quorate.postgres.database import Database
-from quorate.postgres.rights import warn_of_readers
+from quorate.postgres.rights import check_readers
 from quorate.postgres.sql import HAS_STANDBY
 from quorate.postgres.standby import SERVER_START, Standby
 from quorate.postgres.url import parse_url
@@ -75,10 +75,10 @@ class Catalog:
         """Return the store of the app, which works while the app is assigned to ``cluster``."""
         return PostgresStore(self._database, registration.number, cluster)
 
-    async def warn_of_readers(self) -> None:
-        """Log a warning if Quorate's tables are in the schema ``public``, and other database roles can read them."""
+    async def check_readers(self) -> None:
+        """Raise ConfigError if Quorate's tables are in the schema ``public``, and anybody can read them."""
         with contextlib.suppress(Unreachable):  # a failed check must not keep a worker from starting
-            await warn_of_readers(self._database, (*TABLES, *COORDINATION_TABLES, TUNNEL_TABLE))
+            await check_readers(self._database, (*TABLES, *COORDINATION_TABLES, TUNNEL_TABLE))
 
     async def _has_table(self, name: str) -> bool:
         query = "SELECT 1 FROM pg_catalog.pg_tables WHERE schemaname = $1 AND tablename = $2"
