@@ -44,6 +44,16 @@ def test_watch_goes_on_after_a_protected_node_appears(deployment, client, kazoo,
     assert "config/theirs" in caplog.text
 
 
+def test_range_does_not_leave_out_a_key_of_another_user(deployment, client):
+    client.put("config/rate", b"1")
+    with connect(deployment.url.replace("://", "://anna:secret@")) as anna:
+        anna.put("config/limit", b"2")
+    with pytest.raises(AccessDenied, match="config/limit"):
+        client.range(prefix="config/")
+    with pytest.raises(AccessDenied, match="config/limit"), client.watch("config/", prefix=True) as watch:
+        watch.next(PATIENCE)
+
+
 def test_watch_raises_if_its_key_becomes_protected(deployment, client, kazoo):
     client.put("other", b"")
     with client.watch("key") as watch:

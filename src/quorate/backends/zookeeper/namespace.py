@@ -46,10 +46,11 @@ class Namespace:
     def skip_protected(self, path: str, base: str) -> None:
         """Leave out a node that the user may not read, in a range in the directory ``base``, or raise AccessDenied.
 
-        Recipes must see all their nodes: a lock whose holder is left out would be granted again.
+        A range without one of its keys would be wrong, so only directories are left out, which may be another
+        program's. Recipes must see all their nodes: a lock whose holder is left out would be granted again.
         """
-        if path == base or ".quorate" in base.split("/"):
+        if path == base or path.endswith("=") or ".quorate" in base.split("/"):
             raise AccessDenied(f"ZooKeeper does not allow reading {path}: NoAuthError; check user and password")
         if not self._has_warned:
             self._has_warned = True
-            _log.warning("ranges and watches leave out the nodes that this user may not read, such as %s", path)
+            _log.warning("ranges and watches leave out the directories that this user may not read, such as %s", path)
