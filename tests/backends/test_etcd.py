@@ -122,7 +122,8 @@ def test_lease_is_renewed_through_the_proxy(deployments):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-def test_restore_with_the_flags_of_the_manual_keeps_tokens_growing_and_ends_watches(tmp_path):
+@pytest.mark.parametrize("flags", [("--bump-revision=1000000", "--mark-compacted"), ()], ids=["flags", "no flags"])
+def test_restore_ends_watches_and_its_flags_keep_tokens_growing(tmp_path, flags):
     with cluster_of(ETCD) as cluster, connect(cluster.url) as client:
         (member,) = cluster.members
         client.put("config/rate", b"1")
@@ -137,13 +138,15 @@ def test_restore_with_the_flags_of_the_manual_keeps_tokens_growing_and_ends_watc
             with client.lock("x") as lock:
                 token = lock.token
             member.kill()
-            cluster.service.restore(member, backup, "--bump-revision=1000000", "--mark-compacted")
+            cluster.service.restore(member, backup, *flags)
             cluster.start()
             with pytest.raises(Compacted):
                 watch.next(PATIENCE)
             until(lambda: settings.value == {"rate": 1}, PATIENCE)
-        with connect(cluster.url) as other, other.lock("x") as lock:
-            assert lock.token > token
+            with connect(cluster.url) as other, other.lock("x") as lock:
+                other.put("config/rate", b"3")
+                until(lambda: settings.value == {"rate": 3}, PATIENCE)
+                assert lock.token > token or not flags
 
 
 @pytest.mark.slow

@@ -143,7 +143,8 @@ def test_history_keeps_what_readers_need_and_stays_bounded(synchronous, alone):
             [call] = hold_up(synchronous, alone, [partial(ben.put, "k", bytes(700_000))])
             assert primary.sql(f"SELECT max(revision) FROM {schema}.quorate_kv_history") == str(revision + 2)
         assert call.result() == revision + 3
-        assert primary.sql(f"SELECT min(revision) FROM {schema}.quorate_kv_history") == str(revision + 2)
+        first_put = primary.sql(f"SELECT min(revision) FROM {schema}.quorate_kv_history WHERE value IS NOT NULL")
+        assert first_put == str(revision + 2)
 
 
 def test_role_that_may_not_update_the_history_still_writes(synchronous, alone):

@@ -65,6 +65,7 @@ class WatchedHistory:
         self.events: deque[WatchEvent] = deque()  # fetched, and not returned yet; names include the namespace
         self.returned = revision or 0  # all changes up to this revision have been returned
         self._fetched = revision  # all changes up to this revision have been fetched
+        self._interest: object = None  # while it exists, the client of another service keeps the changes
         self._backend = core.backend
         self._mark = HistoryMark(core.backend)
         self._prefix_length = len(core.prefix)
@@ -84,6 +85,7 @@ class WatchedHistory:
             self._mark = HistoryMark(self._backend)
             if self._backend.capabilities.watch == "latest":
                 # The service keeps no history, so the client has to listen from now on.
+                self._keep_changes(0)
                 page = yield from self._backend.events(self._start, self._end, self._fetched, False, 0.0)
                 if page.compacted:
                     self._fetched = self.returned = page.first_available
@@ -93,6 +95,15 @@ class WatchedHistory:
                 if page.events:
                     self._fetched = page.complete
                     self.events.extend(page.events)
+        self._keep_changes(self._fetched)
+
+    def _keep_changes(self, after: int) -> None:
+        if (keep_changes := getattr(self._backend, "keep_changes", None)) is not None:
+            self._interest = keep_changes(self._start, self._end, after)
+
+    def close(self) -> None:
+        """Let the client drop the changes of these keys."""
+        self._interest = None
 
     def fetch(self, timeout: float) -> Flow[None]:
         """Wait up to ``timeout`` seconds for changes."""
@@ -205,6 +216,7 @@ class AsyncWatch:
     async def close(self) -> None:
         """End the watch. An iteration ends. A second call does nothing."""
         self._runner.close()
+        self._history.close()
 
     async def __aenter__(self) -> AsyncWatch:
         await self._runner.begun()

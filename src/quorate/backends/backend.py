@@ -62,6 +62,7 @@ class ServiceBackend:
         self.list_keys = reads.list_keys
         self.get_existing = reads.get_existing
         self.barrier = reads.barrier
+        self.range_barrier = reads.range_barrier
         self.session_view = reads.session_view
         self.permit = reads.permit
         self.expiries = reads.expiries
@@ -74,6 +75,7 @@ class ServiceBackend:
         self._watches = Watches(link, layout, sessions, floor)
         self.read_and_follow = self._watches.read_and_follow
         self.events = self._watches.events
+        self.keep_changes = self._watches.keep_changes
         self.unwatch = self._watches.unwatch
 
         # Start the thread now. A signal handler that interrupted its start would wait forever for its own requests.
@@ -95,6 +97,11 @@ class ServiceBackend:
     @property
     def capabilities(self) -> Capabilities:
         return self._link.service.capabilities
+
+    @property
+    def rollbacks(self) -> int:
+        """See :class:`~quorate.client.rollback.HistoryMark`."""
+        return self._watches.rollbacks
 
     @property
     def background(self) -> BackgroundLoop:

@@ -34,6 +34,9 @@ Until a request has passed them, it keeps one more for each key of its range. Ot
 a watcher of a large range read all of it again.
 """
 
+SMALL_ROWS: Final = 100
+"""The most keys of a range that is cheap to read again."""
+
 MakeEvents = Callable[[dict[bytes, KeyRow], dict[bytes, KeyRow], int], list[WatchEvent]]
 """Returns the events between two states. The last argument is the revision of the second state."""
 
@@ -100,7 +103,7 @@ class Mirror:
         self._every_change = every_change
         self._floor = floor
         self._error: QuorateError | None = None  # why the watch has ended
-        self.asked_at = time.monotonic()
+        self.used_at = time.monotonic()
         self.has_ended = False
         self._key = start if end == start + b"\0" else None
         self._make_events = make_events
@@ -116,11 +119,37 @@ class Mirror:
         self._waiting: list[tuple[int, Reply[Events]]] = []
         self.ready: Final[Reply[None]] = Reply()  # once there is a state
 
+    @property
+    def revision(self) -> int:
+        """The revision of the state, or 0 before the first one."""
+        return self._revision
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a request waits for events."""
+        return any(not reply.done for _, reply in self._waiting)
+
+    @property
+    def is_small(self) -> bool:
+        """Whether it costs little to read the range again."""
+        return len(self._rows) <= SMALL_ROWS
+
+    def began_after(self, revision: int) -> bool:
+        """Return whether this mirror has never asked the service for the changes that follow a revision."""
+        return 0 < revision < self._after
+
+    def inherit(self, former: Mirror) -> None:
+        """Continue where a mirror of the same range has ended. Call this before the service feeds this one."""
+        with former._turn.taken():
+            self._rows, self._events = dict(former._rows), deque(former._events)
+            self._revision, self._since, self._after = former._revision, former._since, former._after
+            self._highest_after = max(self._highest_after, former._highest_after)
+
     def ask(self, after: int, timeout: float) -> Reply[Events]:
         """Return the events after a revision, as soon as there are any."""
         reply = _EventsRequest(self, after, timeout)
         with self._turn.taken():
-            self.asked_at = time.monotonic()
+            self.used_at = time.monotonic()
             self._highest_after = max(self._highest_after, after)
             self._drop_old_events()
             events = self._events_after(after)
@@ -166,7 +195,7 @@ class Mirror:
                 self._since = revision = self._floor.revision
             elif not self._every_change:
                 self._record(self._rows, state, revision)
-            elif state != self._rows or not self._is_unchanged(state, self._revision):
+            elif state != self._rows or not (since <= self._revision or self._is_unchanged(state, self._revision)):
                 self._since = revision
             self._rows, self._revision = state, max(revision, self._revision)
             self._answer()

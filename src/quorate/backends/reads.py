@@ -79,6 +79,10 @@ class Reads:
         floor = self._floor.revision
         return max((yield from self._read(lambda session: session.get((), fresh=True), timeout)).revision, floor)
 
+    def range_barrier(self, start: bytes, end: bytes, after: int, count: int, timeout: float) -> Flow[int]:
+        """See :meth:`quorate.backends.service.Session.range_barrier`."""
+        return self._read(lambda session: session.range_barrier(start, end, after, count), timeout)
+
     def expiries(self, keys: Sequence[bytes], local: bool, timeout: float) -> Flow[dict[bytes, Expiry | None]]:
         return dict.fromkeys(keys)  # only nodes have keys with a time to live
         yield

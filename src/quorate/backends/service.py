@@ -227,6 +227,13 @@ class Session(Protocol):
         is often a single key: ``end == start + b"\0"``.
         """
 
+    def range_barrier(self, start: bytes, end: bytes, after: int, count: int) -> Reply[int]:
+        """Return a revision at which a watch of the range has the current state. It reads no values, and never writes.
+
+        The range had ``count`` keys at the revision ``after``. Unlike the latest revision of the service, the result is
+        one that this session's watches reach even if the range stays as it is.
+        """
+
     def close(self) -> Reply[None]:
         """End the session and delete its keys, even if the client already considers it lost."""
 

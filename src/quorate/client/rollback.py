@@ -43,8 +43,7 @@ def log_rollback(seen: int, found: int) -> None:
 class HistoryMark:
     """Tells whether the cluster has gone back since this object was created.
 
-    Code that keeps a revision between requests needs it, because the new history soon reaches that revision too. Only
-    the backends of nodes count their ``rollbacks``.
+    Code that keeps a revision between requests needs it, because the new history soon reaches that revision too.
     """
 
     __slots__ = ("_backend", "_rollbacks")

@@ -95,6 +95,7 @@ class GroupView:
         self.revision = 0
         self.last_change = 0  # the revision of the last change, or of the last full read
         self.confirmed_at = 0.0  # the view has all changes before this time of time.monotonic()
+        self._barrier = (0, 0.0)  # the revision of the last barrier, and the time before its request
         self._context = context
         self._mark = HistoryMark(context.backend)
         self._start, self._end = name.span(PREFIX)
@@ -137,6 +138,7 @@ class GroupView:
             return (yield from self.read(self._context.timeout))
         changes = [change for event in page.events if (change := self._apply(event)) is not None]
         self.revision = max(self.revision, page.complete)
+        self._note_progress()
         if changes:
             self.last_change = changes[-1].revision
         return changes
@@ -144,13 +146,22 @@ class GroupView:
     def confirm(self, timeout: float) -> Flow[list[Change]]:
         """Return the changes up to the leader's revision. The answer of a node that is cut off confirms nothing."""
         began = time.monotonic()
-        revision = yield from self._context.backend.barrier(timeout)
+        backend = self._context.backend
+        if (range_barrier := getattr(backend, "range_barrier", None)) is None:
+            revision = yield from backend.barrier(timeout)
+        else:  # the watches of other services do not follow the revisions of other keys
+            revision = yield from range_barrier(self._start, self._end, self.revision, len(self.members), timeout)
+        self._barrier = (revision, began)
+        self._note_progress()
         changes: list[Change] = []
         while self.revision < revision and not changes and time.monotonic() < began + timeout:
             changes = yield from self.next_changes(CATCH_UP_SECONDS)
+        return changes
+
+    def _note_progress(self) -> None:
+        revision, began = self._barrier
         if self.revision >= revision:
             self.confirmed_at = max(self.confirmed_at, began)
-        return changes
 
     def _member(self, key: bytes, value: bytes, joined: int, changed: int, session: int) -> GroupMember:
         _, data, weight, zone = decode_member(value)

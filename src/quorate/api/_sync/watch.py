@@ -66,6 +66,7 @@ class Watch:
     def close(self) -> None:
         """End the watch. An iteration ends. A second call does nothing."""
         self._runner.close()
+        self._history.close()
 
     def __enter__(self) -> Watch:
         self._runner.begun()

@@ -199,6 +199,14 @@ class ConsulSession:
 
     # Watching
 
+    def range_barrier(self, start: bytes, end: bytes, after: int, count: int) -> Reply[int]:
+        return self._run(self._range_barrier(start, end, after, count))
+
+    def _range_barrier(self, start: bytes, end: bytes, after: int, count: int) -> Flow[int]:
+        # The index of a prefix is that of its last change. But an empty one may have the latest index of all keys.
+        listed = yield from self._reader.range(start, end, 1, True, True)
+        return listed.revision if listed.rows or count else after
+
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
         watch = ConsulWatch(self._agents, self.watches, start, end, feed)
         if self._accepts_watches:

@@ -372,7 +372,7 @@ class LeaseRenewer:
         self._channel.connection = connection
         for lease in list(self._leases):
             lease.renew_at_once()
-        self._watches.resume()
+        self._watches.resume(lambda: self.members.probe(connection))
         for lease_id in list(self._to_revoke):
             self._send_revocation(lease_id)
         if self._is_suspended:

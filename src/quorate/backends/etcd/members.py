@@ -19,6 +19,8 @@ from quorate.errors import AccessDenied, ConfigError, Indeterminate, NoQuorum, O
 
 __all__ = ["Members"]
 
+PROGRESS_VERSION: Final = (3, 5, 13)
+"""Earlier releases may answer a request for progress before they have sent all events, or fail on it in their proxy."""
 FIXED_VERSIONS: Final = ((3, 4, 31), (3, 5, 13))
 """The first version of each release line that no longer renews expired leases (etcd#12528, etcd#15247)."""
 OTHERS_SECONDS: Final = 0.05
@@ -76,7 +78,7 @@ class Members:
 
     def _check_version(self, version: str, address: str) -> None:
         """Refuse versions in which two clients can hold a lock."""
-        numbers = tuple(int(part) for part in re.findall(r"\d+", version)[:3])
+        numbers = _numbers_of(version)
         fixed = next((first for first in FIXED_VERSIONS if first[:2] == numbers[:2]), FIXED_VERSIONS[0])
         if numbers < fixed and self._url.switch("check_version", True):
             raise ConfigError(
@@ -103,9 +105,14 @@ class Members:
                 raise NoQuorum(f"{connection.address}: {error}") from error
             return
         self._check_version(member.version, connection.address)
+        connection.reports_progress = _numbers_of(member.version) >= PROGRESS_VERSION
         if not member.leader or member.isLearner:
             raise NoQuorum(f"{connection.address} has no leader, or is a learner")
         connection.version = member.version
+
+
+def _numbers_of(version: str) -> tuple[int, ...]:
+    return tuple(int(part) for part in re.findall(r"\d+", version)[:3])
 
 
 def _collect(answers: queue.SimpleQueue[Any], connection: MemberConnection, reply: Reply[Any]) -> None:

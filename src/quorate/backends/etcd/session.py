@@ -209,6 +209,14 @@ class EtcdSession:
 
     # Watching
 
+    def range_barrier(self, start: bytes, end: bytes, after: int, count: int) -> Reply[int]:
+        return carry(self._range_barrier(start, end, after, count), no_pause)
+
+    def _range_barrier(self, start: bytes, end: bytes, after: int, count: int) -> Flow[int]:
+        request = range_request(start, end, limit=1, keys_only=True, min_mod_revision=after + 1)
+        answer, revision = yield from self._read_page(request, True)
+        return revision if answer.kvs or answer.count != count else after  # etcd counts before it filters
+
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
         watch = EtcdWatch(self._channel, self._watches, start, end, after, feed)
         self._watches.add(watch, self._lease)

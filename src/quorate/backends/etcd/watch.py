@@ -22,6 +22,13 @@ __all__ = ["EtcdWatch", "WatchSet", "WatchStream"]
 
 CREATE_SECONDS: Final = 5.0
 """The time to wait for the confirmation of a watch before the client connects again."""
+PROGRESS_SECONDS: Final = (5.0, 600.0)
+"""The shortest and the longest time between two requests for progress. It grows while etcd leaves them unanswered.
+
+By itself, etcd reports progress every ten minutes. A quiet watch could then not resume after a compaction.
+"""
+ALL_WATCHES: Final = -1
+"""The id in the answer to such a request."""
 
 
 @final
@@ -99,6 +106,11 @@ class EtcdWatch:
             self._after = revision
             self._feed.changed(rows, revision)
 
+    def check_history(self, probe: Reply[Any]) -> None:
+        """End the watch if a linearizable read, which was just sent, shows that etcd went back to an earlier state."""
+        known = self._after if self._has_snapshot else 0
+        probe.then(lambda _: self.end() if probe.error is None and probe.wait().header.revision < known else None)
+
     def handle_cancellation(self, response: Any) -> None:
         """Handle the end of the watch in the server."""
         if response.compact_revision:
@@ -143,9 +155,14 @@ class WatchSet:
             if candidate is owner:
                 watch.end()
 
-    def resume(self) -> None:
-        """Continue all watches on a new connection."""
-        for watch in list(self._owners):
+    def resume(self, probe: Callable[[], Reply[Any]]) -> None:
+        """Continue all watches on a new connection. ``probe`` sends a linearizable read."""
+        watches = list(self._owners)
+        if not watches:
+            return
+        probed = probe()
+        for watch in watches:
+            watch.check_history(probed)
             watch.begin()
 
 
@@ -163,6 +180,10 @@ class WatchStream:
         self._ids: dict[EtcdWatch, int] = {}
         self._unconfirmed: dict[EtcdWatch, None] = {}  # only the first has been requested
         self._requested: float | None = None  # when the first was requested
+        self._progress_seconds = PROGRESS_SECONDS[0]
+        self._progress_asked_at = time.monotonic()
+        self._is_progress_due = False
+        self._confirmed_at: dict[EtcdWatch, int] = {}  # the revision of etcd when it confirmed each watch
         self._send = connection.stream("Watch/Watch", self._handle_response)
 
     def add(self, watch: EtcdWatch) -> None:
@@ -178,6 +199,23 @@ class WatchStream:
         requested = self._requested
         if requested is not None and now - requested > CREATE_SECONDS:
             probe(self._connection).then(lambda _: self._give_up(requested))
+        if now > self._progress_asked_at + self._progress_seconds:
+            self._connection.soon(self._request_progress)
+
+    def _request_progress(self) -> None:
+        self._progress_asked_at = time.monotonic()
+        if not self._ids or self._connection.why or not self._connection.reports_progress:
+            return
+        if self._is_progress_due:  # nothing was written, a watch is catching up, or a proxy is in between
+            self._progress_seconds = min(2 * self._progress_seconds, PROGRESS_SECONDS[1])
+        self._is_progress_due = True
+        self._send(message["WatchRequest"](progress_request={}))
+
+    def _handle_progress(self, response: Any) -> None:
+        self._is_progress_due, self._progress_seconds = False, PROGRESS_SECONDS[0]
+        for watch, confirmed_at in list(self._confirmed_at.items()):
+            if response.header.revision > confirmed_at:  # otherwise the answer may be older than the watch
+                watch.handle_events(response)
 
     def _give_up(self, requested: float) -> None:
         connection = self._connection
@@ -203,12 +241,15 @@ class WatchStream:
     def _cancel(self, watch: EtcdWatch) -> None:
         number = self._ids.pop(watch, None)
         if number is not None:
-            del self._watches[number]
+            del self._watches[number], self._confirmed_at[watch]
             request = message["WatchRequest"]()
             request.cancel_request.watch_id = number
             self._send(request)
 
     def _handle_response(self, response: Any) -> None:
+        if response.watch_id == ALL_WATCHES and not (response.created or response.canceled):
+            self._handle_progress(response)
+            return
         watch = self._watches.get(response.watch_id)
         if response.created and self._unconfirmed and (watch is None or response.canceled):
             watch = next(iter(self._unconfirmed))
@@ -216,6 +257,7 @@ class WatchStream:
             watch.was_ignored = False
             if not response.canceled:
                 self._watches[response.watch_id], self._ids[watch] = watch, response.watch_id
+                self._confirmed_at[watch] = response.header.revision
             self._requested = None
             self._request_next()
         if watch is None:

@@ -41,8 +41,8 @@ __all__ = [
 MESSAGES: Final = """
 ResponseHeader member_id=2:uint64 revision=3:int64 raft_term=4:uint64
 KeyValue key=1:bytes create_revision=2:int64 mod_revision=3:int64 version=4:int64 value=5:bytes lease=6:int64
-RangeRequest key=1:bytes range_end=2:bytes limit=3:int64 revision=4:int64 serializable=7:bool keys_only=8:bool count_only=9:bool
-RangeResponse header=1:ResponseHeader kvs=2:KeyValue* more=3:bool
+RangeRequest key=1:bytes range_end=2:bytes limit=3:int64 revision=4:int64 serializable=7:bool keys_only=8:bool count_only=9:bool min_mod_revision=10:int64
+RangeResponse header=1:ResponseHeader kvs=2:KeyValue* more=3:bool count=4:int64
 PutRequest key=1:bytes value=2:bytes lease=3:int64 prev_kv=4:bool ignore_value=5:bool
 PutResponse prev_kv=2:KeyValue
 DeleteRangeRequest key=1:bytes range_end=2:bytes
@@ -53,7 +53,8 @@ TxnRequest compare=1:Compare* success=2:RequestOp* failure=3:RequestOp*
 TxnResponse header=1:ResponseHeader succeeded=2:bool responses=3:ResponseOp*
 WatchCreateRequest key=1:bytes range_end=2:bytes start_revision=3:int64 progress_notify=4:bool prev_kv=6:bool
 WatchCancelRequest watch_id=1:int64
-WatchRequest create_request=1:WatchCreateRequest cancel_request=2:WatchCancelRequest
+WatchProgressRequest
+WatchRequest create_request=1:WatchCreateRequest cancel_request=2:WatchCancelRequest progress_request=3:WatchProgressRequest
 Event type=1:int32 kv=2:KeyValue prev_kv=3:KeyValue
 WatchResponse header=1:ResponseHeader watch_id=2:int64 created=3:bool canceled=4:bool compact_revision=5:int64 cancel_reason=6:string events=11:Event*
 LeaseGrantRequest TTL=1:int64 ID=2:int64
@@ -185,6 +186,7 @@ class MemberConnection:
         self.address: Final = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         self.version = ""
         self.has_user = False
+        self.reports_progress = True  # whether the progress of watches may be requested
         self.why = ""  # the reason for which it failed, or empty
         self._on_failure = on_failure
         self._line = http2.Http2Connection(host, port, context, [(b"hasleader", b"true")], self.fail)

@@ -13,6 +13,10 @@ arrives, so a client that is paused before the end of its request would keep the
 **With a synchronous standby, a notification follows its commit.** A commit with NOTIFY would hold a lock of the whole
 server until the standby has confirmed it. A transaction that only notifies waits for neither the disk nor the standby.
 
+**A watch that falls behind the history goes on if its own keys have not changed.** The rows show that, except for keys
+that are gone. So the keys of the latest deletions stay below the ``oldest`` revision, as *tombstones*. They are
+complete after the first row of the table.
+
 **Revisions never go back**, but they have gaps; see `clock.py`.
 
 **An era** is a stretch of revisions in which no commit is known or likely to have been lost. It is named by its first
@@ -35,6 +39,9 @@ __all__ = ["HISTORY_BYTES", "ROUTINES_VERSION", "TABLES", "create_statement"]
 TABLES: Final = ("quorate_kv_head", "quorate_kv_rows", "quorate_kv_history", "quorate_kv_sessions")
 HISTORY_BYTES: Final = 16 << 20
 """The size limit of the history. Each change counts with its key, its old value, its new value and 200 more bytes."""
+
+TOMBSTONES: Final = 10_000
+"""How many tombstones remain when they are trimmed, which happens once for each size limit of the history."""
 
 ROUTINES_VERSION: Final = 6
 """The version of the SQL routines. Each version keeps the signatures and results of the earlier ones.
@@ -137,8 +144,19 @@ _FINISH_REVISION: Final = """IF _total = _before THEN
         SELECT max(revision) INTO _oldest FROM {schema}.quorate_kv_history  -- a gap is not a missed change
         WHERE revision BETWEEN _head.oldest AND _oldest;
         IF _oldest > _head.oldest THEN
-            DELETE FROM {schema}.quorate_kv_history WHERE revision BETWEEN _head.oldest AND _oldest;
+            WITH cut AS (  -- the release of a lock has no data of the user, so its row stays as the tombstone
+                DELETE FROM {schema}.quorate_kv_history WHERE revision BETWEEN _head.oldest AND _oldest
+                    AND total_bytes > 0 AND (key IS NULL OR value IS NOT NULL OR length(old_value)
+                        > CASE WHEN position('.quorate/backend/'::bytea IN key) > 0 THEN 200 ELSE 0 END)
+                RETURNING revision, total_bytes, key, key IS NOT NULL AND value IS NULL AS is_deletion
+            ) INSERT INTO {schema}.quorate_kv_history SELECT revision, total_bytes, key FROM cut WHERE is_deletion;
             UPDATE {schema}.quorate_kv_head SET oldest = _oldest WHERE version = 1;
+        END IF;
+        IF _total / _head.history_bytes > _before / _head.history_bytes THEN
+            DELETE FROM {schema}.quorate_kv_history WHERE revision < (
+                SELECT revision FROM {schema}.quorate_kv_history WHERE revision <= coalesce(_oldest, _head.oldest)
+                ORDER BY revision DESC OFFSET {tombstones} LIMIT 1
+            );
         END IF;
     END IF;
     -- A listener that stops reading lets the queue grow, and a full queue would refuse commits. Watches also poll.
@@ -189,7 +207,7 @@ BEGIN
     _known := greatest(_end, _seen);
     _era := {next_era};
     IF {seen_is_lost} THEN  -- later revisions were written without knowing the lost ones
-        SELECT coalesce(max(revision), _head.oldest) INTO _end FROM {schema}.quorate_kv_history WHERE revision < _seen;
+        SELECT greatest(max(revision), _head.oldest) INTO _end FROM {schema}.quorate_kv_history WHERE revision < _seen;
     END IF;
     UPDATE {schema}.quorate_kv_head SET
         era = _era, oldest = _era, era_began = clock_timestamp(), former_era = era, former_end = _end,
@@ -290,10 +308,28 @@ BEGIN
     RETURN NEXT;
 END $$;
 
--- Returns a range as it was at a revision, or as it is now if the history does not reach that revision.
+-- Returns a range as it was at a revision, or as it is now if the history does not reach that revision. If the range
+-- has not changed from then to the start of the history, it is returned as it was before its next change, and the last
+-- row has `_at` as `created`.
 CREATE FUNCTION {schema}.quorate_kv_range_at(_run text, _seen bigint, _start bytea, _end bytea, _at bigint) {reads}
 BEGIN
     {check}
+    IF _at BETWEEN 1 AND _head.oldest - 1 THEN
+        IF _at >= (SELECT min(revision) FROM {schema}.quorate_kv_history) AND NOT EXISTS (
+            SELECT FROM {schema}.quorate_kv_rows r
+            WHERE r.key >= _start AND r.key < _end AND r.modified BETWEEN _at + 1 AND _head.oldest
+        ) AND NOT EXISTS (
+            SELECT FROM {schema}.quorate_kv_history l WHERE l.revision > _at AND l.key >= _start AND l.key < _end
+                AND (l.revision <= _head.oldest OR l.old_modified BETWEEN _at + 1 AND _head.oldest)
+        ) THEN
+            created := _at;
+            SELECT greatest(max(revision), _head.oldest) INTO _at FROM {schema}.quorate_kv_history
+            WHERE revision < least(_confirmed + 1, (
+                SELECT min(l.revision) FROM {schema}.quorate_kv_history l
+                WHERE l.revision > _head.oldest AND l.key >= _start AND l.key < _end
+            ));
+        END IF;
+    END IF;
     IF _at NOT BETWEEN _head.oldest AND _confirmed OR {at_is_lost} THEN
         _at := _confirmed;
     END IF;
@@ -695,6 +731,7 @@ def create_statement(max_lease: float) -> str:
         ("{next_era}", clock.NEXT_ERA),
         ("{seen_is_lost}", clock.is_lost("_seen")),
         ("{at_is_lost}", clock.is_lost("_at")),
+        ("{tombstones}", str(TOMBSTONES)),
         ("{routines_version}", str(ROUTINES_VERSION)),
         ("{run}", _RUN),
         ("{database}", _DATABASE),

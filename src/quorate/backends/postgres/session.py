@@ -183,6 +183,14 @@ class PostgresSession:
 
     # Watching
 
+    def range_barrier(self, start: bytes, end: bytes, after: int, count: int) -> Reply[int]:
+        return self._thread.ask(self._range_barrier)
+
+    async def _range_barrier(self) -> int:
+        revision = (await self._get(())).revision
+        self._watcher.catch_up()
+        return revision
+
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
         watch = Watch(start, end or NO_END, after, feed, self._lease)
 

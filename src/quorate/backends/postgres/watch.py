@@ -79,6 +79,8 @@ class Watch:
     feed: Feed
     owner: object
     has_state: bool = False
+    is_behind: bool = False
+    """Whether the feed has a state, but the history no longer reaches it."""
 
 
 @final
@@ -181,9 +183,11 @@ class Watcher:
         *records, last = await self._channel.fetch(_RANGE_AT, lambda: (watch.start, watch.end, after))
         head, revision = self._channel.head, last[0]
         went_back = head is not None and (0 < watch.after < head.era or watch.after > revision)
+        # Only a feed that can compare the rows with its own would notice that the revision `after` was lost.
+        since = (watch.is_behind and last[3]) or revision
         watch.after, watch.has_state = revision, True
         if watch in self._watches:
-            self._thread.deliver(watch.feed.reset, list(map(row_of, records)), revision, revision, went_back)
+            self._thread.deliver(watch.feed.reset, list(map(row_of, records)), revision, since, went_back)
         return True
 
     async def _read_changes(self) -> bool:
@@ -211,8 +215,8 @@ class Watcher:
         if isinstance(watch.feed, Change):
             if own or watch.after < oldest:
                 self._end(watch)
-        elif watch.after < oldest:  # a second state tells the feed that changes are missing
-            watch.has_state = False
+        elif watch.after < oldest:  # a second state tells the feed whether changes are missing
+            watch.has_state, watch.is_behind = False, True
             self._wake.set()
             return
         else:

@@ -79,7 +79,7 @@ class ZooKeeper:
     """See :class:`~quorate.backends.service.Service`."""
 
     capabilities = CAPABILITIES
-    revisions_go_back = False
+    revisions_go_back = True
     reads_in_session = True
     page_rows = PAGE_ROWS
 

@@ -74,6 +74,16 @@ class ZooKeeperSession:
             return carry(self.companions.commit(expected, writes), no_pause)
         return self._connection.run(self._writer.commit(expected, writes, look))
 
+    def range_barrier(self, start: bytes, end: bytes, after: int, count: int) -> Reply[int]:
+        return self._connection.run(self._range_barrier(start, end))
+
+    def _range_barrier(self, start: bytes, end: bytes) -> Flow[int]:
+        synced = yield from read_keys(self._connection, self._namespace, (), fresh=True, stamped=False)
+        for watch in list(self._connection.watchers):
+            if isinstance(watch, ZooKeeperWatch):
+                watch.report_progress(start, end)
+        return synced.revision
+
     def watch(self, start: bytes, end: bytes, after: int, feed: Feed) -> Callable[[], None]:
         watch = ZooKeeperWatch(self._connection, self._namespace, start, end, feed)
         self._connection.watchers.add(watch)

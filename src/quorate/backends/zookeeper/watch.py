@@ -65,6 +65,7 @@ class ZooKeeperWatch:
         self._base = directory_of(self._parts) or "/"
         self._idle = Slot(True)
         self._stale = True
+        self._is_progress_due = False
         self._start_over()
 
     def _start_over(self) -> None:
@@ -109,6 +110,12 @@ class ZooKeeperWatch:
         self._stale = True
         self._refresh_if_stale()
 
+    def report_progress(self, start: bytes, end: bytes) -> None:
+        """If this watch follows that range, pass the latest revision to the feed, even if nothing has changed."""
+        if (start, end) == (self._start, self._end):
+            self._is_progress_due = True
+            self.refresh()
+
     def _refresh_if_stale(self) -> None:
         if self._stale and not self.stopped and self._idle.take():
             self._stale = False
@@ -139,9 +146,10 @@ class ZooKeeperWatch:
             return
         revision = self._connection.client.last_zxid
         changed, self._changed = self._changed, set()
+        is_progress_due, self._is_progress_due = self._is_progress_due, False
         if changed is None:
             self._feed.reset([self._rows[key] for key in sorted(self._rows)], revision, min(self._since, revision))
-        elif changed:
+        elif changed or is_progress_due:
             self._feed.changed(
                 [self._rows.get(key) or KeyRow(key, b"", 0, revision) for key in sorted(changed)], revision
             )
