@@ -35,6 +35,12 @@ import os, time, quorate.api.sharing
 quorate.api.sharing.IMPORT_SECONDS = {PATIENCE}
 time.sleep(2 * quorate.api.sharing.RESPAWN_SECONDS)
 """
+PROCNAME = """
+import ctypes, pathlib, uwsgi
+start, end = map(int, pathlib.Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[45:47])
+ctypes.memmove(start, (b"uWSGI worker %d" % uwsgi.worker_id()).ljust(end - start, b"\\0"), end - start)
+"""
+"""What --auto-procname does in uWSGI's own executable. Under pyuwsgi, it changes only a copy of the command line."""
 SIBLINGS = """
 from pathlib import Path
 from quorate._system import find_siblings
@@ -163,15 +169,15 @@ def test_recycled_workers_change_no_members(site, name, options):
 
 
 def test_uwsgi_worker_finds_its_siblings_although_each_has_its_own_name(tmp_path):
-    with serve_uwsgi(SIBLINGS, "--module=web --lazy-apps --auto-procname", "", tmp_path) as get:
+    with serve_uwsgi(PROCNAME + SIBLINGS, "--module=web --lazy-apps", "", tmp_path) as get:
         until(lambda: re.fullmatch(r"uWSGI worker [12] has 1 siblings", get("/")), PATIENCE)
 
 
 @slow
 def test_uwsgi_reload_changes_no_members_although_each_worker_has_its_own_name(site):
     program = site.folder / "web.py"
-    program.write_text(f"{SLOW_IMPORT}{program.read_text()}os.mkdir(f'loaded-{{os.getpid()}}')")
-    with serve(site, "uwsgi", "--auto-procname") as (server, visit):
+    program.write_text(f"{PROCNAME}{SLOW_IMPORT}{program.read_text()}os.mkdir(f'loaded-{{os.getpid()}}')")
+    with serve(site, "uwsgi", "") as (server, visit):
         until(lambda: len(list(site.folder.glob("loaded-*"))) == 2, PATIENCE)
         index, workers = configuration_index(site), workers_of(server)
         for worker in workers:
