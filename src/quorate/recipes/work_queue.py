@@ -34,7 +34,7 @@ import itertools
 import os
 import time
 from collections.abc import Iterable
-from typing import Final, final
+from typing import Final, NoReturn, final
 
 from quorate.client.backend import ClientSession
 from quorate.client.flow import Flow
@@ -51,7 +51,7 @@ from quorate.errors import (
 )
 from quorate.limits import ONCE_NAME_MAX
 from quorate.recipes.consumer_line import Place
-from quorate.recipes.context import RecipeContext
+from quorate.recipes.context import NOT_PICKLED, RecipeContext
 from quorate.recipes.endless import is_endless, outlast
 from quorate.recipes.keep_alive import keep_session
 from quorate.recipes.names import Name, new_token, query_seconds, take_back, transact, wait_for_events
@@ -174,6 +174,9 @@ class WorkQueue:
         self._producer_tokens: dict[int, bytes] = {}  # tokens by pid, so that forks do not overwrite each other's items
         self._numbers = itertools.count(1)
         self.free_from = b""  # consumers worked on all items before this name when one looked last
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(NOT_PICKLED)
 
     def _producer_token(self) -> bytes:
         """Return the token that identifies this producer in the names of its items. Each process gets its own."""
