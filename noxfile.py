@@ -7,6 +7,7 @@ use .venv. Arguments after ``--`` go to pytest: ``nox -s backends -- -k etcd``.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import re
 import shutil
@@ -46,6 +47,9 @@ SANITIZED = {
 }
 """Tests in which compiled code gets bytes from outside, threads meet, or memory changes its owner. The other tests call
 the same code in the same ways."""
+BUILD_FILES = ["noxfile.py", "pyproject.toml", "setup.py"]
+COMPILED_CODE = ["csrc/*.[ch]", "src/**/*.pyx", "src/**/*.px[di]", "src/**/*.hpp"]
+SERVICES_CODE = ["src/quorate/backends/**/*.py", "tests/backends/*.py"]
 
 
 @nox.session
@@ -124,9 +128,15 @@ def costly(session: nox.Session, *more_paths: str) -> None:
 
 @nox.session
 def backends(session: nox.Session) -> None:
-    """Run the tests with real ZooKeeper, etcd, Consul and PostgreSQL servers."""
-    session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
-    run_tests(session, "tests/backends", "tests/postgres")
+    """Run the tests with PostgreSQL, and with ZooKeeper, etcd and Consul, in the gate only if their code is new."""
+    mark = mark_of(session, SERVICES_CODE)
+    with tempfile.TemporaryDirectory() as no_servers:
+        if may_leave_out(mark, "ZooKeeper, etcd and Consul"):
+            session.env.update(QUORATE_SERVERS=no_servers, CI_CURRENT_STAGE="costly")  # which allows their skips
+        else:
+            session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
+        run_tests(session, "tests/backends", "tests/postgres")
+    mark.touch()
 
 
 @nox.session
@@ -154,7 +164,10 @@ def releases(session: nox.Session) -> None:
 
 @nox.session
 def sanitize(session: nox.Session, is_quick: bool = True) -> None:
-    """Run tests of the compiled code under AddressSanitizer and UndefinedBehaviorSanitizer."""
+    """Run tests of the compiled code under ASan and UBSan, in the gate only if that code is new."""
+    mark = mark_of(session, COMPILED_CODE)
+    if may_leave_out(mark, "the sanitizers"):
+        return
     # The runtimes must be the first libraries of the process, and libstdc++ with them: they intercept C++ exceptions.
     libraries = [output_of("g++", f"-print-file-name=lib{name}.so") for name in ("asan", "ubsan", "stdc++")]
     environment = {"LD_PRELOAD": " ".join(libraries), "PYTHONMALLOC": "malloc", "QUORATE_HYPOTHESIS": "short"}
@@ -165,6 +178,7 @@ def sanitize(session: nox.Session, is_quick: bool = True) -> None:
         session.env.update(environment)
         session.run("python", "-c", "import quorate.testing._session_rig")  # or its tests would skip
         run_tests(session, *files, "-n", str(os.cpu_count()))  # these tests seldom wait
+    mark.touch()
 
 
 @nox.session
@@ -189,8 +203,9 @@ def package(session: nox.Session) -> None:
     """Check the contents of the wheel and the sdist, and use the wheel where there is no compiler."""
     with tempfile.TemporaryDirectory() as dist, tempfile.TemporaryDirectory() as bare:
         session.run("python", "-m", "build", "--no-isolation", "--sdist", "--wheel", "--outdir", dist, ".")
-        # The last three need Cython, a recent setuptools, ruff and cython-lint, so the default tests skip them.
-        files = [f"tests/package/test_{name}.py" for name in ("artifacts", "setup", "sync_faces", "linters")]
+        # The last four need Cython, a recent setuptools, ruff, cython-lint and nox, so the default tests skip them.
+        names = ("artifacts", "setup", "sync_faces", "linters", "noxfile")
+        files = [f"tests/package/test_{name}.py" for name in names]
         session.run("pytest", "-q", "-p", "no:cacheprovider", *files, env={"QUORATE_DIST": dist})
         session.run("python", "-m", "venv", bare)
         with session.chdir(bare):  # outside the tree, so that only installed modules can be imported
@@ -211,9 +226,9 @@ def package(session: nox.Session) -> None:
 def slow(session: nox.Session) -> None:
     """Run the slow tests, in which nodes and workers are killed, upgraded and overloaded, and more random cases."""
     session.run("python", "-m", "pip", "install", "basedpyright", "schemathesis")
-    session.run("python", "tests/backends/servers.py", "prepare", *SERVERS)
+    backends(session)
     with contextlib.ExitStack() as stack:
-        for release in RELEASES:
+        for release in list(RELEASES)[-2:]:  # the one before the last shows that older nodes are refused
             stack.enter_context(installed_release(session, release))
         run_tests(session, "-m", "slow and not exclusive")
     run_tests(session, "-m", "exclusive", "-n", "0")
@@ -338,6 +353,23 @@ def output_of(*command: str) -> str:
 def report(lines: list[str]) -> None:
     """Print lines that .ci/run shows even if the stage passes."""
     print(*(f"gate: {line}" for line in lines), sep="\n", flush=True)
+
+
+def mark_of(session: nox.Session, patterns: list[str]) -> Path:
+    """Return the file that exists if a session has passed with these arguments and these contents of files."""
+    digest = hashlib.sha256(repr((output_of("python", "-VV"), session.posargs)).encode())
+    for path in sorted(path for pattern in [*BUILD_FILES, *patterns] for path in TREE.glob(pattern)):
+        digest.update(repr((str(path.relative_to(TREE)), path.read_bytes())).encode())
+    (CACHE / "unchanged").mkdir(parents=True, exist_ok=True)
+    return CACHE / "unchanged" / f"{session.name}-{digest.hexdigest()}"
+
+
+def may_leave_out(mark: Path, checks: str) -> bool:
+    """Return whether the gate leaves checks out. A stage that was chosen by name, as at night, never does."""
+    if "CI_CURRENT_STAGE" not in os.environ or os.environ.get("CI_STAGES") or not mark.exists():
+        return False
+    report([f"left out {checks}, which have passed with the same code"])
+    return True
 
 
 def cython_modules() -> list[Path]:

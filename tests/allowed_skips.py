@@ -33,7 +33,7 @@ ALLOWED = [
     # Another stage runs these tests.
     Allowed(r"\S+ is not prepared", DEFAULT, "`backends` runs them", "tests/backends/*"),
     Allowed("QUORATE_DIST names no folder", DEFAULT, "`package` runs them"),
-    Allowed("could not import '(Cython|ruff)'", DEFAULT, "`package` runs them", "tests/package/*"),
+    Allowed("could not import '(Cython|ruff|nox)'", DEFAULT, "`package` runs them", "tests/package/*"),
     Allowed("could not import 'uvloop'", DEFAULT, "`apps` runs it; the default tests stay on asyncio"),
     Allowed("psycopg2 needs libpq", ("py315t",), "`backends` runs them; its wheels are missing there"),
     Allowed("not in release builds", (*DEFAULT, "slow"), "`sanitize` runs them"),
