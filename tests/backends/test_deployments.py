@@ -1,6 +1,6 @@
 """Deployments on ZooKeeper and Consul fail no start and repeat no task.
 
-QUORATE_60881CC4_PYTHON names the interpreter of Quorate 0.6.
+QUORATE_E1BBF8D9_PYTHON names the interpreter of Quorate 0.10.0.
 """
 
 import asyncio
@@ -23,8 +23,8 @@ from backends import noting_app
 from backends.servers import CONSUL
 from backends.setups import PATIENCE, cluster_of
 
-OLD_PYTHON = os.environ.get("QUORATE_60881CC4_PYTHON")
-needs_old_release = pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_60881CC4_PYTHON is not set")
+OLD_PYTHON = os.environ.get("QUORATE_E1BBF8D9_PYTHON")
+needs_old_release = pytest.mark.skipif(not OLD_PYTHON, reason="QUORATE_E1BBF8D9_PYTHON is not set")
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("service", ["zookeeper-3.8", CONSUL])]
 
 OLD_HOLDER = """

@@ -37,9 +37,7 @@ def program(url, *arguments):
             process.kill()
 
 
-@pytest.mark.parametrize(
-    ("old_python", "old_version"), [release("8ff98b20", 3), release("8cc7a125", 4), release("e1bbf8d9", 5)]
-)
+@pytest.mark.parametrize(("old_python", "old_version"), [release("e1bbf8d9", 5)])
 def test_routines_are_replaced_under_enqueuers_and_a_worker_of_the_earlier_release(
     synchronous, old_python, old_version
 ):

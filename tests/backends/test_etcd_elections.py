@@ -414,7 +414,7 @@ with quorate.connect(sys.argv[1], timeout=60) as client:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("old_python", [release("d090fc9f")])
+@pytest.mark.parametrize("old_python", [release("e1bbf8d9")])
 def test_earlier_release_waits_for_a_lock_that_moves(cluster, connect, old_python, prefix):
     lock = acquired(connect())
     survive_election(cluster, lock)

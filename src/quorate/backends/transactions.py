@@ -38,7 +38,7 @@ class Transactions:
         self.session: Final = session
         self.loss: str | None = None  # why the client has given up the session; no request is sent after that
         self._sentinel = KeyRow(sentinel or b"")
-        # A plus sign marks a full lease, because earlier releases read the same number and label with it.
+        # A plus sign marks a full lease.
         self._description = b"%s%d %s" % (b"+" if full_lease else b"", session.ttl * 1000, label.encode())
         self._number = 0  # the number of the latest transaction
         self._conflicts = 0  # refused transactions since the last committed one

@@ -6,7 +6,7 @@ a count in its lowest::
     session      0 (11 bits)     random (40 bits)    1 (12 bits)
     successor    the tag         the same bits       the count
 
-Other leases stand for themselves. Those of earlier releases are below 2**62, so they never have the tag.
+A lease without the tag stands for itself.
 """
 
 from __future__ import annotations

@@ -139,8 +139,8 @@ class StatementChannel:
     async def commit(self, query: str, arguments: Callable[[], tuple[object, ...]], hint: str | None) -> list[Any]:
         """Like :meth:`fetch`, for a routine that changes keys. Confirm its revision if it asks; see `pending.py`.
 
-        ``hint`` is for the notification. A commit is never canceled, because the routines of earlier releases would
-        then show it before a synchronous standby has it.
+        ``hint`` is for the notification. A commit is never canceled, because earlier routines would then show it
+        before a synchronous standby has it.
         """
         return await self._run(query, arguments, self._turn_to_write, is_commit=True, hint=hint)
 
@@ -252,7 +252,7 @@ class StatementChannel:
             try:
                 await self.database.fetch(create_statement(self.url.max_lease))
             except QuorateError as error:  # the old routines still work
-                _log.info("the routines of an earlier release stay until their owner's client connects: %s", error)
+                _log.info("the earlier routines stay until their owner's client connects: %s", error)
         if self._lacks_spare_connection:
             [(self._has_standby,)] = await self.database.fetch(f"SELECT {HAS_STANDBY}", is_urgent=True)
         return Head._make(fields[name] for name in Head._fields)

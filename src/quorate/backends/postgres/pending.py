@@ -20,7 +20,7 @@ The *mark* is the last row of its revision in ``quorate_kv_history``, and has no
 confirmed revision: at first the last one that the writer saw, and then its own.
 
 A client offers the third step by passing 0 as ``_revision``, and a routine asks for it by returning the revision
-negated. Clients up to Quorate 0.8 pass NULL, and their second transaction confirms the revision.
+negated. Without that offer, or without a standby, the second transaction confirms the revision.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Caches the keys of an app's enqueued tasks, because ZooKeeper would send all of them for each page and each count.
 
-The keys are in one directory, where earlier releases expect them. While that directory is large, a session lists it
+The keys are in one directory. While that directory is large, a session lists it
 once, and a persistent watch then reports each new and deleted node. The session does not rely on that watch, which ends
 with the connection. Each read asks for the directory's `cversion`, which counts its changes. If the watch has reported
 fewer, the session checks the rows that it has read lately, because a relay deletes those. If that does not explain the

@@ -4,8 +4,8 @@ A node of another program can have the name of a key, such as "YWI=" in Base64. 
 so it checks the origin of each node:
 
 - Our nodes have a *tag* in their ACL, an entry that grants nothing.
-- Earlier releases wrote no tags, but each creation changed a generation node. This release changes a *tally* beside
-  it too, so their versions differ if and only if an earlier release has created one of the keys that share it.
+- Old data has no tags, but each creation has changed a generation node. A creation with a tag changes a *tally* beside
+  it too, so their versions differ if and only if one of the keys that share it was created without a tag.
 """
 
 from __future__ import annotations
@@ -232,7 +232,7 @@ class Scan:
         return answers
 
     def _is_untagged_key(self, path: str, stat: Any) -> Flow[bool]:
-        """Return whether an earlier release may have created a node, or an operator may have replaced its tag."""
+        """Return whether Quorate may have created a node without a tag, or an operator may have replaced its tag."""
         if "/.quorate/" in path:
             return True
         # The client that created it may have had any directory above it as its prefix.
@@ -243,7 +243,7 @@ class Scan:
         return False
 
     def _generation(self, path: str) -> Flow[tuple[Any, bool]]:
-        """Return the status of a generation node, and whether an earlier release has changed it."""
+        """Return the status of a generation node, and whether a creation without a tag has changed it."""
         while path not in self._generations:
             replies = [self._connection.call("exists_async", node) for node in (path + TALLY, path, path + TALLY)]
             try:
