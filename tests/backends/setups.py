@@ -276,5 +276,5 @@ def _add_foreign_keys(cluster, prefix):
     with kazoo_of(cluster) as kazoo:
         for name in [*names, "config/theirs/deep"]:
             kazoo.create(f"/{prefix}/{name}", b"theirs", makepath=True)
-        for name in ("private", "config/private", "config/private="):
+        for name in ("private", "config/private"):  # a protected key raises; see test_zookeeper_neighbors.py
             kazoo.create(f"/{prefix}/{name}", b"theirs", acl=[make_digest_acl("other", "secret", all=True)])
